@@ -72,7 +72,8 @@ def value_host(
     clock = ServingClock(tasks, lambda: not stop.is_set() and (tap.device() < 0 or lacks_member()))
     check = None if store is None else partial(_check_store, store)
     maps_direct_io = handshake.kernel_release() >= handshake.DIRECT_IO_MMAP_SINCE
-    return ValueHost(tasks, clock, check, is_paused, device, sees_locks, maps_direct_io)
+    try_barrier = None if store is None else store.try_barrier
+    return ValueHost(tasks, clock, check, is_paused, device, sees_locks, maps_direct_io, try_barrier)
 
 
 async def _check_store(store: "NodeStore") -> None:

@@ -54,15 +54,19 @@ class IdleWaiter:
         self._no_spin = no_spin
         self._spins_to_skip = 0
         self._spin_backoff = 0
-        self._fd = fd
+        self._fd, self.loop_fd = fd, poller.fileno()
         self._epoll = select.epoll()
         self._epoll.register(fd, select.EPOLLIN)
-        self._epoll.register(poller.fileno(), select.EPOLLIN)
+        self._epoll.register(self.loop_fd, select.EPOLLIN)
         self._poll = self._epoll.poll
         self.visited_s = monotonic()
 
     def close(self) -> None:
         self._epoll.close()
+
+    def idle_s(self) -> float:
+        """Returns for how long trio needs no visit, unless `loop_fd` becomes readable."""
+        return 0.0 if self._runnable else max(0.0, min(self._sleep_s(), _VISIT_S))
 
     def readable(self, task: Any, *, settling: bool = False) -> bool:
         """Returns True if a request can be read now, False if the caller must yield to trio and then call

@@ -136,6 +136,10 @@ class Operations(pyfuse3.Operations):
         self._syncing: dict[int, int] = filesystem.inodes.table(SYNCING)
         self._negative: dict[float, pyfuse3.EntryAttributes] = {}
 
+    def init(self) -> None:
+        """Handles the kernel's INIT, which the tap repeats for a successor."""
+        self._reads.start()
+
     # --- attributes ---
 
     def attributes(self, inode: int, timeouts: CacheTimeouts, attr: Attr) -> pyfuse3.EntryAttributes:

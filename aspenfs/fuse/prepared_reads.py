@@ -1,28 +1,28 @@
-"""Prepares the replies to the requests that usually follow the OPEN of a key or a secret.
+"""Lets `tap.c` answer the requests of readers, each of which costs several times as much in Python.
 
 A whole value bypasses the page cache, so cat(1) sends a GETATTR, a READ of the value and a READ at its end.
-Each costs several times as much in Python as in C. So the handler of the OPEN, which has passed the barrier,
-the policies and the audit trail, leaves these three replies with `tap.c`.
+The handler of an OPEN, which has passed the barrier, the policies and the audit trail, leaves these three
+replies with the tap. For a quick open (`vfs/quick_opens.py`) the tap also answers the OPEN and the RELEASE.
 
-They cannot become stale, because the loop runs nothing else while they are valid. The tap gives each once at
-most, and drops them at any other request, or when none comes for 0.2 ms. It reports what it has given before
-anything else runs. For a crash before that report, it notes the READ in the ledger.
+The replies cannot become stale, because they last for one *burst*, in which the loop runs nothing else. A
+burst ends at any request that needs Python, at most 0.6 ms after the loop has got other work, and within 5 ms
+in any case. The tap then reports what it has given. For a crash before that, it notes the READ in the ledger.
 """
 
 import ctypes
-from typing import Final
+import logging
+import sys
 
 from aspenfs import errors
 from aspenfs.fuse import loop, tap
+from aspenfs.fuse.waiting import abandoned
 from aspenfs.vfs.coherence import STRICT
 from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.quick_opens import GAVE_ATTR, GAVE_END, GAVE_VALUE, pack_replies
 from aspenfs.vfs.tree import Attr
 from aspenfs.vfs.values.handle import ValueHandle
 
-_GAVE_ATTR, _GAVE_VALUE, _GAVE_END = 1, 2, 4  # as in tap.c
-_NO_ATTR: Final = (0,) * 17
-_BLOCK_BYTES: Final = 4096  # pyfuse3's st_blksize
-_NS: Final = 10**9
+log = logging.getLogger(__name__)
 
 
 class PreparedReads:
@@ -31,8 +31,25 @@ class PreparedReads:
     def __init__(self, filesystem: FileSystem, *, is_plain: bool) -> None:
         self._fs, self._gives_attr = filesystem, is_plain and filesystem.coherence.mode != STRICT
         self._prepared: tuple[ValueHandle, Attr | None] | None = None
-        self._report = tap.Report(self._note_given)
-        self._report_at = ctypes.cast(self._report, ctypes.c_void_p).value
+
+    def start(self) -> None:
+        """Connects the tap to this file system."""
+        if (opens := self._fs.quick_opens) is None:
+            return
+        hooks, opens.gives_attr = tap.hooks, self._gives_attr
+        hooks.opens = ctypes.addressof(ctypes.c_char.from_buffer(opens.table))
+        hooks.idle_ns, hooks.report = tap.IdleNs(_idle_ns), tap.Report(self._end_burst)
+        hooks.offer = tap.Offer(self._offer)
+
+    def _offer(self, place: int, inode: int, flags: int, thread: int, uid: int) -> int:
+        fs = self._fs
+        try:
+            if not abandoned and fs.quick_opens and fs.quick_opens.offer(place, inode, flags, thread, uid):
+                fs.next_handle += 1
+                return fs.next_handle - 1
+        except Exception:  # the tap would get an undefined result
+            log.exception("unexpected error in a quick open")
+        return 0
 
     async def prepare(self, file: ValueHandle) -> None:
         """Prepares for a file that was just opened, if it can. The handler must not suspend afterwards."""
@@ -46,22 +63,20 @@ class PreparedReads:
             return
         if hook is None or hook.session is None or not hook.session.read_next_at_once():
             return
-        fields = _NO_ATTR if attr is None else _fields(inode, attr, fs.inodes.timeouts(tree, ino)[1])
-        self._prepared, tap.prepared_value.value, tap.report.value = (file, attr), value, self._report_at
-        tap.PREPARED.pack_into(tap.prepared, 0, file.handle, inode, len(value), *fields)
+        replies = pack_replies(inode, len(value), attr, fs.inodes.timeouts(tree, ino)[1] if attr else 0.0)
+        self._prepared, tap.prepared_value.value = (file, attr), value
+        tap.prepared[:] = file.handle.to_bytes(8, sys.byteorder) + replies
 
-    def _note_given(self, given: int, request: int) -> None:
-        assert self._prepared is not None
-        (file, attr), self._prepared, tap.prepared_value.value = self._prepared, None, b""
-        if attr is not None and given & _GAVE_ATTR:
-            file.view.note_kept(attr)
-        if given & _GAVE_VALUE:
-            file.note_whole_read(request, has_met_end=bool(given & _GAVE_END))
+    def _end_burst(self, given: int, request: int, open_count: int) -> None:
+        self._fs.end_burst(open_count)
+        if self._prepared is not None:
+            (file, attr), self._prepared, tap.prepared_value.value = self._prepared, None, b""
+            if attr is not None and given & GAVE_ATTR:
+                file.view.note_kept(attr)
+            if given & GAVE_VALUE:
+                file.note_whole_read(request, has_met_end=bool(given & GAVE_END))
 
 
-def _fields(inode: int, attr: Attr, timeout_s: float) -> tuple[int, ...]:
-    """Returns the fields of struct fuse_attr_out."""
-    _, mode, nlink, uid, gid, rdev, size, blocks, atime, mtime, ctime = attr
-    times = atime // _NS, mtime // _NS, ctime // _NS, atime % _NS, mtime % _NS, ctime % _NS
-    timeout = divmod(int(timeout_s * _NS), _NS)
-    return *timeout, inode, size, blocks, *times, mode, nlink, uid, gid, rdev, _BLOCK_BYTES
+def _idle_ns() -> int:
+    hook = loop.active()
+    return -1 if hook is None or hook.session is None else hook.session.idle_ns()

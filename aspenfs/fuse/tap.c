@@ -11,6 +11,7 @@
 #define FUSE_USE_VERSION 314
 #include <dlfcn.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <fuse_lowlevel.h>
 #include <linux/fuse.h>
 #include <poll.h>
@@ -20,6 +21,7 @@
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <sys/uio.h>
+#include <time.h>
 #include <unistd.h>
 
 enum { HEAD_BYTES = 128, PATCHES_MAX = 8 };
@@ -268,67 +270,202 @@ static ssize_t read_request(int fd, void *request, size_t size)
     return shared ? read_through_slot(fd, request, size) : read(fd, request, size);
 }
 
-/* --- replies that were prepared at an OPEN: see prepared_reads.py --- */
+/* --- bursts, in which requests are answered here: see prepared_reads.py and vfs/quick_opens.py --- */
 
-enum { GAVE_ATTR = 1, GAVE_VALUE = 2, GAVE_END = 4, NEXT_REQUEST_NS = 200000 };
+enum { GAVE_ATTR = 1, GAVE_VALUE = 2, GAVE_END = 4, QUICK_OPENS = 8, OPEN_NOFLUSH = 1 << 5 };
+enum { READER_NS = 600000 }; /* that an open file gets for its requests, even if the loop has work */
 
 struct prepared {
-    uint64_t handle, inode, size; /* handle 0: nothing is prepared */
+    uint64_t handle, inode, size; /* handle 0: nothing is prepared; size 0: no value is */
     struct fuse_attr_out attr;    /* mode 0: this is not */
 } tap_prepared;
 char *tap_prepared_value;
-void (*tap_report)(int given, uint64_t read_request);
+
+struct quick_open {
+    uint64_t open_request, read_request;
+    uint32_t given, flags, thread, uid;
+    struct prepared file;
+    char value[4448];
+};
+_Static_assert(sizeof(struct quick_open) == 4608, "ENTRY_BYTES of vfs/quick_opens.py");
+
+struct hooks {
+    uint64_t (*offer)(int place, uint64_t inode, uint32_t flags, uint32_t thread, uint32_t uid); /* a handle, or 0 */
+    int64_t (*idle_ns)(void); /* for which the loop has no work, unless `loop_fd` becomes readable; -1: unknown */
+    void (*report)(int given, uint64_t read_request, int open_count);
+    struct quick_open *opens;
+    int loop_fd;
+} tap_hooks;
+
+struct burst {
+    int fd, loop_fd, open_count;
+    uint32_t given; /* of `tap_prepared` */
+    uint64_t read_request;
+    int64_t end_ns;
+};
 
 int tap_send(int fd, uint64_t unique, int error, void *payload, uint32_t size);
 
-/* Answers a request if its reply is prepared and not `given` yet. Returns the reply's bit, or 0. */
-static int give(int fd, const struct fuse_in_header *header, struct prepared *file, int given)
+/* Python's own. pyfuse3 reads requests with the interpreter lock held. */
+int PyGILState_Check(void);
+void *PyEval_SaveThread(void);
+void PyEval_RestoreThread(void *state);
+
+/* Returns the bit of the prepared reply that answers a request, or 0. */
+static int reply_for(const struct fuse_in_header *header, const struct prepared *file, uint32_t given)
 {
     const struct fuse_read_in *in = (const void *)(header + 1);
-    if (header->nodeid != file->inode || header->gid == ECHO_GID)
+    if (!file->handle || header->nodeid != file->inode || !file->size)
         return 0;
-    if (header->opcode == FUSE_GETATTR && file->attr.attr.mode && !given) {
-        tap_send(fd, header->unique, 0, &file->attr, sizeof file->attr);
+    if (header->opcode == FUSE_GETATTR && file->attr.attr.mode)
         return GAVE_ATTR;
-    }
     /* A READ without an owner is for the kernel's pages. */
     if (header->opcode != FUSE_READ || in->fh != file->handle || !(in->read_flags & FUSE_READ_LOCKOWNER))
         return 0;
-    if (!(given & GAVE_VALUE) && !in->offset && in->size >= file->size) {
-        if (ledger) {
-            ledger->read_request = header->unique;
-            ledger->read_handle = file->handle;
-        }
-        tap_send(fd, header->unique, 0, tap_prepared_value, file->size);
-        return GAVE_VALUE;
-    }
-    if ((given & (GAVE_VALUE | GAVE_END)) == GAVE_VALUE && in->offset == file->size) {
-        tap_send(fd, header->unique, 0, NULL, 0);
-        return GAVE_END;
-    }
-    return 0;
+    if (!(given & GAVE_VALUE))
+        return !in->offset && in->size >= file->size ? GAVE_VALUE : 0;
+    return !(given & GAVE_END) && in->offset == file->size ? GAVE_END : 0;
 }
 
-/* Gives the prepared replies, until a pause or another request. Returns that request like read(2). */
-static ssize_t read_past_prepared(int fd, struct fuse_in_header *request, size_t size)
+static int give(int fd, uint64_t unique, int bit, struct prepared *file, char *value)
 {
-    struct prepared file = tap_prepared;
-    uint64_t unique = 0;
-    int given = 0, bit;
+    if (bit == GAVE_ATTR)
+        tap_send(fd, unique, 0, &file->attr, sizeof file->attr);
+    else
+        tap_send(fd, unique, 0, value, bit == GAVE_VALUE ? file->size : 0);
+    return bit;
+}
+
+static int releases(const struct fuse_in_header *header, const struct prepared *file)
+{
+    const struct fuse_release_in *in = (const void *)(header + 1);
+    return header->opcode == FUSE_RELEASE && file->handle && in->fh == file->handle;
+}
+
+/* The next four return whether they have answered the request. */
+
+static int answer_prepared(struct burst *burst, const struct fuse_in_header *header)
+{
+    int bit = reply_for(header, &tap_prepared, burst->given);
+    if (bit == GAVE_VALUE) {
+        burst->read_request = header->unique;
+        if (ledger) {
+            ledger->read_request = header->unique;
+            ledger->read_handle = tap_prepared.handle;
+        }
+    }
+    if (bit)
+        burst->given |= give(burst->fd, header->unique, bit, &tap_prepared, tap_prepared_value);
+    if (releases(header, &tap_prepared))
+        burst->given = 0; /* its progress no longer matters */
+    return bit;
+}
+
+static int open_quickly(struct burst *burst, const struct fuse_in_header *header)
+{
+    uint32_t flags = ((const struct fuse_open_in *)(header + 1))->flags;
+    struct quick_open *one = tap_hooks.opens;
+    if (flags & (O_ACCMODE | O_TRUNC | O_APPEND))
+        return 0;
+    while (one->file.handle)
+        if (++one == tap_hooks.opens + QUICK_OPENS)
+            return 0;
+    uint64_t handle = tap_hooks.offer(one - tap_hooks.opens, header->nodeid, flags, header->pid, header->uid);
+    if (!handle)
+        return 0;
+    one->open_request = header->unique;
+    one->read_request = one->given = 0;
+    one->flags = flags;
+    one->thread = header->pid;
+    one->uid = header->uid;
+    __atomic_store_n(&one->file.handle, handle, __ATOMIC_RELEASE); /* last, since a successor trusts the rest */
+    burst->open_count++;
+    uint32_t caching = one->file.size ? FOPEN_DIRECT_IO : FOPEN_KEEP_CACHE;
+    struct fuse_open_out out = {.fh = handle, .open_flags = caching | OPEN_NOFLUSH};
+    tap_send(burst->fd, header->unique, 0, &out, sizeof out);
+    return 1;
+}
+
+static int answer_quick_open(struct burst *burst, const struct fuse_in_header *header, struct quick_open *one)
+{
+    if (releases(header, &one->file)) {
+        one->file.handle = 0;
+        burst->open_count--;
+        tap_send(burst->fd, header->unique, 0, NULL, 0);
+        return 1;
+    }
+    int bit = reply_for(header, &one->file, one->given);
+    if (bit == GAVE_VALUE)
+        one->read_request = header->unique;
+    if (bit)
+        one->given |= give(burst->fd, header->unique, bit, &one->file, one->value);
+    return bit;
+}
+
+static int answer(struct burst *burst, const struct fuse_in_header *header)
+{
+    if (header->gid == ECHO_GID)
+        return 0;
+    if (header->opcode == FUSE_OPEN)
+        return open_quickly(burst, header);
+    /* isatty(3) comes between the open and the read of many programs. libfuse would give the same answer. */
+    if (header->opcode == FUSE_IOCTL && !(taken_opcodes >> FUSE_IOCTL & 1)) {
+        tap_send(burst->fd, header->unique, -ENOSYS, NULL, 0);
+        return 1;
+    }
+    for (int n = 0; burst->open_count && n < QUICK_OPENS; n++)
+        if (answer_quick_open(burst, header, &tap_hooks.opens[n]))
+            return 1;
+    return answer_prepared(burst, header);
+}
+
+/* Returns 1 when the next request has come, and 0 when the burst must end. */
+static int wait_in_burst(struct burst *burst)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    int64_t now_ns = now.tv_sec * 1000000000LL + now.tv_nsec;
+    if (!burst->end_ns) {
+        int64_t idle_ns = tap_hooks.idle_ns();
+        if (idle_ns < 0)
+            return 0;
+        burst->end_ns = now_ns + idle_ns;
+        burst->loop_fd = tap_hooks.loop_fd;
+    }
+    int64_t left_ns = burst->end_ns - now_ns + (burst->open_count || tap_prepared.handle ? READER_NS : 0);
+    if (left_ns <= 0)
+        return 0;
+    struct pollfd polled[] = {{burst->fd, POLLIN, 0}, {burst->loop_fd, POLLIN, 0}};
+    void *python = PyGILState_Check() ? PyEval_SaveThread() : NULL;
+    ppoll(polled, 2, &(struct timespec){0, left_ns}, NULL);
+    if (python)
+        PyEval_RestoreThread(python);
+    if (!polled[1].revents)
+        return polled[0].revents == POLLIN;
+    burst->loop_fd = -1;
+    burst->end_ns = now_ns < burst->end_ns ? now_ns : burst->end_ns;
+    return wait_in_burst(burst);
+}
+
+/* Answers requests until the loop has work, or one needs Python. Returns that request like read(2). */
+static ssize_t read_past_burst(int fd, struct fuse_in_header *request, size_t size)
+{
+    struct burst burst = {.fd = fd};
+    int has_begun = tap_prepared.handle != 0;
     ssize_t got;
-    tap_prepared.handle = 0;
-    do {
-        ppoll(&(struct pollfd){fd, POLLIN, 0}, 1, &(struct timespec){0, NEXT_REQUEST_NS}, NULL);
-        got = read_request(fd, request, size);
-        given |= bit = got > 0 ? give(fd, request, &file, given) : 0;
-        if (bit == GAVE_VALUE)
-            unique = request->unique;
-    } while (bit);
-    int error = errno;
-    if (got > 0 && request->opcode == FUSE_RELEASE && ((struct fuse_release_in *)(request + 1))->fh == file.handle)
-        given = 0; /* its progress no longer matters */
-    tap_report(given, unique);
-    errno = error;
+    for (;; has_begun = 1) {
+        got = has_begun && !wait_in_burst(&burst) ? interrupted() : read_request(fd, request, size);
+        if (got < (ssize_t)sizeof *request || !answer(&burst, request))
+            break;
+    }
+    if (has_begun) {
+        int error = errno;
+        tap_prepared.handle = 0;
+        tap_hooks.report(burst.given, burst.read_request, burst.open_count);
+        if (shared)
+            shared->read_at = ledger->end; /* those records are not the work of this request */
+        errno = error;
+    }
     return got;
 }
 
@@ -337,7 +474,7 @@ static ssize_t read_past_prepared(int fd, struct fuse_in_header *request, size_t
 static ssize_t tap_read(int fd, void *request, size_t size, void *userdata)
 {
     (void)userdata;
-    ssize_t got = tap_prepared.handle ? read_past_prepared(fd, request, size) : read_request(fd, request, size);
+    ssize_t got = tap_hooks.offer ? read_past_burst(fd, request, size) : read_request(fd, request, size);
     const struct fuse_in_header *header = request;
     /* EINTR makes libfuse return to its caller, which calls again. EAGAIN, which a non-blocking descriptor gives
      * when a fatal signal has withdrawn the request since poll(2), would end the session. */

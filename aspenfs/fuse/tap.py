@@ -83,7 +83,8 @@ _taker: Any = None  # the library keeps its address
 def reset() -> None:
     """Forgets the previous session's descriptor. Call it before `pyfuse3.init`."""
     _fd.value = -1
-    ctypes.memset(prepared, 0, PREPARED.size)
+    prepared[:] = bytes(len(prepared))
+    hooks.offer = Offer()
 
 
 def check() -> None:
@@ -173,13 +174,26 @@ def send(descriptor: int, unique: int, code: int, payload: bytes = b"") -> None:
         raise OSError(failure, os.strerror(failure))
 
 
-# --- prepared replies: see prepared_reads.py ---
+# --- bursts: see prepared_reads.py ---
 
-PREPARED: Final = struct.Struct("=QQQ QI4x QQQ qqq III IIIIII4x")  # struct prepared, with fuse_attr_out
-Report: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_uint64)
-prepared: Final = (ctypes.c_ubyte * PREPARED.size).in_dll(_library, "tap_prepared")
+Offer: Final = ctypes.CFUNCTYPE(ctypes.c_uint64, ctypes.c_int, ctypes.c_uint64, *[ctypes.c_uint32] * 3)
+IdleNs: Final = ctypes.CFUNCTYPE(ctypes.c_int64)
+Report: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_uint64, ctypes.c_int)
+
+
+class _Hooks(ctypes.Structure):
+    _fields_ = (
+        ("offer", Offer),
+        ("idle_ns", IdleNs),
+        ("report", Report),
+        ("opens", ctypes.c_void_p),
+        ("loop_fd", ctypes.c_int),
+    )
+
+
+hooks: Final = _Hooks.in_dll(_library, "tap_hooks")
+prepared: Final = memoryview((ctypes.c_ubyte * 128).in_dll(_library, "tap_prepared")).cast("B")
 prepared_value: Final = ctypes.c_char_p.in_dll(_library, "tap_prepared_value")
-report: Final = ctypes.c_void_p.in_dll(_library, "tap_report")
 
 
 # --- slots: see slots.py ---

@@ -194,6 +194,12 @@ class WorkerTurns:
             self._skips_wait = self._fd >= 0  # else inherited requests come first
         return self._skips_wait
 
+    def idle_ns(self) -> int:
+        """Returns how long the tap may wait for requests in trio's place, or -1 if it must not wait."""
+        if self._waiter is None or self._closing:
+            return -1
+        return 0 if self._settling else int(self._waiter.idle_s() * 1e9)
+
     def wait_readable(self, fd: int) -> Awaitable[None]:
         self._has_skipped, self._skips_wait = self._skips_wait, False
         if self._has_skipped:
@@ -217,6 +223,7 @@ class WorkerTurns:
         os.set_blocking(fd, False)
         if self.direct:
             self._waiter = IdleWaiter(fd, self._runnable.tasks, self.spin_us, self.no_spin)
+            tap.hooks.loop_fd = self._waiter.loop_fd
             self._watch(watching=True)
 
     def _watch(self, *, watching: bool) -> None:

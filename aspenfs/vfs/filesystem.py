@@ -24,6 +24,7 @@ from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import Name, PathTracker
+from aspenfs.vfs.quick_opens import QuickOpens
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import (
     PAGE_BYTES,
@@ -110,6 +111,7 @@ class FileSystem:
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.values = None if value_host is None else WholeValues(self.inodes, value_host)
+        self.quick_opens = None if self.values is None else QuickOpens(self.values, self.paths, ledger)
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
         self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
@@ -521,6 +523,15 @@ class FileSystem:
         self._number(target)
         return self._keep_handle(tree, inode, target)
 
+    def end_burst(self, open_count: int) -> None:
+        """Makes ordinary open files of the quick opens that are left."""
+        assert self.quick_opens is not None
+        try:
+            for inode, file in self.quick_opens.adopt() if open_count else ():
+                self._keep_handle(self.inodes.locate(inode)[0], inode, file)
+        finally:
+            self.quick_opens.end_burst()
+
     def _number(self, target: OpenFile) -> None:
         target.handle = self.next_handle
         self.next_handle += 1
@@ -688,6 +699,8 @@ class FileSystem:
         `is_behind` means that the state may be older than what the previous daemon has shown. `private` is
         the result of its `hand_over`.
         """
+        if self.quick_opens is not None:
+            self.quick_opens.inherit()
         records = self.inodes.handle_records
         self.next_handle = generation << HANDLE_BITS | 1
         self.directories.take_over(generation, self.next_handle)

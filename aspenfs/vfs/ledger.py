@@ -4,8 +4,9 @@ It is a log in memory that outlives the daemon (docs/dev/design/takeover.md). It
 counts, and named *tables*: dictionaries that log each change, and that a successor finds as they were left.
 Record a change before the reply that depends on it. Never record a secret.
 
-The memory has six words, and then two halves. One half has the log, a sequence of msgpack arrays. When the
-log has grown, its content is written to the other half, and a single store to the word END switches over.
+The memory has six words, the table of `quick_opens.py`, and then two halves. One half has the log, a sequence
+of msgpack arrays. When the log has grown, its content is written to the other half, and a single store to the
+word END switches over.
 """
 
 from array import array
@@ -17,6 +18,7 @@ import msgpack
 FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
 WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
+_QUICK_OPENS_AT: Final = 4096
 GROWTH_BYTES_MIN: Final = 1 << 18  # between two compactions
 _WARM_BYTES: Final = 1 << 20  # of each half stay in memory, which saves page faults
 
@@ -98,7 +100,8 @@ class Ledger:
         `is_waiting(request)` returns whether the kernel still waits for a reply. `discard(start, length)`
         gives a part of the memory back to the system.
         """
-        self._memory, self._discard = memory, discard
+        self._memory, self._discard, self.is_waiting = memory, discard, is_waiting
+        self.quick_opens = memory[_QUICK_OPENS_AT:WORDS_BYTES]
         self._words = memory[: 8 * 6].cast("Q")
         self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
         self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
@@ -122,6 +125,10 @@ class Ledger:
     def prepared_read(self) -> tuple[int, int]:
         """The handle and the request of the last READ that the tap has answered with a whole value."""
         return self._words[_READ_HANDLE], self._words[_READ_REQUEST]
+
+    def mark_replied(self) -> None:
+        """Makes all records count as after a reply. It is for those whose reply the tap has sent already."""
+        self._words[_REPLYING] = self._words[_REPLIED] = self._end
 
     def looked_up(self, inode: int) -> None:
         self._append((_LOOKUP, inode))

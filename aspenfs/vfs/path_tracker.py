@@ -282,6 +282,10 @@ class PathTracker:
 
     # --- calls ---
 
+    def is_settled(self, thread: int) -> bool:
+        """Whether a thread's path is current, provided that this node's state is."""
+        return not self._outdated and thread not in self._threads
+
     def may_refuse(self, tree: Tree, caller: Caller) -> bool:
         """Whether a request has to go through `call`. If not, its path is known to be current."""
         if not tree.checks_paths or self._coherence.alone:

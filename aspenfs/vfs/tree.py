@@ -268,6 +268,16 @@ class ReadGate(Protocol):
         """Waits for changes to the inodes of these listed names. Called after `before_listing`."""
 
 
+class QuickReader(NamedTuple):
+    """Stands for a file that is open for reading, until `open` makes that (`quick_opens.py`)."""
+
+    open: Callable[[], OpenFile]
+    description: Any  # as from `OpenFile.describe`; a few numbers
+    content: bytes = b""  # of a whole value, like the next two
+    origin: int = 0
+    attr: Attr | None = None
+
+
 class Tree:
     """A mountable tree. A subclass overrides what it can do; by default changes are refused with EROFS."""
 
@@ -281,6 +291,7 @@ class Tree:
     # Its requests go to a member, which runs their barriers and checks their paths (`CACHED_PATH`).
     is_remote = False
     writable = False
+    has_quick_readers = False  # it implements `quick_reader`
     has_values = False  # most of its files are whole values (`values/`), so the mount tracks their sizes
     has_keys = False  # they are `KeyFile`s, and it understands O_DRAFT
     # A number means the same inode to the daemon's successor: it is stored or fixed, or `adopt` restores it.
@@ -311,6 +322,12 @@ class Tree:
 
     async def prepare_listing(self, ino: int) -> None:
         """Waits until a directory's names can be listed. Called before `list_names`, which cannot suspend."""
+
+    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
+        """Describes a read-only `open` that needs only a current store, and whose release would leave no
+        trace. Returns None for any other, such as one that checks a right or is audited.
+        """
+        return None
 
     def is_current(self) -> bool:
         """Whether this node is known to have applied every change that has returned on any node."""

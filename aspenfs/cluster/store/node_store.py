@@ -366,10 +366,10 @@ class NodeStore:
             await self.consensus.read_index(inodes)
         return self.engine.revision
 
-    def try_barrier(self) -> bool:
-        """Passes a barrier if that needs no waiting, and returns whether it did."""
+    def try_barrier(self, inodes: Collection[int] | None = None) -> bool:
+        """Passes a barrier for all rows, and returns True, if that needs no waiting. `inodes` are read."""
         if is_current := self.is_current(REVISION):
-            self._replica.keep_lease()
+            self._replica.keep_lease(inodes)
         return is_current
 
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:

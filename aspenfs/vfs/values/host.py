@@ -1,6 +1,6 @@
 """What whole values need from the daemon: tasks, time, and facts about its kernel and its store."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple, Protocol, TypeVar
 
 from aspenfs.seams import Clock
@@ -25,3 +25,4 @@ class ValueHost(NamedTuple):
     device: Callable[[], int | None]  # the mount's minor number
     sees_locks: bool  # otherwise the kernel keeps locks to itself
     maps_direct_io: bool  # a file with direct I/O can have a shared mapping
+    try_barrier: Callable[[Collection[int] | None], bool] | None = None  # passes one if that needs no waiting

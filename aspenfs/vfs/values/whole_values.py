@@ -80,6 +80,24 @@ class WholeValues:
         handle.record()
         return handle
 
+    def is_undisputed(self, inode: int, size: int) -> bool:
+        """Whether a new reader of the stored value, which has this size, has nothing to wait for."""
+        if inode in self.views or self.storing_late or not self.admits_readers:
+            return False
+        is_certain = self._sizes.is_certain  # most sizes need no clock, whose use starts a task
+        return is_certain(inode, size, 1) or is_certain(inode, size, self.host.clock.monotonic_ns())
+
+    def adopt_reader(
+        self, inode: int, target: ValueFile, value: Value, flags: int, thread: int, uid: int
+    ) -> ValueHandle:
+        """Returns the open file of a reader that the kernel has got while its value `is_undisputed`."""
+        now_ns = self.host.clock.monotonic_ns()
+        handle = self._new_handle(inode, target, flags, thread, uid, now_ns)
+        handle.is_opened_here = True
+        self._add_reader(handle, value, now_ns)
+        handle.record()
+        return handle
+
     def _new_handle(
         self, inode: int, target: ValueFile, flags: int, thread: int, uid: int, now_ns: int
     ) -> ValueHandle:
@@ -289,6 +307,10 @@ class WholeValues:
         """Whether some reader has a claim, or is about to get one."""
         handles = (one for view in self.views.values() for one in view.handles)
         return bool(self._readers_opening) or any(one.claims and not one.writes for one in handles)
+
+    def record_reader(self, fh: int, reader: Reader, flags: int, thread: int, uid: int) -> None:
+        """Records the reader of a key for `reopen`, if the previous daemon has had no object for it."""
+        self._records[fh] = flags, thread, uid, None, reader.describe(is_key=True, in_full=True), None
 
     def reopen(self, inode: int, target: OpenFile) -> OpenFile:
         """Returns the kernel's open file for one that a tree has reopened. Release 0.3.0 kept no drafts and

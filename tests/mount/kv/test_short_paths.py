@@ -19,21 +19,22 @@ def client(mount):
         yield client
 
 
-def test_a_reader_that_was_served_at_once_sees_the_next_value_and_edit(mount, client):
+@pytest.mark.parametrize("old", [b"one", b"one" * 2000], ids=["quick open", "prepared replies"])
+def test_a_reader_that_was_served_at_once_sees_the_next_value_and_edit(mount, client, old):
     for number in range(ROUNDS):
-        client.put(name := f"short-{number}", b"one")
+        client.put(name := f"short-{len(old)}-{number}", old)
         expected = (path := mount.mountpoint / "kv" / name).stat()
         path.read_bytes()  # after which the kernel needs a GETATTR
         descriptor = os.open(path, os.O_RDONLY)
         try:
-            seen, value, end = os.fstat(descriptor), os.read(descriptor, 99), os.read(descriptor, 99)
-            assert (seen.__reduce__(), value, end) == (expected.__reduce__(), b"one", b"")
+            seen, value, end = os.fstat(descriptor), os.read(descriptor, 9999), os.read(descriptor, 99)
+            assert (seen.__reduce__(), value, end) == (expected.__reduce__(), old, b"")
             if number % 2:
                 client.put(name, b"three")
                 assert os.pread(descriptor, 99, 0) == b"three"
             else:
                 with path.open("r+b") as file:
-                    file.write(b"ONE more")
+                    file.write(old.upper() + b" more")
                 assert os.read(descriptor, 99) == b" more"
         finally:
             os.close(descriptor)

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 from tests.support.mount.mounting import ROOT, Mount
@@ -13,7 +14,7 @@ from tests.support.waiting import wait_for
 def test_a_successor_knows_of_a_read_that_the_tap_has_answered(unforked):
     with closing(Mount()) as mount, ExitStack() as stack:
         mount.environment["PYTHONPATH"] = f"{Path(__file__).with_name('crashing')}:{ROOT}"
-        mount.start().aspen("kv", "put", "key", "old")
+        mount.start().aspen("kv", "put", "key", (old := b"old" * 2000).decode())  # too large for a quick open
         (fault := mount.base / "fault").write_text("whole_read before")
         opened = []
 
@@ -21,7 +22,7 @@ def test_a_successor_knows_of_a_read_that_the_tap_has_answered(unforked):
             stack.close()
             opened.append(os.open(mount.mountpoint / "kv/key", os.O_RDONLY))
             stack.callback(os.close, opened[-1])
-            assert os.read(opened[-1], 99) == b"old"
+            assert os.read(opened[-1], 9999) == old
             os.statvfs(mount.mountpoint)
             return not fault.exists()
 
@@ -29,3 +30,26 @@ def test_a_successor_knows_of_a_read_that_the_tap_has_answered(unforked):
         mount.await_successor()
         mount.aspen("kv", "put", "key", "newer")
         assert os.pread(opened[-1], 99, 0) == b"newer"
+
+
+@long_only
+def test_a_successor_inherits_the_files_that_the_tap_has_opened(unforked):
+    with closing(Mount()) as mount, ExitStack() as stack:
+        mount.environment["PYTHONPATH"] = f"{Path(__file__).with_name('crashing')}:{ROOT}"
+        mount.start()
+        fault, opened = mount.base / "fault", []
+
+        def has_crashed(path):
+            stack.close()
+            opened.append(stack.enter_context(path.open("rb")))
+            os.statvfs(mount.mountpoint)
+            return not fault.exists()
+
+        for path in (mount.mountpoint / "kv/key", mount.mountpoint / "files/file"):
+            path.write_bytes(b"old")
+            mount.aspen("sync")
+            fault.write_text("quick_open before")
+            assert wait_for(partial(has_crashed, path), 60)
+            mount.await_successor()
+            path.unlink()
+            assert opened[-1].read() == b"old"

@@ -54,6 +54,7 @@ from aspenfs.vfs.tree import (
     FALLOC_ZERO_RANGE,
     Caller,
     OpenFile,
+    QuickReader,
     Usage,
     is_write_back,
     must_append_whole,
@@ -133,6 +134,13 @@ class OpenFiles:
             self.released(handle)
             raise
         return handle
+
+    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
+        record = self.store.get(layout.inode_key(ino))
+        if record is None or record[0].startswith(_NO_NAME) or ino in self.names.deleting:
+            return None
+        description = flags, uid != 0, self.gate.error_count, self.locks.times_lost, False
+        return QuickReader(lambda: self.new_handle(ino, flags, _Opener(uid)), description)
 
     async def truncate(self, ino: int, size: int, caller: Caller, fence: Fence) -> layout.Inode:
         """Sets a file's size, then removes its privileges. Returns the inode as it was between the

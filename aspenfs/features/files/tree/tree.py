@@ -38,7 +38,7 @@ from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_create_race, check_owner, check_setattr, in_group, maker_of
-from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Step, Tree, Usage
+from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, QuickReader, SetAttr, Step, Tree, Usage
 
 INODES_MAX: Final = (1 << 48) - 1
 _OWNER: Final = ("uid", "gid")
@@ -93,6 +93,7 @@ class FilesTree(Tree):
     """The `Tree` of files/, the POSIX file system. `usage` returns the size and free space of the disk."""
 
     name = "files"
+    has_quick_readers = True
     root = layout.ROOT
     keyspaces = (layout.INODE_PREFIX[:2],)
     writable = checks_paths = keeps_numbers = True
@@ -182,6 +183,11 @@ class FilesTree(Tree):
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self.removers.note_writer(ino, caller)
         return await self.open_files.open(ino, flags, caller)
+
+    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
+        if self.volume.delegations.has_nowsync_peers():
+            return None
+        return self.open_files.quick_reader(ino, flags, uid)
 
     def open_directory(self, ino: int, description: Any = None) -> OpenFile:
         directory = ErrorReportingFile(self.gate, ino)

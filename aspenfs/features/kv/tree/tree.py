@@ -42,6 +42,7 @@ from aspenfs.vfs.tree import (
     Caller,
     Invalidation,
     OpenFile,
+    QuickReader,
     SetAttr,
     Tree,
     Usage,
@@ -59,7 +60,7 @@ class KVTree(Tree):
     name = "kv"
     root = ROOT
     keyspaces = (KEYS, MARKERS)
-    writable = checks_paths = keeps_numbers = has_values = has_keys = True
+    writable = checks_paths = keeps_numbers = has_values = has_keys = has_quick_readers = True
 
     def __init__(
         self,
@@ -136,6 +137,15 @@ class KVTree(Tree):
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         found = self.space.file(ino)
         return await self._open(found, flags, caller)
+
+    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
+        space, inode = self.space, self.space.file(ino)
+        if inode.symlink or (record := space.record(inode)) is None:
+            return None
+        description = flags, 0 if space.locks is None else space.locks.times_lost
+        origin, attr = attributes.origin_of(record), space.file_attr(inode, record)
+        opening = partial(KVFile, space, inode, flags, self.mount)
+        return QuickReader(opening, description, record.value, origin, attr)
 
     async def _open(self, inode: FileInode, flags: int, caller: Caller) -> OpenFile:
         if inode.symlink:

@@ -4,6 +4,7 @@ The file `fault` beside the state directory has the words WHERE HOW [TIMES]. WHE
 `Operations`, or `start`. HOW is `before` or `after` (SIGKILL before the method, or between it and its reply),
 `bug` (an exception outside the handler), `wait` (no reply) or `hang`. Each time counts TIMES down.
 WHERE can also be `whole_read`: after the tap has given a prepared value, and before Python learns of it.
+With `quick_open` it fails while only the tap knows of an open file.
 """
 
 import os
@@ -14,8 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 
 
+def _path() -> Path:
+    return Path(os.environ["ASPEN_STATE_DIR"]).with_name("fault")
+
+
 def _fault(where: str) -> str:
-    path = Path(os.environ["ASPEN_STATE_DIR"]).with_name("fault")
+    path = _path()
     with suppress(FileNotFoundError, ValueError):  # a RELEASE can arrive while the file is still empty
         wanted, how, *times = path.read_text().split()
         if wanted == where:
@@ -36,6 +41,8 @@ def _patch() -> None:
 
     from aspenfs.daemon import node
     from aspenfs.fuse.operations import Operations
+    from aspenfs.vfs.filesystem import FileSystem
+    from aspenfs.vfs.quick_opens import QuickOpens
     from aspenfs.vfs.values.handle import ValueHandle
 
     def wrap(name: str) -> None:
@@ -66,6 +73,20 @@ def _patch() -> None:
         note_whole_read(*arguments, **named)
 
     ValueHandle.note_whole_read = faulty_note
+    offer, end_burst = QuickOpens.offer, FileSystem.end_burst
+
+    def careful_offer(*arguments):
+        with suppress(FileNotFoundError):
+            if _path().read_text().startswith(("open ", "release ")):  # the tap would bypass these
+                return False
+        return offer(*arguments)
+
+    def faulty_end(filesystem, open_count):
+        if open_count and (how := _fault("quick_open")):
+            _fail(how)
+        end_burst(filesystem, open_count)
+
+    QuickOpens.offer, FileSystem.end_burst = careful_offer, faulty_end
     run = node.Node.run
 
     async def faulty_run(*arguments):

@@ -1,0 +1,126 @@
+"""When a quick open is refused, and what becomes of one that stays open. The tests play `fuse/tap.c`."""
+
+import os
+import struct
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.state_machine.types import put
+from aspenfs.vfs.coherence import STRICT
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
+from aspenfs.vfs.quick_opens import VALUE_BYTES_MAX
+from aspenfs.vfs.values.host import ValueHost
+from tests.support.trees.subject import ROOT, run
+
+HANDLE, OPEN_REQUEST = 77, 10
+
+
+class Daemon:
+    has_lease = True
+
+    def __init__(self, kv):
+        self.kv, self.memory, self.waiting = kv, memoryview(bytearray(WORDS_BYTES + (1 << 20))), set()
+        self.start()
+
+    def start(self):
+        store, clock, tasks = self.kv.store, self.kv.clock, SimpleNamespace(event=trio.Event)
+        host = ValueHost(tasks, clock, None, bool, int, True, True, lambda _: self.has_lease)
+        self.ledger = Ledger(self.memory, self.waiting.__contains__, lambda *_: None)
+        makers = [lambda mount: KVTree(store, clock, mount=mount)]
+        self.fs = FileSystem(makers, 1, ledger=self.ledger, value_host=host)
+
+    def crash(self):
+        self.start()
+        self.fs.take_over(1, is_behind=False)
+
+    async def put(self, value):
+        await self.kv.store.txn([], [put(b"k/key", value)])
+
+    async def with_key(self, value=b"old"):
+        await self.put(value)
+        self.inode = (await self.fs.lookup((await self.fs.lookup(ROOT_INODE, b"kv"))[0], b"key"))[0]
+        self.ledger.mark_replied()
+        return self
+
+    def offers(self):
+        return self.fs.quick_opens.offer(0, self.inode, os.O_RDONLY, ROOT.pid, 0)
+
+    def open(self, read_request=0):
+        assert self.offers()
+        struct.pack_into("=QQ16xQ", self.fs.quick_opens.table, 0, OPEN_REQUEST, read_request, HANDLE)
+
+
+OBSTACLES = {
+    "strict mode": lambda one: setattr(one.fs.coherence, "mode", STRICT),
+    "a refused path": lambda one: one.fs.paths.note_refused(ROOT),
+    "a lookup without a quorum": lambda one: one.fs.inodes.doubtful.add(one.inode),
+    "an invalidation": lambda one: setattr(one.fs.coherence.kernel, "is_pending", bool),
+    "a lock": lambda one: setattr(one.fs.inodes.locate(one.inode)[0], "may_have_locks", bool),
+    "a handover": lambda one: setattr(one.fs.values, "admits_readers", False),
+    "another size": lambda one: one.put(b"longer"),
+    "a writer": lambda one: one.fs.open(one.inode, os.O_WRONLY, ROOT),
+}
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_an_open_that_may_have_to_wait_takes_the_ordinary_way(obstacle):
+    async def test(kv):
+        daemon = await Daemon(kv).with_key()
+        assert daemon.offers()
+        daemon.fs.end_burst(0)
+        if step := OBSTACLES[obstacle](daemon):
+            await step
+        assert not daemon.offers()
+
+    run(test)
+
+
+def test_a_lease_can_expire_within_a_burst():
+    async def test(kv):
+        daemon = await Daemon(kv).with_key()
+        assert daemon.offers()
+        daemon.has_lease = False
+        assert not daemon.offers()
+
+    run(test)
+
+
+@pytest.mark.parametrize("size", [0, VALUE_BYTES_MAX, VALUE_BYTES_MAX + 1])
+def test_an_empty_or_large_value_takes_the_ordinary_way(size):
+    async def test(kv):
+        assert (await Daemon(kv).with_key(bytes(size))).offers() == (size == VALUE_BYTES_MAX)
+
+    run(test)
+
+
+@pytest.mark.parametrize("events", ["end", "crash", "end crash", "crash crash"])
+@pytest.mark.parametrize(("read_request", "expected"), [(0, b"old"), (12, b"newer")])
+def test_a_reader_keeps_its_value_until_it_begins_again(events, read_request, expected):
+    async def test(kv):
+        daemon = await Daemon(kv).with_key()
+        daemon.open(read_request)
+        for event in events.split():
+            daemon.crash() if event == "crash" else daemon.fs.end_burst(1)
+        await daemon.put(b"newer")
+        assert await daemon.fs.file(HANDLE).read(0, 99) == expected
+        await daemon.fs.release(HANDLE)
+        daemon.crash()
+        assert not daemon.fs.handles
+
+    run(test)
+
+
+def test_a_successor_drops_an_open_that_was_not_answered():
+    async def test(kv):
+        daemon = await Daemon(kv).with_key()
+        daemon.open()
+        daemon.waiting.add(OPEN_REQUEST)
+        daemon.crash()
+        assert not daemon.fs.handles
+
+    run(test)
