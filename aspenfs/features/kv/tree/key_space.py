@@ -119,6 +119,9 @@ class KeySpace:
         # Opening, fstat(2) and each read of a file need its record, so the last one is kept.
         self._last_record: tuple[object, Record | None] = None, None
         self._last_attr: tuple[Record, Attr] | None = None
+        # The files of the last step of a listing, for the lookups that follow it: by name, key and record.
+        self.listed: dict[bytes, tuple[bytes, Record]] = {}
+        self.listed_at = 0, 0, 0  # the directory, `changes` and the revision for which they hold
 
     # --- inodes ---
 

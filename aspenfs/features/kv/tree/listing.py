@@ -8,6 +8,7 @@ listed exactly once, whatever happens to it or its neighbours.
 
 from collections.abc import Iterator
 
+from aspenfs.features.kv.tree.attributes import is_symlink
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, MeteredRows, components
 from aspenfs.limits import MIB, NAME_BYTES_MAX
@@ -84,9 +85,12 @@ def list_names(
         behind = (b"", _VALUE)
     if len(names) < limit:
         rows = MeteredRows(space.store)
-        for position, _ in entries(space, directory, behind, rows):
+        space.listed, space.listed_at = {}, (directory.ino, space.changes, space.store.revision)
+        for position, record in entries(space, directory, behind, rows):
             raw, stage = behind = position
             names.append(escape(raw) + CONTINUED if stage == _CONTINUED else escape(raw))
+            if raw and record is not None and not is_symlink(record):
+                space.listed[names[-1]] = KEYS + directory.prefix + raw, record
             if len(names) == limit or rows.passed_bytes > STEP_BYTES:
                 return names, behind
     return names, behind if len(names) == limit else None

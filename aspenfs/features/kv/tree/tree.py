@@ -91,6 +91,9 @@ class KVTree(Tree):
 
     async def lookup(self, parent: int, name: bytes, *, loads: bool = True) -> Attr:
         space = self.space
+        if space.listed_at == (parent, space.changes, space.store.revision) and name in space.listed:
+            key, record = space.listed[name]
+            return space.file_attr(space.inodes.file(key, record), record)
         found = namespace.resolve(space, space.directory(parent), name, loads=loads)
         if found is None:
             if (new := provisional.find(space, space.directory(parent), name)) is None:
@@ -110,6 +113,9 @@ class KVTree(Tree):
             except errors.NotFound:
                 found.append(None)
         return found
+
+    def is_current(self) -> bool:
+        return self.space.store.is_current()
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
         found = namespace.resolve(self.space, self.space.directory(parent), name)

@@ -152,3 +152,14 @@ def test_a_step_of_a_listing_is_bounded_by_the_sizes_of_the_values() -> None:
         assert sorted(name for name, _ in await at.after(at.tree.root, 0, 512)) == keys
 
     trio.run(main)
+
+
+def test_a_lookup_after_a_listing_sees_a_later_change() -> None:
+    async def test(kv: KVSetup) -> None:
+        await kv.store.txn([], [put(b"k/key", b"old")])
+        assert kv.tree.list_names(kv.tree.root, None, 9)[0] == [b"key"]
+        assert (await kv.tree.lookup(kv.tree.root, b"key")).size == 3
+        await kv.store.txn([], [put(b"k/key", b"longer")])
+        assert (await kv.tree.lookup(kv.tree.root, b"key")).size == 6
+
+    run(test)
