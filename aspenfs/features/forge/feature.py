@@ -112,7 +112,9 @@ def _check(state: Scannable) -> list[Problem]:
 def _figures(tree: ForgeTree) -> Mapping[str, int]:
     from aspenfs.features.forge.core.consistency_check import figures
 
-    return figures(tree.forge.store)
+    forge = tree.forge
+    forge.figures = forge.figures or figures(forge.store)
+    return forge.figures
 
 
 def _events(resources: Resources, tree: ForgeTree) -> EventDecoder:

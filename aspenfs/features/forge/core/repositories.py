@@ -35,6 +35,7 @@ from aspenfs.state_machine.types import (
     Compare,
     Event,
     Operation,
+    Record,
     absent,
     compare_value,
     delete,
@@ -48,6 +49,7 @@ from aspenfs.state_machine.types import (
 LEVEL: Final = levels.FIRST + 1
 SWEPT_ROWS: Final = 200  # by one transaction
 ABANDONED_NS: Final = 300 * 1_000_000_000  # after the last transaction of an unfinished copy
+_SETTINGS_A_STEP: Final = 64  # that a sweep decodes before other tasks run
 NAMES_A_STEP: Final = 512  # some 3 ms
 
 
@@ -76,6 +78,7 @@ class Forge:
         self._open: dict[bytes, Repository] = {}
         self._snapshot = snapshot
         self.names_version = 0  # changes whenever `names` may
+        self.figures: dict[str, int] = {}  # kept for the status, until a name or a count changes
         self.with_new_packs: set[bytes] = set()  # the ids of repositories; the maintenance takes them out
         self.waiting = WaitingIndex(store, self.by_id, chunks.yield_to_loop)
 
@@ -99,6 +102,8 @@ class Forge:
             key = event.key
             if key.startswith(rows.KEYSPACE):
                 self.waiting.note(key)
+                if key.startswith((rows.NAME, rows.COUNTS)):
+                    self.figures = {}
                 if key[:3] == rows.NAME:
                     self.names_version += 1
                 elif key[:3] == rows.PACK and event.previous is None:
@@ -116,6 +121,7 @@ class Forge:
         holds.
         """
         self.waiting.forget()
+        self.figures = {}
         self.names_version += 1
         held = WeakValueDictionary(self._open)
         self._open.clear()
@@ -360,7 +366,14 @@ class Forge:
         A copy from a snapshot has no name until it is complete. Each of its transactions compares its
         settings, and puts the time into them.
         """
-        for key, record in self.store.range(rows.SETTINGS, prefix_end(rows.SETTINGS)):
+        start = rows.SETTINGS
+        while page := self.store.range(start, prefix_end(rows.SETTINGS), limit=_SETTINGS_A_STEP):
+            await self._sweep_deleted(page)
+            await self.chunks.yield_to_loop()
+            start = page[-1][0] + b"\0"
+
+    async def _sweep_deleted(self, page: Sequence[tuple[bytes, Record]]) -> None:
+        for key, record in page:
             settings = read_settings(record.value)
             if not settings.name:
                 if abs(self.clock.time_ns() - settings.created_ns) < ABANDONED_NS:

@@ -12,6 +12,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore
+from aspenfs.features.forge.feature import _figures
 from aspenfs.features.forge.service import maintenance, mirrors
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.mirrors import Mirror
@@ -152,3 +153,13 @@ def test_a_spool_on_a_full_disk_keeps_its_bytes_and_no_descriptor(
         spool.write(4, bytes(MEMORY_BYTES_MAX))
     assert spool.read(0, 10) == b"kept"
     assert Path(f"/proc/self/fd/{write.call_args.args[0]}").resolve().parent != tmp_path
+
+
+@in_team
+async def test_the_figures_are_counted_again_only_after_a_change(team):
+    tree = SimpleNamespace(forge=team.forge)
+    assert _figures(tree) is _figures(tree)
+    await team.forge.create("second", ADMIN)
+    assert _figures(tree)["repositories"] == 2
+    await team.tracker.open_issue(ADMIN, "title", "body")
+    assert _figures(tree)["open_issues"] == 1
