@@ -16,7 +16,7 @@ from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median_ratio, new_samples, report
 from tools.harness.fixtures import connect, new_cluster
 
-QUICK = "--nodes 1 --seconds 0.1"
+QUICK = "--nodes 1 --streams 1 --seconds 0.1"
 
 
 def start(nodes: int, source: Path, streams: int) -> int:
@@ -41,7 +41,7 @@ def open_streams(node: Node, numbers: range) -> None:
     for number in numbers:
         stream = http.connect(http.Way("", str(node.state / "http.sock"), ""))
         CLEANUP.callback(stream.close)
-        headers = {"X-Vault-Token": made["auth"]["client_token"]}
+        headers = {"X-Vault-Token": made.result["auth"]["client_token"]}
         stream.request("GET", f"/api/v1/events?prefix=kv/{number}/", headers=headers)
         if (answer := CLEANUP.enter_context(stream.getresponse())).status != 200:
             raise SystemExit(f"stream {number} was refused: {answer.read().decode()}")
