@@ -47,11 +47,11 @@ def figures(store: Store) -> dict[str, int]:
     """
     try:
         counts = [record for _, record in store.range(rows.COUNTS, prefix_end(rows.COUNTS))]
-        names = store.range(rows.NAME, prefix_end(rows.NAME), keys_only=True)
+        repositories = sum(1 for _ in store.scan(rows.NAME, prefix_end(rows.NAME)))
     except errors.AspenError:
         return {}
     return {
-        "repositories": len(names),
+        "repositories": repositories,
         "open_issues": sum(rows.counter(record, listing_of(ISSUE, OPEN)) for record in counts),
         "open_patches": sum(rows.counter(record, listing_of(PATCH, OPEN)) for record in counts),
     }
