@@ -18,7 +18,8 @@ class EventDecoder(NamedTuple):
     events can skip it. `forget` frees its caches when nobody reads events.
 
     `shows` returns whether a local user, who follows a prefix of subjects, may see one of its events. Without
-    it, only root and the daemon's user see them.
+    it, only root and the daemon's user see them. `check_start` raises Compacted if that user cannot follow
+    the prefix from a revision on.
     """
 
     rows: tuple[bytes, ...]
@@ -27,3 +28,4 @@ class EventDecoder(NamedTuple):
     decode: Callable[[JournalEntry], Awaitable[Sequence[StreamEvent]]]
     forget: Callable[[], None] = lambda: None
     shows: Callable[[LocalUser, str, StreamEvent], bool] | None = None
+    check_start: Callable[[LocalUser, str, int], Awaitable[None]] | None = None

@@ -175,6 +175,12 @@ class EventStream:
             for one in self._decoders
         )
 
+    async def check_user_start(self, user: LocalUser, selection: EventSelection, revision: int) -> None:
+        """Raises Compacted if a local user cannot follow `selection` from `revision` on."""
+        for decoder in self._needed(selection):
+            if decoder.check_start is not None:
+                await decoder.check_start(user, selection.prefix, revision)
+
     def _needed(self, selection: EventSelection) -> list[EventDecoder]:
         return [one for one in self._decoders if selection.may_match(one.types, one.subjects)]
 

@@ -84,6 +84,7 @@ class UserEventSource:
 
     async def wait(self, position: Cursor) -> Cursor:
         start = position
+        await self._stream.check_user_start(self._user, self._wanted, start[0])
         while position == start:
             with trio.move_on_after(CONTROL_PROGRESS_SECONDS):
                 while True:
@@ -98,6 +99,7 @@ class UserEventSource:
 
     async def read(self, position: Cursor) -> list[tuple[object, Cursor]]:
         start = StreamPosition(*position)
+        await self._stream.check_user_start(self._user, self._wanted, start.revision)
         shown = self._shown(await self._source.page(start))
         return [(item(event.following, event), event.following) for event in shown] or [(item(start), start)]
 

@@ -51,9 +51,13 @@ def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:
 
 def _events(resources: Resources, tree: KVTree) -> EventDecoder:
     from aspenfs.events.core.kv_events import DECODER
-    from aspenfs.features.kv.service.user_rpc import shows_event
+    from aspenfs.features.kv.service.user_rpc import check_event_start, shows_event
 
-    return DECODER if tree.rights is None else DECODER._replace(shows=partial(shows_event, tree.rights))
+    if (rights := tree.rights) is None:
+        return DECODER
+    return DECODER._replace(
+        shows=partial(shows_event, rights), check_start=partial(check_event_start, rights)
+    )
 
 
 def _rights(resources: Resources, tree: KVTree) -> ResourceRights:

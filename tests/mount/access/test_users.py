@@ -192,6 +192,39 @@ def test_watches_and_history_show_nothing_closed_even_after_its_removal(mount):
         user.close()
 
 
+def test_compacted_does_not_tell_which_keys_a_removed_directory_had(mount):
+    closed = mount.mountpoint / "kv" / "closed"
+    with connect(mount, 0) as root, connect(mount, 0) as journal:
+        next(journal.events("", [], None))
+        make(closed, 0o700)
+        old = put(root, b"closed/name")
+        (closed / "name").unlink()
+        closed.rmdir()
+        mount.restart()
+        put(root, b"closed/other")
+        put(root, b"later/key")
+
+    def by_range(user, prefix):
+        return listed(user, prefix, revision=old)
+
+    def by_end(user, prefix):
+        return list(user.range(b"a", b"closed/z" if prefix.endswith(b"n") else b"closed/b", revision=old))
+
+    def by_watch(user, prefix):
+        return any(events for _, events in user.watch(prefix, prefix_end(prefix), from_revision=old))
+
+    def by_events(user, prefix):
+        return any(item["events"] for item in user.events("kv/" + prefix.decode(), [], [old, 0]))
+
+    ways = by_range, by_end, by_watch, by_events
+    for read, guess in itertools.product(ways, (b"closed/n", b"closed/o")):
+        with connect(mount, NOBODY) as user, pytest.raises(errors.Compacted):
+            read(user, guess)
+    for read, wanted in ((by_range, []), (by_watch, True), (by_events, True)):
+        with connect(mount, NOBODY) as user:
+            assert read(user, b"later/k") == wanted
+
+
 def test_follower_has_what_its_user_can_list_after_each_change_of_rights(mount):
     directory, seen = mount.mountpoint / "kv" / "followed", queue.SimpleQueue()
     make(directory, 0o755)

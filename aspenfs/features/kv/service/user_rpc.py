@@ -33,6 +33,7 @@ from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.types import Batch, Compare, Operation, TxnResult
 from aspenfs.text import from_json_bytes
+from aspenfs.vfs.values.paths import place_of
 
 _DELETE_KEYS: Final = 32  # in one step of a deletion by prefix
 _EVENTS_PER_TURN: Final = 256  # that a watch judges before other tasks run
@@ -86,6 +87,33 @@ def shows_event(rights: KeyRights, user: LocalUser, prefix: str, event: StreamEv
     return record is not None and judge.reads(key, record.attributes, revision)
 
 
+async def check_event_start(rights: KeyRights, user: LocalUser, prefix: str, first: int) -> None:
+    """Does `_check_changes` for a user who follows the subjects with `prefix`."""
+    if first > rights.known_from or not prefix.startswith("kv/"):
+        return
+    start = prefix.removeprefix("kv/").encode()
+    if b"\\x" in place_of(start)[0]:  # an escape can stand for several directories
+        raise errors.Compacted(rights.known_from + 1)
+    await _check_changes(rights, partial(UserAccess, rights, user, (start, types.prefix_end(start))), first)
+
+
+async def _check_changes(rights: KeyRights, access: Callable[[], UserAccess], first: int) -> None:
+    """Raises Compacted if a watch from revision `first` covers a part of a directory, and would raise it for
+    the whole one. The first change decides, because a directory that is known stays so.
+    """
+    if first > rights.known_from:
+        return
+    for prefix in list(access().unknown_directories(first - 1)):
+        base, batch = KEYS + prefix, None
+        changes = rights.space.store.watch(base, types.prefix_end(base), from_revision=first)
+        async with aclosing(changes):
+            last = min(rights.known_from, await rights.space.store.committed(0))
+            while changes.next_revision <= last and (batch := changes.poll()) is None:
+                await trio.lowlevel.checkpoint()
+        if batch and not rights.is_known(prefix, batch.revision - any(one.previous for one in batch.events)):
+            raise errors.Compacted(rights.known_from + 1)
+
+
 class _Enough(Exception):
     """A listing has found a readable key beyond its limit."""
 
@@ -106,12 +134,20 @@ class _UserKeys:
         access().require_range(keys[0])
         return access
 
+    def _check_past(self, judge: UserAccess, revision: int) -> None:
+        """Raises Compacted if a range covers a part of a directory, and would raise it for the whole one."""
+        for prefix in judge.unknown_directories(revision):
+            base = KEYS + prefix
+            if self._store.page(base, types.prefix_end(base), 1, revision=revision, keys_only=True).rows:
+                raise errors.Compacted(self._rights.known_from + 1)
+
     async def range(self, call: Call) -> Any:
         access, limit = await self._open_range(call), rpc.int_param(call.params, "limit", 0)
         result = {"revision": 0, "count": 0, "more": True, "snapshot": True}
 
         async def send(item: Any) -> None:
             judge, revision = access(), item["revision"]
+            self._check_past(judge, revision)
             shown = [one for one in item["records"] if judge.reads(one[0], one[7], max(revision, one[4]))]
             page = shown[: limit - result["count"]] if limit else shown
             result.update(revision=revision, count=result["count"] + len(page))
@@ -122,6 +158,7 @@ class _UserKeys:
 
         with suppress(_Enough):
             whole = await self._keys.range(call.changed({**call.params, "limit": 0}, send))
+            self._check_past(access(), whole["revision"])
             return whole | {"count": result["count"]}
         return result
 
@@ -248,6 +285,7 @@ class _ReadableChanges:
         return False
 
     async def wait(self, position: Cursor) -> Cursor:
+        await _check_changes(self._rights, self._access, position[0])
         if position[1]:
             return position
         unchecked = position[0]
@@ -278,6 +316,7 @@ class _ReadableChanges:
         return None
 
     async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
+        await _check_changes(self._rights, self._access, position[0])
         return self._items(*position)
 
     def _items(self, first: int, passed: int) -> Iterator[tuple[object, Cursor]]:

@@ -7,6 +7,7 @@ no ACLs. A disabled identity and a `deny` on keys/ come first.
 Markers have no history, so the node remembers the last 10,000 changes of directories' modes and owners. A
 version of a key is shown if its path was open then, and is open now. Before the remembered changes, a
 directory that already existed is judged by its oldest known mode; for any other the answer is `Compacted`.
+That answer is the same for each part of such a directory, or a search by halving would find its keys' names.
 """
 
 import os
@@ -108,15 +109,20 @@ class KeyRights:
             found = marker
         return found
 
-    def require_known(self, prefix: bytes, revision: int) -> None:
-        """Raises Compacted if a directory may have been removed between `revision` and the known past."""
+    @property
+    def known_from(self) -> int:
+        """The revision after which all changes of directories are remembered."""
+        return self._known_from
+
+    def is_known(self, prefix: bytes, revision: int) -> bool:
+        """Whether a directory cannot have been removed between `revision` and the known past."""
         if revision >= self._known_from or not prefix:
-            return
+            return True
         marker, base = self.marker_at(prefix, revision), KEYS + prefix
-        if marker is None or marker.create_revision > revision:
-            keys = self.space.store.range(base, prefix_end(base), limit=_WITNESSES_MAX, keys_only=True)
-            if all(record.create_revision > revision for _, record in keys):
-                raise errors.Compacted(self._known_from + 1)
+        if marker is not None and marker.create_revision <= revision:
+            return True
+        keys = self.space.store.range(base, prefix_end(base), limit=_WITNESSES_MAX, keys_only=True)
+        return any(record.create_revision <= revision for _, record in keys)
 
 
 class UserAccess:
@@ -136,6 +142,7 @@ class UserAccess:
     ) -> None:
         self._rights, self._view, self._space, self._user = rights, rights.view, rights.space, user
         self._named = None if keys is None else _named_directory(*keys)
+        self._keys = keys or (b"", b"")
         self._verdicts: dict[tuple[bytes, int], bool] = {}
         self.subject = subject or rights.subjects(user.uid, user.gid)
         if keys is not None:
@@ -218,6 +225,21 @@ class UserAccess:
         elif not self._enters(self._named, 0):
             self._by_modes(self._named, SecretsOperation.LIST, "list", False).require()
 
+    def unknown_directories(self, revision: int) -> Iterator[bytes]:
+        """Yields the directories that the request covers only in part, and whose keys of `revision` would
+        raise Compacted. The caller must raise it for their other keys too.
+        """
+        if revision >= self._rights.known_from:
+            return
+        start, end = self._keys
+        above = {level.directory for bound in self._keys for level in levels(place_of(bound)[0])}
+        for prefix in sorted(above - {end}):
+            if prefix < start or b"" < end < prefix_end(prefix):
+                try:
+                    self._enters(prefix, max(revision, 1))
+                except errors.Compacted:
+                    yield prefix
+
     def require_read(self, key: bytes) -> Record | None:
         """Returns a key's record, or None if it is absent. Raises AccessDenied."""
         record = self._space.store.get(KEYS + key)
@@ -262,9 +284,8 @@ class UserAccess:
             verdict = self._view.allows(self._user, os.X_OK, _MOUNT_ROOT) and all(
                 self._allows(one, self._wanted(one), revision) for one in path
             )
-            if verdict and revision:
-                for one in path:
-                    self._rights.require_known(one, revision)
+            if verdict and revision and not all(self._rights.is_known(one, revision) for one in path):
+                raise errors.Compacted(self._rights.known_from + 1)
             self._verdicts[prefix, revision] = verdict
         return verdict
 
