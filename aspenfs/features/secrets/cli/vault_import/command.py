@@ -165,7 +165,9 @@ class ImportRun:
     def compare(self, wanted: Sequence[str]) -> None:
         """Reads both sides again after `run`, as a dry run, and notes each item that this would write."""
         there, here = ListedSource(self._source), self._destination
-        looking = Importer(there, here, overwrites=self._importer.overwrites, dry_run=True)
+        looking = Importer(
+            there, here, overwrites=self._importer.overwrites, dry_run=True, compares_values=True
+        )
         again = ImportRun(there, here, looking, self._reporter, self._renames)
         try:
             again.run(wanted)

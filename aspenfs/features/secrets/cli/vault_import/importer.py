@@ -153,12 +153,21 @@ class LocalSecrets:
 class Importer:
     """Copies items from the source to the local secrets.
 
-    With `overwrites`, local items that differ are replaced. With `dry_run`, nothing is written.
+    With `overwrites`, local items that differ are replaced. With `dry_run`, nothing is written. Versions of
+    a secret are equal if their numbers and times are; with `compares_values`, their values must be equal too.
     """
 
-    def __init__(self, there: SourceVault, here: LocalSecrets, *, overwrites: bool, dry_run: bool) -> None:
+    def __init__(
+        self,
+        there: SourceVault,
+        here: LocalSecrets,
+        *,
+        overwrites: bool,
+        dry_run: bool,
+        compares_values: bool = False,
+    ) -> None:
         self._source, self._destination = there, here
-        self.overwrites, self.dry_run = overwrites, dry_run
+        self.overwrites, self.dry_run, self._compares_values = overwrites, dry_run, compares_values
         self._mounts = here("read", "sys/mounts")
         self._unmade: set[str] = set()  # mounts that a dry run would have created
         self.other_fields: dict[tuple[str, str], set[str]] = {}  # by path and kind
@@ -303,7 +312,21 @@ class Importer:
                 changed |= send({**request, "data": part})["changed"]
         if differs:
             return ImportResult(OVERWRITTEN, differs, lost)
+        if self._compares_values and not missing and (number := self._other_value(mount, path, metadata)):
+            advice = f"delete {mount.here}/metadata/{path} here, and repeat the command"
+            return ImportResult(DIFFERS, f"version {number} has another value: {advice}", lost)
         return ImportResult(IMPORTED if changed or missing else UNCHANGED, left_behind=lost)
+
+    def _other_value(self, mount: MountPaths, path: str, metadata: JSON) -> str:
+        """Returns the number of a readable version whose value differs between the two sides, or ""."""
+        deleted = _deleted(metadata)
+        for number, version in (metadata.get("versions") or {}).items():
+            if not version.get("destroyed") and str(number) not in deleted:
+                theirs = self._source.object(f"{mount.there}/data/{path}", version=number)
+                ours = self._destination("read", f"{mount.here}/data/{path}", {"version": number})
+                if _differ(ours["data"], theirs["data"]):
+                    return str(number)
+        return ""
 
     def _parts(self, mount: str, path: str, numbers: Sequence[int]) -> Iterator[Mapping[str, Any]]:
         """Reads the values of versions from the source, and yields them in batches that fit into
@@ -328,7 +351,7 @@ class Importer:
         """Imports a KV version 1 secret."""
         data, target = self._source.object(f"{mount.there}/{check_path(path)}"), f"{mount.here}/{path}"
         found = None if self._is_new(mount) else self._destination.find(target)
-        differs = "its value is another one here" if found is not None and found != data else ""
+        differs = "its value is another one here" if found is not None and _differ(found, data) else ""
         return self.decide(differs, lambda: self._destination("update", target, data), absent=found is None)
 
     # --- policies and keys ---
@@ -366,6 +389,11 @@ class Importer:
             self._destination("update", f"{mount.here}/restore/{name}", data)
 
         return self.decide(differs, restore, absent=ours is None or is_older)._replace(left_behind=lost)
+
+
+def _differ(ours: object, theirs: object) -> bool:
+    """Whether two values differ as JSON, in which `true` is not 1."""
+    return json.dumps(ours, sort_keys=True) != json.dumps(theirs, sort_keys=True)
 
 
 def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -37,7 +37,7 @@ class Source(SourceVault):
         if self.changed.get(path) is False:
             raise Refused(403, "permission denied")
         try:
-            found = self.node("list" if query.get("list") else "read", path.rstrip("/"))
+            found = self.node("list" if query.get("list") else "read", path.rstrip("/"), query)
         except (errors.NotFound, errors.InvalidArgument):
             found = None
         return {**(found or {}), **self.changed[path]} if path in self.changed else found
@@ -129,3 +129,18 @@ def test_the_comparison_names_other_fields_and_whatever_differs_afterwards():
     run.compare([])
     assert {path for path, outcome in outcomes(run).items() if outcome == "differs"} == {ROLE, "secret/late"}
     assert (run.is_complete, run.compared["only_here"]) == (False, ["auth/people/users/ann"])
+
+
+@pytest.mark.parametrize("path", ["secret/data/app", "old/app"])
+def test_the_comparison_reads_the_values_and_tells_a_number_from_a_flag(path):
+    there, here = Source(), other_node()
+    there.node("update", "sys/mounts/old", {"type": "kv-v1"})
+    for value in (1, "deleted", True):
+        there.node("update", "secret/data/app", {"data": {"on": value}})
+    there.node("update", "secret/delete/app", {"versions": [2]})
+    there.node("update", "old/app", {"data": {"on": 1}})
+    (run := here.take(there)).compare([])
+    assert run.is_complete, run.notes
+    there.changed[path] = {"data": {"on": True}}
+    run.compare([])
+    assert outcomes(run)[path.replace("data/", "")] == "differs"
