@@ -50,6 +50,7 @@ from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.store import Store
 
 _SEALED: Final = {route.path: route for route in routes.SEALED}
+_BY_SHARES: Final = frozenset(route.path for route in routes.KEY_SHARE_ROUTES)
 _NO_SEGMENTS: Final = frozenset({"", ".", ".."})
 
 
@@ -104,6 +105,8 @@ class AccessCore:
         self.owner, self.audit, self._fetch = owner, audit or NoAudit(), fetch
         self.seal = Seal(store, keys, clock, entropy, inherited)
         self.members = members(self.seal)
+        if self.members is not None:
+            self.members.on_unsealed.append(self._record_forwarded_unseal)
         self.status = SystemStatus(self.seal, clock, node)
         self._authorizers: RevisionCache[tuple[CallerCredentials, int], Authorizer] = RevisionCache(store)
         self._users: RevisionCache[tuple[int, int, int], CallerIdentity] = RevisionCache(store)
@@ -207,7 +210,10 @@ class AccessCore:
             shown = path
         with self._entry(caller, operation, shown, audit=await self._trail_for(path)) as entry:
             if path in _SEALED:
+                was_open = self.seal.is_open
                 response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
+                if path == "sys/init" or (self.seal.is_open and not was_open):
+                    entry.add(details=details_of({"act": path}))
             else:
                 response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
             entry.answered(response)
@@ -268,6 +274,11 @@ class AccessCore:
                 if not decision.is_allowed:
                     entry.add(result=errors.AccessDenied.__name__)
 
+    def _record_forwarded_unseal(self, member: str) -> None:
+        entry = self._entry(CallerCredentials(), SecretsOperation.UPDATE, "sys/unseal")
+        with suppress(errors.NoSpace, errors.Unavailable), entry:  # a full trail refuses all secrets anyway
+            entry.add(details=details_of({"act": "sys/unseal", "member": member}))
+
     async def _answer_sealed(
         self, caller: CallerCredentials, operation: SecretsOperation, path: str, data: JSON, wrap_ttl_s: int
     ) -> SecretsResponse:
@@ -305,6 +316,8 @@ class AccessCore:
             response = await target.handle(operation, data, identity)
         if response.accessor:
             entry.add(details=details_of({"accessor": response.accessor}))
+        elif path in _BY_SHARES and response.data and response.data.get("complete"):
+            entry.add(details=details_of({"act": path}))  # a flood drops no record that has details
         if path.startswith(SOURCE_PATHS) and operation not in (SecretsOperation.READ, SecretsOperation.LIST):
             await self.denials.publish()
         response = await opened.leases.begin(response, target.mount.path, path, identity)

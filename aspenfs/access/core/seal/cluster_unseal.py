@@ -31,6 +31,7 @@ class ClusterUnseal:
     ) -> None:
         self.removed_since_ca = removed_since_ca  # these could pose as a member
         self._seal, self._peers, self.names = seal, peers, names
+        self.on_unsealed: list[Callable[[str], None]] = []  # they get the member that sent the last share
         peers.handle(KIND, self._answer)
         peers.handle(RECIPIENT, lambda sender, body: seal.recipient())
 
@@ -39,6 +40,8 @@ class ClusterUnseal:
             raise errors.InvalidArgument("not a share")
         if not self._seal.is_open:
             await self._seal.unseal(body["key"])
+            for callback in self.on_unsealed if self._seal.is_open else ():
+                callback(self.names().get(sender, str(sender)))
         return self._seal.status()
 
     async def unseal(self, share: bytes) -> Mapping[str, Mapping[str, Any]]:

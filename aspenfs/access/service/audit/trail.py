@@ -44,6 +44,8 @@ _BATCHES_MAX: Final = 50  # that wait for a slow audit device: 10 s of records
 _KEEP_SIZE: Final = 1  # fallocate(2): blocks for what comes, and the file ends where its bytes do
 _NO_LOGIN: Final = 2**32 - 1
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+# The results of failures that can have had an effect. A batch has an error status if one item has failed.
+_MAYBE_DONE: Final = (errors.OutcomeUnknown.__name__, trio.Cancelled.__name__, "status ")
 
 
 def files(directory: Path) -> list[Path]:
@@ -114,10 +116,7 @@ class AuditTrail:
                 raise self._refusal(error) from None
 
     def write(self, access: AuditRecord) -> None:
-        # Without an act, only a request that needed a credential has details: an unwrap, or a renewal.
-        is_known = access.token or access.entity or access.holder or (access.details and not access.act)
-        is_stranger = access.result != OK or (access.uid is None and not is_known)
-        if is_stranger and not self._strangers.take(self._clock.monotonic_ns()):
+        if _is_limited(access) and not self._strangers.take(self._clock.monotonic_ns()):
             self._left_out += 1
             return
         path, encrypted = access.path, ""
@@ -319,6 +318,16 @@ class AuditTrail:
             f"free some space there: {after}reading and writing secrets fails with ENOSPC, and nothing else, "
             "until there is space",
         )
+
+
+def _is_limited(access: AuditRecord) -> bool:
+    """Whether a flood may cost this record: its request has had no effect, or needed no credential."""
+    if access.result != OK and not access.result.startswith(_MAYBE_DONE):
+        return True
+    if access.uid is not None or access.token or access.entity or access.holder or access.client:
+        return False
+    # Without an act, only a request with a proof has details: an unwrap, a renewal, or the last key share.
+    return bool(access.act) or not access.details
 
 
 class _RateLimit:
