@@ -61,7 +61,7 @@ def open_log(path: Path) -> int:
 
 class LogFile(logging.Handler):
     """A log handler that appends to `path` and rotates it to PATH.1 above `bytes_max`. Records that cannot be
-    written are dropped.
+    written are dropped. It opens `path` again if another program has moved or removed the file.
 
     `streams` are descriptors that also point to this file; they are redirected at each rotation. If there are
     none, each record is also written to stderr.
@@ -93,8 +93,11 @@ class LogFile(logging.Handler):
     def _current(self) -> int:
         if self._descriptor is None:
             self._descriptor = open_log(self._path)
-        if os.fstat(self._descriptor).st_size > self._bytes_max:
-            with suppress(FileNotFoundError):  # somebody has moved or removed it
+        opened, is_named = os.fstat(self._descriptor), False
+        with suppress(FileNotFoundError):
+            is_named = os.path.samestat(opened, self._path.stat())
+        if not is_named or opened.st_size > self._bytes_max:
+            if is_named:
                 self._path.replace(self._path.with_name(self._path.name + ".1"))
             former, self._descriptor = self._descriptor, open_log(self._path)
             os.close(former)

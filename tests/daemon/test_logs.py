@@ -6,6 +6,8 @@ import os
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from aspenfs.daemon.logs import PERIOD_S, RECORDS_MAX, LogFile, RateLimitFilter, open_log
 
 
@@ -22,6 +24,23 @@ def test_a_long_log_is_put_aside_and_stderr_follows_to_the_new_one(tmp_path):
     os.close(stream)
     found = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert found == {"log.1": "three\n", "log": "four\ntraceback\n"}
+
+
+@pytest.mark.parametrize("is_created", [True, False], ids=["create", "nocreate"])
+def test_the_log_and_stderr_follow_a_rotation_by_logrotate(tmp_path, is_created):
+    stream = open_log(path := tmp_path / "log")
+    with closing(LogFile(path, (stream,), bytes_max=5)) as handler:
+        emit(handler, "before")
+        path.rename(tmp_path / "log.1")
+        if is_created:
+            path.touch()
+        emit(handler, "one")
+        path.unlink()
+        emit(handler, "two")
+    os.write(stream, b"traceback\n")
+    os.close(stream)
+    found = {path.name: path.read_text() for path in tmp_path.iterdir()}
+    assert found == {"log.1": "before\n", "log": "two\ntraceback\n"}
 
 
 def test_in_the_foreground_stderr_gets_what_a_full_disk_refuses(capsys):
