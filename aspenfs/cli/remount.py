@@ -72,11 +72,6 @@ def remount(mountpoint: str, option_lists: Sequence[str]) -> None:
         elif option.partition("=")[0] not in _SHOWN:
             others.append(option)
     _check_unchanged(mount.mountpoint, others)
-    if "ro" in flags and (served := running_options(mount.mountpoint)) is not None and served.inotify:
-        raise errors.InvalidArgument(
-            "option inotify needs a writable mount: run `aspen restart -o ro`, or keep the events "
-            f"with `mount -o remount,bind,ro {mountpoint}`"
-        )
     _set_flags(mount.mountpoint, sum(_FLAGS[word] for word in flags))
 
 

@@ -134,6 +134,7 @@ class Inotify:
                     is_bug = not isinstance(error, OSError | errors.AspenError)
                     log.log(logging.ERROR if is_bug else logging.INFO, "inotify: %s", error, exc_info=is_bug)
                 self._failure, self._has_gap = str(error), True
+                self._client_names.clear()  # only a round prunes them, and a read-only mount fails each
                 await trio.sleep(_IDLE_S)
 
     async def _round(self, echo: Echo) -> float:

@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from aspenfs.cli.remount import remount
 from aspenfs.host import echo
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
@@ -234,3 +235,13 @@ def test_a_single_node_reports_commands_stores_nothing_for_it_and_unmounts():
         watcher.until("CREATE kv/implicit/")
         subprocess.run(["umount", node.mountpoint], check=True)
         assert wait_for(node.has_ended)
+
+
+def test_events_wait_while_the_mount_is_remounted_read_only():
+    with Cluster(1, options="inotify") as cluster, Watcher(cluster.start()[1].mountpoint, "kv") as watcher:
+        node = cluster[1]
+        remount(str(node.mountpoint), ["remount,ro"])
+        node.aspen("kv", "put", "a", "1")
+        assert wait_for(lambda: "events are held up" in str(node.status()["warnings"]))
+        remount(str(node.mountpoint), ["remount,rw"])
+        watcher.until("CREATE kv/a", "CLOSE_WRITE kv/a")
