@@ -169,14 +169,14 @@ class Takeover:
 
     # --- open files that the ledger must not have (`OpenFile.describe_privately`) ---
 
-    def leave_files(self, described: Mapping[int, Any]) -> None:
+    def leave_files(self, described: Mapping[int | str, Any]) -> None:
         """Leaves them in memory that the keeper frees as soon as a successor is ready."""
         with open(linux.memfd_create("aspenfs-drafts"), "wb") as file:
             file.write(msgpack.packb((self.generation, described), unicode_errors="surrogateescape"))
             file.flush()
             self.leave("drafts", file.fileno())
 
-    def take_files(self) -> Mapping[int, Any]:
+    def take_files(self) -> Mapping[int | str, Any]:
         if (descriptor := self.take("drafts")) is None:
             return {}
         with open(descriptor, "rb") as file:

@@ -68,7 +68,7 @@ class Feature:
     `fallback_route`: is tried after the routes of all features.
     `wants_certificates`: whether the HTTPS address should now request certificates from its clients.
     `begin`: work before anything is served. `run`: work beside the mount; it is cancelled after the unmount.
-    `drain`: finishes the requests of other hosts, before any feature ends; it gets `hands_over` too.
+    `drain`: finishes the requests between hosts, before any feature ends; it gets `hands_over` too.
     `end`: work that is left then. `hand_over`: is called in place of `end` when the mount goes on under a
     successor. `startup`: work that the mount waits for, if this mount has any.
     `check`: what is wrong in a state that stands still. `problems`: what is wrong on this node,

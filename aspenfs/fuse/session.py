@@ -184,7 +184,8 @@ async def _terminate_on(
         reads_end_s = trio.current_time() + _LAST_READS_S
         with trio.move_on_after(LAST_REQUESTS_S) as waiting:
             while slots is None or not slots.is_drained(  # noqa: ASYNC110
-                of_reads=trio.current_time() < reads_end_s, opens_left=values.opens_left if values else 0
+                of_reads=trio.current_time() < reads_end_s,
+                reads_left=calls.endless.reads_left + (values.opens_left if values else 0),
             ):
                 await trio.sleep(LAST_REQUESTS_S if slots is None else _DRAINED_S)
         if waiting.cancelled_caught:

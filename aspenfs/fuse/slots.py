@@ -113,16 +113,16 @@ class Slots:
 
     # --- handing over ---
 
-    def is_drained(self, *, of_reads: bool, opens_left: int = 0) -> bool:
+    def is_drained(self, *, of_reads: bool, reads_left: int = 0) -> bool:
         """Whether all changes, and with `of_reads` all reads and syncs, are answered, except the requests
-        that are always left to the successor, and `opens_left` opens for reading.
+        that are always left to the successor, and `reads_left` reads or opens for reading.
         """
         reads = [
             self._only_reads(number, header)
             for number, header in self._requests()
             if header.opcode not in _LEFT_TO_SUCCESSOR
         ]
-        return all(reads) and (not of_reads or len(reads) <= opens_left)
+        return all(reads) and (not of_reads or len(reads) <= reads_left)
 
     def _only_reads(self, number: int, header: tap.FuseInHeader) -> bool:
         if header.opcode != _OPEN:

@@ -38,6 +38,7 @@ class StreamingFiles:
         self._nursery: trio.Nursery | None = None
         self._has_waited = trio.Event()
         self._hands_over = False
+        self.reads_left = 0  # that stay in their slots for the successor
 
     def start(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -60,7 +61,7 @@ class StreamingFiles:
         self._polled.clear()
 
     def stop(self, *, hands_over: bool = False) -> None:
-        """Cancels all waiting reads, at the end of the FUSE session. At a handover they give EIO."""
+        """Cancels all waiting reads, at the end of the FUSE session. A successor repeats them."""
         self._nursery, self._hands_over = None, hands_over
         for scope in self._reads.values():
             scope.cancel()
@@ -83,6 +84,8 @@ class StreamingFiles:
                 if waits and self._nursery is not None and len(self._reads) <= WAITING_READS_MAX:
                     self._has_waited.set()
                     await file.wait_readable()
+                elif self._hands_over:
+                    await self._leave_read()
                 elif not await file.prepare_read():
                     raise errors.WouldBlock("nothing to read yet")
                 return await file.read(offset, size)
@@ -90,8 +93,15 @@ class StreamingFiles:
             del self._reads[request]
             self._arm(file)  # edge-triggered epoll(7) does not poll again before it is notified
         if self._hands_over:
-            raise errors.Lost("the daemon is replaced while this read waits: open the file again")
+            await self._leave_read()
         return None
+
+    async def _leave_read(self) -> None:
+        self.reads_left += 1
+        try:
+            await trio.sleep_forever()
+        finally:
+            self.reads_left -= 1
 
     async def poll(self, file: OpenFile, handle: pyfuse3.PollHandle | None) -> int:
         """Returns the file's current poll(2) events. `handle` is notified when the file becomes readable."""

@@ -693,7 +693,7 @@ class FileSystem:
     # --- takeover ---
 
     def take_over(
-        self, generation: int, *, is_behind: bool, private: Mapping[int, Any] | None = None
+        self, generation: int, *, is_behind: bool, private: Mapping[int | str, Any] | None = None
     ) -> None:
         """Restores the inodes and open files of the ledger, as the mount's daemon number `generation`.
         `is_behind` means that the state may be older than what the previous daemon has shown. `private` is
@@ -707,6 +707,9 @@ class FileSystem:
         for inode, _, _ in records.values():
             self.inodes.opened(inode)
         self.inodes.adopt()
+        for tree in self.inodes.trees:
+            if private and tree.name in private:
+                tree.inherit(private[tree.name])
         for fh, (inode, direct_io, description) in list(records.items()):
             tree, ino = self.inodes.locate(inode)
             target: OpenFile = LostFile()
@@ -734,9 +737,9 @@ class FileSystem:
         self._spare_open()
         self.coherence.invalidate_inherited(self.inodes.known)
 
-    def hand_over(self) -> dict[int, Any]:
+    def hand_over(self) -> dict[int | str, Any]:
         """Records what is not recorded at each change. Call it when the store changes no more. Returns
-        the private descriptions of open files, by handle.
+        the private descriptions of open files by handle, and what the trees leave by their names.
         """
         for fh, handle in self.handles.items():
             self.inodes.handle_records[fh] = handle.inode, handle.target.direct_io, handle.target.describe()
@@ -744,8 +747,9 @@ class FileSystem:
         self.paths.hand_over()
         if self.values is not None:
             self.values.hand_over()
-        described = ((fh, handle.target.describe_privately()) for fh, handle in self.handles.items())
-        return {fh: description for fh, description in described if description is not None}
+        left: dict[int | str, Any] = {tree.name: tree.hand_over() for tree in self.inodes.trees}
+        left.update((fh, handle.target.describe_privately()) for fh, handle in self.handles.items())
+        return {key: description for key, description in left.items() if description is not None}
 
     # --- changes through one front, which the others must see (`fronts.py`) ---
 

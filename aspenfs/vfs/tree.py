@@ -177,8 +177,8 @@ class OpenFile:
         return None
 
     def describe_privately(self) -> Any:
-        """Returns a description that the ledger must not have, because a secret is in it. At a handover it
-        takes the place of `describe`, unless it is None.
+        """Returns a description that the ledger must not have, because a secret is in it, or because it is
+        wrong after a crash. At a handover it takes the place of `describe`, unless it is None.
         """
         return None
 
@@ -576,6 +576,15 @@ class Tree:
 
         The store may have changed since the descriptions were made, without any call of `on_change`.
         """
+
+    def hand_over(self) -> Any:
+        """Returns what the tree has only in memory, apart from its open files, or None. It travels with their
+        private descriptions, so a crash loses it. The store is closed by now.
+        """
+        return None
+
+    def inherit(self, left: Any) -> None:
+        """Takes the result of the previous daemon's `hand_over`, after `adopt` and before `reopen`."""
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
         """Returns the open file for a description by `OpenFile.describe`, after `adopt`. It changes nothing:

@@ -272,6 +272,10 @@ class EventStream:
         self.guest_count += 1
         return position
 
+    def inherit_guest(self) -> None:
+        """Adds a guest of the previous daemon, for which the journal still runs."""
+        self.guest_count += 1
+
     def check_start(self, position: StreamPosition, now: StreamPosition) -> None:
         """Raises Compacted or FutureRevision unless a guest that joined at `now` can begin at `position`."""
         if position.revision < (oldest := journal_reader.oldest(self.store)):

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from aspenfs.state_machine.state import Scannable
     from aspenfs.state_machine.types import Record
 
+_LAST_LEASES_S: Final = 1.0  # that a handover waits; a later delivery is repeated after the group's timeout
+
 
 def _make(resources: Resources) -> TopicsTree:
     from aspenfs.access.core.router import AccessCore
@@ -90,6 +92,13 @@ async def _run(resources: Resources, tree: TopicsTree) -> None:
             await trio.sleep(60)
 
 
+async def _drain(tree: TopicsTree, hands_over: bool) -> None:
+    import trio
+
+    with trio.move_on_after(_LAST_LEASES_S if hands_over else 0):
+        await tree.finish_leasing()
+
+
 def _check(state: Scannable) -> list[Problem]:
     from aspenfs.features.check import Problem
     from aspenfs.features.topics.core.check import faults
@@ -135,6 +144,7 @@ FEATURE: Final = Feature(
     essential=_essential,
     control=_control,
     run=_run,
+    drain=_drain,
     routes=_routes,
     check=_check,
     figures=_figures,

@@ -74,19 +74,31 @@ def test_git_goes_on_or_fails_cleanly_and_readers_of_topics_wake(shared_mount: M
             select.poll(),
         )
         poll.register(polled, select.POLLIN)
+        if how == "restart":
+            events = stack.enter_context((mount.mountpoint / "cluster/stream").open("rb"))
         # Not os.read, which would hide an EINTR.
         read, woken = threads.submit(read_once, waiting), threads.submit(poll.poll, 120_000)
 
         getattr(mount, how)()
 
-        assert read.result(30) == errno.EIO
-        assert woken.result(30)
-        assert read_once(polled) == errno.EIO
-        for descriptor in (waiting, polled):
-            with pytest.raises(OSError, match="Input/output"):
+        if how == "restart":
+            (topic / "publish").write_text("job\njob\n")
+            (mount.mountpoint / "kv/after").write_text("x")
+            assert (read.result(30), woken.result(30)) == (0, [(polled, select.POLLIN)])
+            for descriptor in (waiting, polled):
+                assert os.read(descriptor, 100).endswith(b"\njob")
                 os.close(descriptor)
-        with pytest.raises(OSError, match="Input/output"):
-            (topic / "tmp/draft").read_text()
+            assert (topic / "tmp/draft").read_text() == "first half"
+            assert any(b"kv/after" in line for line in events)
+        else:
+            assert read.result(30) == errno.EIO
+            assert woken.result(30)
+            assert read_once(polled) == errno.EIO
+            for descriptor in (waiting, polled):
+                with pytest.raises(OSError, match="Input/output"):
+                    os.close(descriptor)
+            with pytest.raises(OSError, match="Input/output"):
+                (topic / "tmp/draft").read_text()
         assert {descriptor: os.listdir(descriptor) for descriptor in listed} == listed
         assert [Path(f"/proc/self/fd/{descriptor}").readlink() for descriptor in listed] == directories
         assert all((path / "held").exists() for path in covered)

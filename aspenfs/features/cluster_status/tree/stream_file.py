@@ -19,14 +19,22 @@ async def open_stream(stream: EventStream) -> OpenFile:
     return _StreamFile(stream, await stream.join())
 
 
+def reopen_stream(stream: EventStream, position: tuple[int, int], lines: bytes) -> OpenFile:
+    stream.inherit_guest()
+    return _StreamFile(stream, StreamPosition(*position), lines)
+
+
 class _StreamFile(OpenFile):
     direct_io = True
     keep_cache = False
     endless = True
 
-    def __init__(self, stream: EventStream, position: StreamPosition) -> None:
+    def __init__(self, stream: EventStream, position: StreamPosition, lines: bytes = b"") -> None:
         self._stream, self._position = stream, position
-        self._lines = bytearray()
+        self._lines = bytearray(lines)
+
+    def describe_privately(self) -> tuple[StreamPosition, bytearray]:
+        return self._position, self._lines
 
     async def prepare_read(self) -> bool:
         while not self._lines:

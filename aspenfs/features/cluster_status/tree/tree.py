@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
 from aspenfs.events.core.stream import EventStream
-from aspenfs.features.cluster_status.tree.stream_file import open_stream
+from aspenfs.features.cluster_status.tree.stream_file import open_stream, reopen_stream
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree
 
@@ -344,6 +344,8 @@ class ClusterTree(Tree):
     def reopen(self, ino: int, description: Any) -> OpenFile:
         if child := self._child_of(ino):
             return child.reopen(ino, description)
+        if ino == _STREAM_INO:
+            return reopen_stream(self.stream, *description)
         return ClusterFile(self, ino, *description)
 
     # --- changes, which only the subdirectory accepts ---

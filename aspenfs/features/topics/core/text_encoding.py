@@ -35,9 +35,17 @@ class Recoder:
     endings.
     """
 
-    def __init__(self, codec: str) -> None:
+    def __init__(
+        self, codec: str, decoding: tuple[bytes, int] | None = None, after_return: bool = False
+    ) -> None:
         self._decoder = codecs.getincrementaldecoder(codec)("surrogatepass") if codec else None
-        self._after_return = False
+        self._codec, self._after_return = codec, after_return
+        if self._decoder is not None and decoding is not None:
+            self._decoder.setstate(decoding)
+
+    def state(self) -> tuple[str, tuple[bytes, int] | None, bool]:
+        """Returns the arguments for a recoder that continues this one's text."""
+        return self._codec, self._decoder.getstate() if self._decoder else None, self._after_return
 
     def recode(self, data: bytes) -> tuple[bytes, bool]:
         """Converts the next piece; an empty one ends the input. Returns the text up to any invalid bytes, and

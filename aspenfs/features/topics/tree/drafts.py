@@ -1,16 +1,18 @@
 """Drafts: the files in a topic's tmp/. A rename into new/ publishes one as a single message, as in a maildir.
 
 Unlike close(2), a rename reports its error to a shell, and a killed writer makes none. Drafts are in the
-memory of this daemon only. Its successor inherits their names, as drafts that give EIO until they are
-truncated: otherwise `>>` would begin a new one, and the rest of a message would pass for a message.
+memory of this daemon, which hands them over at a restart. After a crash the successor has only their names,
+as drafts that give EIO until they are truncated: otherwise `>>` would begin a new one, and the rest of a
+message would pass for a message.
 """
 
+from collections.abc import Mapping
 from itertools import count
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import model
-from aspenfs.features.topics.tree.publisher import FilePublisher
+from aspenfs.features.topics.tree.publisher import FailedWrite, FilePublisher
 from aspenfs.limits import MIB
 from aspenfs.seams import Clock
 from aspenfs.vfs.buffer import Buffer, BufferedFile
@@ -72,6 +74,9 @@ class MessageDraftFile(BufferedFile):
         super().__init__(draft.buffer)
         self._draft = draft
 
+    def describe_privately(self) -> tuple[()]:
+        return ()  # the inode names the draft
+
     async def read(self, offset: int, size: int) -> bytes:
         self._draft.check()
         return await super().read(offset, size)
@@ -98,6 +103,31 @@ class MessageDrafts:
             draft = self._named[key] = MessageDraft(serial, (uid, gid), self._budget, self._clock)
             draft.is_lost, last_serial = True, max(last_serial, serial)
         self._serials = count(last_serial + 1)
+
+    def hand_over(self) -> dict[int, Any]:
+        """Returns the drafts that are complete so far, by their serials."""
+        return {
+            draft.serial: (draft.buffer.whole(), draft.written_ns, draft.publisher.failed)
+            for draft in self._named.values()
+            if draft.buffer.is_whole and not draft.is_lost
+        }
+
+    def inherit(self, left: Mapping[int, Any]) -> None:
+        """Fills the adopted drafts with the result of `hand_over`."""
+        for draft in self._named.values():
+            if draft.serial in left:
+                content, draft.written_ns, failed = left[draft.serial]
+                draft.buffer.append(content)
+                draft.is_lost, draft.publisher = False, FilePublisher(failed and FailedWrite(*failed))
+
+    def reopen(self, serial: int) -> MessageDraftFile:
+        """Returns an inherited open file. That of a published or removed draft can still be closed."""
+        try:
+            draft = self.numbered(serial)
+        except errors.NotFound:
+            draft = MessageDraft(serial, (0, 0), self._budget, self._clock)
+            draft.discard()
+        return MessageDraftFile(draft)
 
     def names(self, topic_id: int) -> list[bytes]:
         return [name for topic, name in self._named if topic == topic_id]

@@ -30,9 +30,9 @@ class LineFile(OpenFile):
 
     It needs no lock, because the kernel sends one write of an inode at a time.
 
-    It outlasts a handover between two lines. After a crash it gives EIO if it has been written to, because
-    the successor repeats a write that was under way. `changed` is `Mount.file_changed`. `check` raises if
-    `opener`, a uid and a gid or empty for an operator, may write no more.
+    It outlasts a handover. After a crash it gives EIO if it has been written to, because the successor
+    repeats a write that was under way. `changed` is `Mount.file_changed`. `check` raises if `opener`, a uid
+    and a gid or empty for an operator, may write no more.
     """
 
     direct_io = needs_flush = True
@@ -46,12 +46,11 @@ class LineFile(OpenFile):
         changed: Callable[[OpenFile], None],
         *,
         is_begun: bool = False,
-        failed: Sequence[Any] = (),
         opener: Sequence[int] = (),
         check: Callable[[], None] = lambda: None,
     ) -> None:
         self._opener, self._check = opener, check
-        self._publisher = FilePublisher(FailedWrite(*failed) if failed else None)
+        self._publisher = FilePublisher()
         self._topics, self._place, self._pid = topics, place, pid
         self._unfinished = budget.new_buffer()
         # The lines of `publish` may begin with any bytes.
@@ -60,10 +59,28 @@ class LineFile(OpenFile):
         self._changed, self._is_writing, self._is_written = changed, False, False
 
     def describe(self) -> tuple[Any, ...] | None:
-        if self._is_writing or self._unfinished or not self._unfinished.is_whole or self._recoder:
+        """Returns the two fields that all releases read, if they describe the file completely."""
+        if self._unfinished or self._recoder or self._publisher.failed:
+            return None
+        return self._opening()
+
+    def describe_privately(self) -> tuple[Any, ...] | None:
+        if (opening := self._opening()) is None:
+            return None
+        recoder = self._recoder.state() if self._recoder else None
+        return *opening, self._unfinished.whole(), self._publisher.failed, recoder
+
+    def resume(self, unfinished: bytes, failed: Sequence[Any] | None, recoder: Sequence[Any] | None) -> None:
+        """Takes the fields that only `describe_privately` has."""
+        self._unfinished.append(unfinished)
+        self._publisher = FilePublisher(FailedWrite(*failed) if failed else None)
+        self._recoder = text_encoding.Recoder(*recoder) if recoder else None
+
+    def _opening(self) -> tuple[Any, bool] | None:
+        if self._is_writing or not self._unfinished.is_whole:
             return None
         ids = (self._pid, *self._opener) if self._opener else self._pid  # older releases need one field
-        return ids, not self._may_be_marked, *(self._publisher.failed or ())
+        return ids, not self._may_be_marked
 
     async def read(self, offset: int, size: int) -> bytes:
         return b""

@@ -3,8 +3,8 @@
 import contextlib
 import json
 import math
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
@@ -54,6 +54,7 @@ class NextFile(OpenFile):
 
     The first read or poll requests the message, because a signal cannot end an open(2) that waits. The
     request runs in a task of its own, so a read that is interrupted and repeated gets the same delivery.
+    `leasing` has the signals of all such requests of the mount. `opener` and `check` are as in `LineFile`.
     """
 
     direct_io = endless = True
@@ -63,7 +64,9 @@ class NextFile(OpenFile):
         topics: Topics,
         chunks: RefcountedChunks,
         place: TopicPath,
-        check: Callable[[], None] = lambda: None,
+        leasing: set[Signal],
+        opener: Sequence[int],
+        check: Callable[[], None],
     ) -> None:
         if topics.group(place.topic, place.group)[0].is_partitioned:
             raise errors.NotSupported("a partitioned group needs members: use `aspen topic consume`")
@@ -72,6 +75,16 @@ class NextFile(OpenFile):
         self._leasing: Signal | None = None
         self._failure: Exception | None = None
         self._head, self._position = b"", 0
+        self._all_leasing, self._opener = leasing, opener
+
+    def describe_privately(self) -> dict[str, Any]:
+        return {"opener": self._opener, "delivery": self._delivery, "head": self._head, "at": self._position}
+
+    def resume(self, description: Mapping[str, Any]) -> None:
+        self._head, self._position = description["head"], description["at"]
+        if description["delivery"] is not None:
+            receipt, attempt, message, token = description["delivery"]
+            self._delivery = MessageDelivery(receipt, attempt, StoredMessage(*message), token)
 
     async def _head_of(self, delivery: MessageDelivery) -> bytes:
         """Returns the lines before the payload."""
@@ -93,11 +106,13 @@ class NextFile(OpenFile):
             self._failure = error
         finally:
             self._leasing = None
+            self._all_leasing.remove(done)
             done.set()
 
     async def prepare_read(self) -> bool:
         if self._delivery is None and self._leasing is None and self._can_lease():
             done = self._leasing = self._topics.host.event()
+            self._all_leasing.add(done)
             self._failure = None
             self._topics.host.spawn(lambda: self._lease(done))
         if self._leasing is not None:
@@ -135,12 +150,21 @@ class ReceiveFile(NextFile):
         topics: Topics,
         chunks: RefcountedChunks,
         place: TopicPath,
+        leasing: set[Signal],
+        opener: Sequence[int],
+        check: Callable[[], None],
         clock: Clock,
-        check: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(topics, chunks, place, check)
+        super().__init__(topics, chunks, place, leasing, opener, check)
         self._clock, self._deadline_ns = clock, clock.monotonic_ns() + place.number * 1_000_000
         self._is_empty = False
+
+    def describe_privately(self) -> dict[str, Any]:
+        return super().describe_privately() | {"deadline_ns": self._deadline_ns, "is_empty": self._is_empty}
+
+    def resume(self, description: Mapping[str, Any]) -> None:
+        super().resume(description)
+        self._deadline_ns, self._is_empty = description["deadline_ns"], description["is_empty"]
 
     async def _head_of(self, delivery: MessageDelivery) -> bytes:
         gap = 0

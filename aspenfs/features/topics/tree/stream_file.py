@@ -6,9 +6,9 @@ nothing, holds nobody up, and costs a bounded memory.
 """
 
 import heapq
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
@@ -38,13 +38,22 @@ def _line(message: StoredMessage) -> bytes:
 class TopicStreamFile(OpenFile):
     direct_io = True
 
-    def __init__(self, catalog: TopicCatalog, place: TopicPath, closed: Callable[[], object]) -> None:
+    def __init__(
+        self, catalog: TopicCatalog, place: TopicPath, closed: Callable[[], object], state: Any = None
+    ) -> None:
+        """Begins with the newest messages, or with the `state` of the previous daemon's window."""
         self._catalog, self._place, self._closed = catalog, place, closed
-        spans = rows.spans(place.find(catalog))
+        offsets, text, start, furthest = state or self._first_state()
+        self._offsets, self._text = list[int](offsets), bytearray(text)
+        self._start, self._furthest, self._handles = int(start), int(furthest), 0
+
+    def state(self) -> tuple[Any, ...]:
+        return self._offsets, self._text, self._start, self._furthest
+
+    def _first_state(self) -> tuple[Any, ...]:
+        spans = rows.spans(self._place.find(self._catalog))
         newest = page(heapq.merge(*map(self._backwards, spans), key=_order, reverse=True), FIRST_MESSAGES)
-        self._offsets = [span.end for span in spans]
-        self._text = bytearray().join(map(_line, reversed(newest)))
-        self._start = self._furthest = self._handles = 0
+        return [span.end for span in spans], b"".join(map(_line, reversed(newest))), 0, 0
 
     def _backwards(self, span: rows.MessageSpan) -> Iterator[StoredMessage]:
         for offset in reversed(range(span.first, span.end)):
@@ -99,8 +108,11 @@ class StreamHandle(OpenFile):
 
     direct_io = True
 
-    def __init__(self, window: TopicStreamFile, check: Callable[[], None]) -> None:
-        self._window, self._check = window, check
+    def __init__(self, window: TopicStreamFile, opener: Sequence[int], check: Callable[[], None]) -> None:
+        self._window, self._opener, self._check = window, opener, check
+
+    def describe_privately(self) -> Sequence[int]:
+        return self._opener
 
     async def read(self, offset: int, size: int) -> bytes:
         self._check()
@@ -122,5 +134,11 @@ class TopicStreamFiles:
         if place not in self._windows:
             if len(self._windows) >= STREAMS_MAX:
                 raise errors.Overloaded(f"{STREAMS_MAX} streams are open on this mount")
-            self._windows[place] = TopicStreamFile(self._catalog, place, partial(self._windows.pop, place))
+            self.add(place)
         return self._windows[place].opened()
+
+    def add(self, place: TopicPath, state: Any = None) -> None:
+        self._windows[place] = TopicStreamFile(self._catalog, place, partial(self._windows.pop, place), state)
+
+    def states(self) -> dict[TopicPath, Any]:
+        return {place: window.state() for place, window in self._windows.items()}

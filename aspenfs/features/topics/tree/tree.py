@@ -26,6 +26,7 @@ from aspenfs.features.topics.tree.line_files import LineFile
 from aspenfs.features.topics.tree.message_files import NextFile, PayloadFile, ReceiveFile
 from aspenfs.features.topics.tree.stream_file import StreamHandle, TopicStreamFiles
 from aspenfs.host.local_user import LocalUser, Ownership
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.permissions import in_group
@@ -63,6 +64,7 @@ class TopicsTree(Tree):
         self._inodes = InodeTable(TopicPath(TopicPathKind.ROOT))
         self._budget, self._streams = UnpublishedBudget(), TopicStreamFiles(topics)
         self._drafts = MessageDrafts(self._budget, resources.clock, resources.mount.table("topics drafts"))
+        self._leasing: set[Signal] = set()
         self._mounted_ns = resources.clock.time_ns()
 
     # --- names and attributes ---
@@ -254,7 +256,6 @@ class TopicsTree(Tree):
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             _check_writable(place)
         opener = () if self._is_operator(caller) else (caller.uid, caller.gid)
-        check = partial(self._recheck, place, *opener)
         match place.kind:
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
                 return _FiguresFile(self._text(place))
@@ -263,19 +264,32 @@ class TopicsTree(Tree):
                 # A node alone shows messages before they are durable.
                 await self.topics.store.committed(self.topics.store.revision)
                 return payload
-            case TopicPathKind.NEXT:
-                return NextFile(self.topics, self._chunks, place, check)
-            case TopicPathKind.RECEIVE:
-                return ReceiveFile(self.topics, self._chunks, place, self._resources.clock, check)
+            case TopicPathKind.NEXT | TopicPathKind.RECEIVE:
+                return self._open_next(place, opener)
             case TopicPathKind.STREAM:
-                return StreamHandle(self._streams.open(place), check)
+                return self._open_stream(place, opener)
             case TopicPathKind.DRAFT:
                 draft = self._drafts.numbered(place.number)
                 if flags & os.O_TRUNC:
                     draft.truncate(0)
                 return MessageDraftFile(draft)
-        changed = self._resources.mount.file_changed
-        return LineFile(self.topics, place, self._budget, caller.pid, changed, opener=opener, check=check)
+        return self._open_lines(place, caller.pid, opener, is_begun=False)
+
+    def _open_next(self, place: TopicPath, opener: Sequence[int]) -> NextFile:
+        check = partial(self._recheck, place, *opener)
+        parts = self.topics, self._chunks, place, self._leasing, opener, check
+        if place.kind is TopicPathKind.NEXT:
+            return NextFile(*parts)
+        return ReceiveFile(*parts, self._resources.clock)
+
+    def _open_stream(self, place: TopicPath, opener: Sequence[int]) -> StreamHandle:
+        return StreamHandle(self._streams.open(place), opener, partial(self._recheck, place, *opener))
+
+    def _open_lines(self, place: TopicPath, pid: int, opener: Sequence[int], *, is_begun: bool) -> LineFile:
+        changed, check = self._resources.mount.file_changed, partial(self._recheck, place, *opener)
+        return LineFile(
+            self.topics, place, self._budget, pid, changed, is_begun=is_begun, opener=opener, check=check
+        )
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         """Truncates a draft. Its mode, owner and times, which `cp -p` and `mv` set, are ignored: a message
@@ -366,6 +380,20 @@ class TopicsTree(Tree):
         serials = [place.number for place in places.values() if place.kind is TopicPathKind.DRAFT]
         self._drafts.adopt(max(serials, default=0))
 
+    async def finish_leasing(self) -> None:
+        """Waits for the messages that open files have requested, which would otherwise reach nobody."""
+        for done in list(self._leasing):
+            await done.wait()
+
+    def hand_over(self) -> dict[str, Any]:
+        streams = {place[1:]: state for place, state in self._streams.states().items()}
+        return {"drafts": self._drafts.hand_over(), "streams": streams}
+
+    def inherit(self, left: Mapping[str, Any]) -> None:
+        self._drafts.inherit(left["drafts"])
+        for fields, state in left["streams"].items():
+            self._streams.add(TopicPath(TopicPathKind.STREAM, *fields), state)
+
     def reopen(self, ino: int, description: Any) -> OpenFile:
         place = self._inodes.item(ino)
         match place.kind:
@@ -374,20 +402,20 @@ class TopicsTree(Tree):
             case TopicPathKind.MESSAGE:
                 place.find(self.topics)
                 return PayloadFile(self.topics, self._chunks, self._message(place))
-        (ids, is_begun, *failed), changed = description, self._resources.mount.file_changed
+            case TopicPathKind.DRAFT:
+                return self._drafts.reopen(place.number)
+            case TopicPathKind.STREAM:
+                return self._open_stream(place, description)
+            case TopicPathKind.NEXT | TopicPathKind.RECEIVE:
+                reader = self._open_next(place, description["opener"])
+                reader.resume(description)
+                return reader
+        ids, is_begun, *private = description
         pid, *opener = [ids] if isinstance(ids, int) else ids
-        check = partial(self._recheck, place, *opener)
-        return LineFile(
-            self.topics,
-            place,
-            self._budget,
-            pid,
-            changed,
-            is_begun=is_begun,
-            failed=failed,
-            opener=opener,
-            check=check,
-        )
+        writer = self._open_lines(place, pid, opener, is_begun=is_begun)
+        if private:
+            writer.resume(*private)
+        return writer
 
 
 def _verb(place: TopicPath) -> str:

@@ -45,12 +45,13 @@ async def test_numbers_and_open_messages_stay_but_never_mean_a_new_topic(node: N
 
 
 @alone
-async def test_a_draft_gives_eio_until_it_is_written_again(node: Node, topics: Topics) -> None:
+async def test_after_a_crash_a_draft_gives_eio_until_it_is_rewritten(node: Node, topics: Topics) -> None:
     at = await mounted(node)
     fh, removed = await at.create("t/tmp/a", b"first half"), await at.create("t/tmp/b", b"")
     inodes = {at.fs.handles[one].inode for one in (fh, removed)}
     await at.fs.unlink(*await at.entry("t/tmp/b"))
-    at.restart()
+    at.crash()
+    at.restart_with_drafts()
     appending = await at.open("t/tmp/a", os.O_WRONLY | os.O_APPEND)
     for call in (at.write(fh, b"x"), at.write(appending, b"x"), at.rename("t/tmp/a", "t/new/a")):
         with pytest.raises(errors.Lost):
@@ -93,7 +94,8 @@ async def test_a_failed_write_or_rename_counts_once_when_it_is_repeated(node: No
     at = await mounted(node)
     fh, other = [await at.open("t/publish", os.O_WRONLY) for _ in range(2)]
     await fail(at.write(fh, b"a\n"))
-    at.restart()
+    assert at.fs.file(fh).describe() is None  # release 0.3.0 could not start with more fields in the ledger
+    at.restart_with_drafts()
     await at.write(fh, b"a\nb\n")
     await at.write(fh, b"b\n")
     await fail(at.write(fh, b"c\n"))
@@ -103,6 +105,7 @@ async def test_a_failed_write_or_rename_counts_once_when_it_is_repeated(node: No
     await at.write(fh, b"f\n")
     await at.create("t/tmp/x", b"g")
     await fail(at.rename("t/tmp/x", "t/new/x"))
+    at.restart_with_drafts()
     await at.rename("t/tmp/x", "t/new/x")
     assert b"".join(payloads(topics)) == b"abbcdefg"
     assert len(list(rows.under(node.store, rows.PRODUCER))) == 2
@@ -110,3 +113,44 @@ async def test_a_failed_write_or_rename_counts_once_when_it_is_repeated(node: No
     await fail(at.write(fh, b"\n"), is_committed=False)
     with pytest.raises(errors.NoQuorum):
         await at.fs.handles[fh].target.sync(False)
+
+
+@alone
+async def test_drafts_and_begun_lines_go_on_after_a_restart(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    draft, closed, moved = [await at.create(f"t/tmp/{name}", name.encode()) for name in "abc"]
+    await at.fs.release(closed)
+    await at.rename("t/tmp/c", "t/new/c")
+    plain, keyed = [await at.open(f"t/{name}", os.O_WRONLY) for name in ("publish", "publish-keyed")]
+    wide = "\ufeffkey\twide\r\n".encode("utf-16-be")
+    await at.write(plain, b"ha")
+    await at.write(keyed, wide[:13])
+    at.restart_with_drafts()
+    await at.fs.file(moved).flush()
+    await at.fs.file(draft).write(1, b"+")
+    await at.write(plain, b"lf\n")
+    await at.write(keyed, wide[13:])
+    for name in "ab":
+        await at.rename(f"t/tmp/{name}", "t/new/x")
+    assert payloads(topics) == [b"c", b"half", b"wide", b"a+", b"b"]
+
+
+@alone
+async def test_readers_go_on_at_their_byte_after_a_restart(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    await topics.create_group("t", "g")
+    await topics.publish("t", [TopicMessage(b"%d" % number, headers={"a": b"b"}) for number in range(100)])
+    stream, begun, unread = [
+        await at.open(f"t/{one}") for one in ("stream", "groups/g/next", "groups/g/receive")
+    ]
+    await at.fs.file(begun).wait_readable()
+    lines, start = await at.read(stream), await at.fs.file(begun).read(0, 2)
+    await topics.publish("t", [TopicMessage(b"new")])
+    at.restart_with_drafts()
+    assert await at.read(stream) == lines + b"new\n"
+    receipt, payload = (start + await at.read(begun)).decode().split()
+    assert (payload, await topics.ack("t", "g", [receipt])) == ("0", [])
+    await at.fs.file(unread).wait_readable()
+    assert (await at.read(unread)).endswith(b"}\n1")
+    at.restart_with_drafts()
+    assert await at.read(unread) == b""
