@@ -231,4 +231,4 @@ def run(arguments: argparse.Namespace) -> int:
         box.install(arguments.root)
         shutil.copy(traefik, box.root / "usr/local/bin")
         box.boot()
-        return 0 if passes(services, box) else 1
+        return 0 if passes("services", services, box) else 1
