@@ -77,3 +77,22 @@ def test_hidden_issues_fail_the_import_and_each_other_loss_is_named(mount, gitea
     said = aspen(line)
     assert "compared: refs (1 of 1), issues (1 of 1), pull requests (1 of 1), comments (1 of 2)" in said
     assert "comments of #1 that it does not list (1)" in said
+
+
+def test_review_comments_are_compared_until_all_have_arrived(mount, gitea):
+    aspen, source = Aspen(mount.state), gitea.root / "ann/app.git"
+    base = git(source, "rev-parse", "HEAD")
+    git(source, "update-ref", "refs/pull/1/head", commit(source, "f", "new\n"))
+    pull = {"state": "closed", "merged": False, "merge_base": base, "base": {"ref": "main"}, "head": {}}
+    gitea.answers |= {
+        "/issues": [issue(1, "Pull", pull_request={"merged": False}, state="closed")],
+        "/issues/1/timeline": [],
+        "/pulls/1": pull,
+        "/pulls/1/reviews": [written(1, "bob", "See below", state="COMMENT", comments_count=2)],
+        "/pulls/1/reviews/1/comments": (on_lines := [written(2, "bob", "One", path="f", position=1)]),
+    }
+    said = aspen(line := f"forge import {gitea.url} reviewed --gitea")
+    assert "review comments (2 of 3)" in said
+    assert "review comments of #1 that it does not list (1)" in said
+    on_lines.append(written(3, "bob", "Two", path="f", position=1))
+    assert "review comments (3 of 3)" in aspen(line)

@@ -24,13 +24,14 @@ from aspenfs.console.output import Failure, escape_bytes, failures, to_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.forge.cli.forge import LONG_S, path_of
 from aspenfs.features.forge.cli.git import run_git
-from aspenfs.features.forge.cli.gitea_import.comparison import Comparison
+from aspenfs.features.forge.cli.gitea_import.comparison import CommentCounts, Comparison
 from aspenfs.features.forge.cli.gitea_import.conversion import (
     Converter,
     Json,
     comment_key,
     commit_id,
     line,
+    review_key,
     time_ns,
 )
 from aspenfs.features.forge.cli.gitea_import.losses import Losses, numbered
@@ -96,6 +97,10 @@ def _people(pairs: Sequence[str]) -> dict[str, str]:
     return found
 
 
+def _submitted(reviews: Sequence[Json]) -> list[Json]:
+    return [one for one in reviews if one["state"] not in ("PENDING", _REQUEST)]  # a draft is private
+
+
 class _Import:
     def __init__(
         self,
@@ -115,6 +120,7 @@ class _Import:
         self._commits: set[bytes] = set()  # whose histories are whole here
         self._settings: dict[str, Any] = {}  # the source's, as those of `create`
         self._unfinished: set[int] = set()  # items with a loss that only reading them again reports again
+        self._review_counts: dict[int, CommentCounts] = {}  # of the pull requests that this run has read
         self._losses, self.comparison, self._summary = Losses(), Comparison(), ""
 
     def run(self, options: Mapping[str, Any], *, existing: bool) -> None:
@@ -313,6 +319,8 @@ class _Import:
             for (number, keys), stored in zip(batch, counts, strict=True):
                 listed, is_named = len(comments[number]), number in self._unfinished
                 found.item(issues[number], listed, len(keys), stored, is_named=is_named)
+        for number, reviewed in self._review_counts.items():
+            found.comments("review comments", number, reviewed, is_named=number in self._unfinished)
         times = {number: one["updated_at"] for number, one in issues.items()}
         recent = (
             source.listing("/issues", state="all", since=max(times.values(), key=time_ns)) if times else ()
@@ -320,6 +328,17 @@ class _Import:
         if late := [one["number"] for one, _ in recent if one["updated_at"] != times.get(one["number"])]:
             self._notes.append(f"what has changed in {numbered(late)} during the import; repeat the command")
         self._summary = f"{found.counts()}; {self._compare_settings()}"
+
+    def _compare_reviews(self, number: int, reviews: Sequence[Json], on_lines: Sequence[Json]) -> bool:
+        """Counts the texts of reviews and their comments on lines. Returns whether all have arrived."""
+        keys = [review_key(one) for one in reviews if one.get("body")]
+        keys += [comment_key(one) for one in on_lines if one.get("body")]
+        unlisted = max(0, sum(one["comments_count"] for one in reviews) - len(on_lines))
+        if not keys and not unlisted:
+            return True
+        stored: int = self._call("stored", items=[(number, keys)]).result["counts"][0] or 0
+        self._review_counts[number] = CommentCounts(len(keys), stored, unlisted)
+        return stored == len(keys) + unlisted
 
     def _compare_settings(self) -> str:
         """Notes the settings that differ. Returns who may read on either side."""
@@ -360,7 +379,7 @@ class _Import:
                 "pull request", number, {name: pull[name] for name in pull.keys() - issue.keys()}
             )
             self._add_fields("review", number, *reviews)
-            item, verdicts = self._patch(item, pull, reviews)
+            item, verdicts, on_lines = self._patch(item, pull, reviews)
             entries += [*verdicts, *self._dismissals(number, reviews)]
         entries.append(self._state(issue, pull))
         entries.sort(key=lambda entry: entry.created_ns)
@@ -386,7 +405,8 @@ class _Import:
             self._changes[f"#{number} has the number {stored['number']} here, where its own was taken"] = None
         if len(self._notes) > known_notes:
             self._unfinished.add(number)
-        if number not in self._unfinished:
+        is_whole = pull is None or self._compare_reviews(number, _submitted(reviews), on_lines)
+        if is_whole and number not in self._unfinished:
             self._call("finish", number=number, stamp=stamp)
         new = "new patches" if item.versions else "new issues"
         self._counts[new if stored["is_new"] else "updated" if changed else "unchanged"] += 1
@@ -415,10 +435,10 @@ class _Import:
 
     def _patch(
         self, item: SourceItem, pull: Json, listed: Sequence[Json]
-    ) -> tuple[SourceItem, list[SourceEntry]]:
-        """Returns a pull request with the versions that were reviewed and its head, and its reviews."""
+    ) -> tuple[SourceItem, list[SourceEntry], list[Json]]:
+        """Returns a pull request with its reviewed versions and head, its reviews, and their comments."""
         number, source, converter = item.number, self._source, self._converter
-        reviews = [one for one in listed if one["state"] not in ("PENDING", _REQUEST)]  # a draft is private
+        reviews = _submitted(listed)
         head = self._heads.get(number) or self._present(commit_id(pull["head"].get("sha")))
         bases = (commit_id(pull.get("merge_base")), commit_id(pull["base"].get("sha")), head)
         base = next(filter(None, map(self._present, bases))) if head else ""
@@ -454,7 +474,7 @@ class _Import:
             return (self._git("merge-base", base, commit) or b"").decode().strip() or base
 
         verdicts = [entry for review in reviews for entry in converter.review(number, review, head)]
-        return item, [*verdicts, *converter.threads(number, on_lines, base_of)]
+        return item, [*verdicts, *converter.threads(number, on_lines, base_of)], [one for one, _ in on_lines]
 
     def _present(self, commit: str) -> str:
         """Returns `commit` if the repository has it or can fetch it, and otherwise an empty string.

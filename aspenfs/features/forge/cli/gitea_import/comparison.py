@@ -5,7 +5,7 @@ Gitea answers with a shorter list, and no error, if the token may see only a par
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs.features.forge.cli.gitea_import.conversion import Json
 from aspenfs.features.forge.cli.gitea_import.losses import numbered, some
@@ -20,6 +20,14 @@ _KINDS: Final = {  # the `type` of the list, and the repository's switch and cou
 
 def _kind(issue: Json) -> str:
     return "pull requests" if issue.get("pull_request") else "issues"
+
+
+class CommentCounts(NamedTuple):
+    """The comments of one item: those with a text, how many of them are here, and those that Gitea hides."""
+
+    sent: int
+    stored: int
+    unlisted: int
 
 
 class Comparison:
@@ -71,13 +79,18 @@ class Comparison:
         # A pull request's count includes some of its reviews.
         unlisted = 0 if issue.get("pull_request") else max(0, issue.get("comments", 0) - listed)
         self._count(_kind(issue), stored is not None, 1)
-        self._count("comments", stored or 0, sent + unlisted)
         if stored is None:
             self.missing.append(f"#{number}")
-        elif stored < sent and not is_named:
-            self.missing.append(f"comments of #{number} ({sent - stored})")
+        counts = CommentCounts(sent, stored or 0, unlisted)
+        self.comments("comments", number, counts, is_named=is_named or stored is None)
+
+    def comments(self, what: str, number: int, counts: CommentCounts, *, is_named: bool) -> None:
+        sent, stored, unlisted = counts
+        self._count(what, stored, sent + unlisted)
+        if stored < sent and not is_named:
+            self.missing.append(f"{what} of #{number} ({sent - stored})")
         if unlisted:
-            self.notes.append(f"Gitea counts comments of #{number} that it does not list ({unlisted})")
+            self.notes.append(f"Gitea counts {what} of #{number} that it does not list ({unlisted})")
 
 
 def _is_refused(source: Source, type_: str) -> bool:

@@ -35,6 +35,10 @@ def comment_key(comment: Json) -> str:
     return f"comment {comment['id']}"
 
 
+def review_key(review: Json) -> str:
+    return f"review {review['id']}"
+
+
 def line(text: str | None, chars_max: int) -> str:
     """Returns a text as one line. If it is cut, it ends with an ellipsis."""
     text = CONTROLS.sub(" ", text or "").replace("\ufeff", "").strip()
@@ -120,9 +124,7 @@ class Converter:
         commit = commit_id(review.get("commit_id")) or head
         verdict, text = _VERDICTS.get(review["state"], "") if commit else "", review.get("body") or ""
         author, created_ns = self.person(review.get("user")), time_ns(review["submitted_at"])
-        entry = SourceEntry(
-            f"review {review['id']}", author, created_ns, text, verdict=verdict, commit=commit
-        )
+        entry = SourceEntry(review_key(review), author, created_ns, text, verdict=verdict, commit=commit)
         return list(self._split(number, entry)) if verdict or text else []
 
     def dismissal(self, number: int, review: Json, event: Json) -> list[SourceEntry]:
