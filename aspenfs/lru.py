@@ -47,6 +47,10 @@ class Lru(Generic[Key, Value]):
                 self._size -= self._entries.popitem(last=False)[1][1]
         return value
 
+    def items(self) -> list[tuple[Key, Value]]:
+        """Returns the entries, the least recently used first."""
+        return [(key, value) for key, (value, _) in self._entries.items()]
+
     def drop(self, key: Key) -> None:
         if (found := self._entries.pop(key, None)) is not None:
             self._size -= found[1]

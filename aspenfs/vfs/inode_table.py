@@ -54,6 +54,9 @@ class InodeTable(Generic[T]):
             raise errors.Stale(f"inode {ino} is forgotten")
         return found
 
+    def items(self) -> Mapping[int, T]:
+        return self._items
+
     def forget(self, ino: int) -> None:
         """Drops an inode other than the root, for `Tree.forgotten`."""
         if ino != ROOT_INO and ino in self._items:

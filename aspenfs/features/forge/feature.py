@@ -42,7 +42,7 @@ def _make(resources: Resources) -> ForgeTree:
     def host_name() -> str:
         return resources.node_names().get(store.node_id, "")
 
-    host = GitHost(resources.directory / "forge")
+    host = GitHost(resources.directory / "forge", resources.succession)
     chunks, merger = resources.chunks, GitMerger(host, resources.clock)
     forge = Forge(
         store, chunks, resources.clock, SystemEntropy(), host_name, merger, prover=GitProver(host.git)

@@ -38,7 +38,7 @@ def test_git_goes_on_or_fails_cleanly_and_readers_of_topics_wake(shared_mount: M
     work = make(disk, 1)
     first = git(work, "rev-parse", "HEAD")
     git(work, "push", str(bare), "main")
-    second = commit(work, "g", "more")
+    second = commit(work, "g", os.urandom(100_000).hex())  # its pack is too large for the daemon's memory
     (disk / "pre-receive").write_text(HOOK.format(disk))
     (disk / "pre-receive").chmod(0o755)
     os.mkfifo(disk / "gate")
@@ -106,8 +106,12 @@ def test_git_goes_on_or_fails_cleanly_and_readers_of_topics_wake(shared_mount: M
         assert ask(reader, "main:f\n") == "blob"
         assert ask(update, "commit\n") == "commit: ok"
         os.write(gate, b"\n")
-        assert push.wait(30), push.stdout.read()
-    assert git(bare, "rev-parse", "main", "a", "b/c").split() == [first] * 3
+        assert bool(push.wait(30)) == (how == "crash"), push.stdout.read()
+    assert git(bare, "rev-parse", "main", "a", "b/c").split() == [
+        first if how == "crash" else second,
+        first,
+        first,
+    ]
     git(work, "push", str(bare), "main")
     assert git(bare, "rev-parse", "main") == second
     assert git(bare, "fsck", "--full", "--strict") == ""

@@ -6,7 +6,7 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -34,9 +34,9 @@ from aspenfs.features.forge.service.pack_verification import (
 from aspenfs.features.forge.service.page_git import PageGit
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.saved_indexes import SavedIndexes
-from aspenfs.features.forge.service.spool import FileSpool
+from aspenfs.features.forge.service.spool import FileSpool, leave, take
 from aspenfs.features.forge.service.ssh_socket import SshSocket
-from aspenfs.seams import Clock
+from aspenfs.seams import Clock, Succession
 
 log = logging.getLogger(__name__)
 
@@ -52,8 +52,8 @@ class GitHost:
     The constructor empties `directory`, whose content belonged to the writers of an earlier mount.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, succession: Succession | None = None) -> None:
+        self.directory, self._succession = directory, succession
         directory.mkdir(mode=0o700, exist_ok=True)  # it is kept, since a full disk could not make it again
         for path in directory.iterdir():
             shutil.rmtree(path, ignore_errors=True)  # the git of a killed daemon may still write there
@@ -74,6 +74,12 @@ class GitHost:
 
     def spool(self) -> FileSpool:
         return FileSpool(self.directory)
+
+    def leave_spools(self, spools: Sequence[Any]) -> Any:
+        return leave(self._succession, spools)
+
+    def take_spools(self, left: Any) -> list[FileSpool] | None:
+        return take(self._succession, left, self.directory)
 
     def is_alive(self, pid: int) -> bool:
         """Returns whether a process exists. Pid 0 is a process of another PID namespace, and counts

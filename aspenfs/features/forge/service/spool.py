@@ -1,14 +1,23 @@
 """Temporary storage for a host-local file: in memory while it is small, then in an unlinked file on disk."""
 
+import logging
 import os
+import socket
 import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from aspenfs.features.forge.service.pack_cache import check_room, disk_errors
 from aspenfs.limits import MIB
+from aspenfs.seams import Succession
+
+log = logging.getLogger(__name__)
 
 MEMORY_BYTES_MAX: Final = 64 * 1024
+_LEFT: Final = "forge-spools"
+_DESCRIPTORS_MAX: Final = 253  # in one packet: SCM_MAX_FD in unix(7)
 
 
 class FileSpool:
@@ -16,11 +25,19 @@ class FileSpool:
     called.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, content: bytes | int = b"") -> None:
+        """`content` is the result of `held` in the previous daemon. The spool then owns that descriptor."""
         self._directory = directory
-        self._bytes = bytearray()
-        self._file: int | None = None
-        self.size = 0
+        self._bytes = bytearray(b"" if isinstance(content, int) else content)
+        self._file = content if isinstance(content, int) else None
+        self.size = len(self._bytes) if self._file is None else os.fstat(self._file).st_size
+
+    def held(self) -> bytes | int:
+        """Returns the content, or the descriptor of a file that has exactly the content."""
+        if self._file is None:
+            return bytes(self._bytes)
+        os.ftruncate(self._file, self.size)  # a write may have failed halfway
+        return self._file
 
     def read(self, offset: int, size: int) -> bytes:
         if self._file is None:
@@ -73,6 +90,43 @@ class FileSpool:
             self._file = None
         self._bytes = bytearray()
         self.size = 0
+
+
+def leave(succession: Succession | None, spools: Sequence[FileSpool]) -> list[bytes | None] | None:
+    """Returns the contents that are in memory, and leaves the descriptors of the others. None is a failure.
+
+    The keeper can hold only a few descriptors, so it gets one socket, in whose queue they wait.
+    """
+    try:
+        held = [spool.held() for spool in spools]
+        if succession and (descriptors := [one for one in held if isinstance(one, int)]):
+            ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+            with ours, theirs:
+                for start in range(0, len(descriptors), _DESCRIPTORS_MAX):
+                    socket.send_fds(ours, [b"."], descriptors[start : start + _DESCRIPTORS_MAX])
+                succession.leave(_LEFT, theirs.fileno())
+    except OSError as error:
+        log.warning("the unfinished files of forge/ are lost: %s", error)
+        return None
+    return [None if isinstance(one, int) else one for one in held]
+
+
+def take(
+    succession: Succession | None, contents: Sequence[bytes | None] | None, directory: Path
+) -> list[FileSpool] | None:
+    """Returns the spools for a result of `leave`, or None if one is lost, as to a successor that failed."""
+    descriptors: list[int] = []
+    if succession and (left := succession.take(_LEFT)) is not None:
+        with suppress(OSError), socket.socket(fileno=left) as queue:
+            while more := socket.recv_fds(queue, 1, _DESCRIPTORS_MAX)[1]:
+                descriptors += more
+    if contents is None or contents.count(None) != len(descriptors):
+        for descriptor in descriptors:
+            os.close(descriptor)
+        return None
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+    return [FileSpool(directory, descriptors.pop(0) if one is None else one) for one in contents]
 
 
 def _write(file: int, offset: int, data: bytes | bytearray) -> None:

@@ -22,6 +22,7 @@ from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 log = logging.getLogger(__name__)
 
 ALWAYS_S: Final = 600.0  # for what cannot change as long as its directory is that one
+UNFINISHED: Final = "unfinished"  # begins the private description of an open file, for `unfinished.reopen`
 
 
 class ForgeCacheTimeouts(NamedTuple):

@@ -150,7 +150,7 @@ async def _follow(area: MountedRepository, route: bytes, caller: Caller | None) 
     return node
 
 
-class _Opener(NamedTuple):
+class Opener(NamedTuple):
     uid: int = 0
     gid: int = 0
     pid: int = 0
@@ -171,7 +171,7 @@ class ReopenedFile(OpenFile):
 
     async def _open(self) -> None:
         with suppress(errors.Stale, errors.NotFound):
-            file = await (await self._node()).open(os.O_RDONLY, _Opener(*self._description[:2]))
+            file = await (await self._node()).open(os.O_RDONLY, Opener(*self._description[:2]))
             if self._file is None and file.describe() == self._description:  # another read may be faster
                 self._file = file
             else:
@@ -196,7 +196,7 @@ class ReopenedEdit(ValueFile):
     keep_cache = False
 
     def __init__(self, node: Callable[[Caller], Awaitable[ForgeNode]], description: dict[str, Any]) -> None:
-        self._node, self._description, self._opener = node, description, _Opener(*description["opener"])
+        self._node, self._description, self._opener = node, description, Opener(*description["opener"])
         self._file: OpenFieldFile | None = None
 
     def describe(self) -> tuple[int]:

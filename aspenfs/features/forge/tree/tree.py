@@ -11,13 +11,14 @@ from aspenfs import errors
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.tree import unfinished
 from aspenfs.features.forge.tree.bare.files import BareDirectory, directory_key, top_key
 from aspenfs.features.forge.tree.bare.layout import LASTING_DIRECTORIES
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
 from aspenfs.features.forge.tree.browse.workspace import workspace_of
 from aspenfs.features.forge.tree.folders import Permit, WritableFolder
 from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
-from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode, logging_refusal
+from aspenfs.features.forge.tree.nodes import UNFINISHED, ForgeCacheTimeouts, ForgeNode, logging_refusal
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedEdit, ReopenedFile, describe
 from aspenfs.state_machine.types import Event
@@ -266,9 +267,21 @@ class ForgeTree(Tree):
                 del self._local_records[identity, path]
         self.drop_abandoned()
 
+    def hand_over(self) -> dict[str, Any]:
+        nodes = self._inodes.items()
+        return unfinished.describe(self._areas.values(), workspace_of(self.forge), nodes, self.host)
+
+    def inherit(self, left: Mapping[str, Any]) -> None:
+        for ino, node in unfinished.resume(left, self._area_of, workspace_of(self.forge), self.host).items():
+            if ino in self._inodes.items():
+                self._inodes.forget(ino)  # a lost node has another key
+                self._inodes.adopt({ino: node}, ino)
+
     def reopen(self, ino: int, description: Any) -> OpenFile:
         if isinstance(description, dict):
             return ReopenedEdit(partial(self._node, ino), description)
+        if description[:1] == (UNFINISHED,):
+            return unfinished.reopen(self._inodes.item(ino), description[1:])
         if len(description) != 1:
             return ReopenedFile(partial(self._node, ino), description)
         # The writer of a field. If it has closed the file already, only the file `error` can report the loss.

@@ -181,3 +181,81 @@ async def test_an_open_text_outlasts_restarts_and_overwrites_no_later_edit(
         await at.fs.file(edit).commit()
     await at.fs.release(edit)
     assert team.tracker.body(1) == (stored or "theirs\n")
+
+
+class Restarts(Successors):
+    """Daemons that hand their unfinished files over. It is also their `Succession`."""
+
+    def __init__(self, team: Team, directory: Path) -> None:
+        self._left: dict[str, int] = {}
+
+        def make(mount):
+            host, people = GitHost(directory / "host", self), PrincipalResolver(lambda: 0, lambda: "n1")
+            return ForgeTree(team.forge, host, people, Mock(), mount)
+
+        super().__init__(make)
+
+    def leave(self, name: str, descriptor: int) -> None:
+        self._left[name] = os.dup(descriptor)
+
+    def take(self, name: str) -> int | None:
+        return self._left.pop(name, None)
+
+    def restart(self) -> None:
+        for _ in range(2):
+            self.restart_with_drafts()
+
+
+@pytest.mark.parametrize(
+    "path", ["r.git/objects/pack/tmp_pack_a", "r.git/FETCH_HEAD", "r.git/config.lock", "r/issues/.draft"]
+)
+@in_team
+async def test_a_temporary_file_outlasts_a_restart_and_no_crash(
+    team: Team, tmp_path: Path, path: str
+) -> None:
+    at = Restarts(team, tmp_path)
+    fh = await at.create(path, content := b"small")
+    for more in (os.urandom(100_000), b"end"):
+        at.restart()
+        await at.fs.file(fh).write(len(content), more)
+        content += more
+    assert await at.inode(path) == at.fs.handles[fh].inode
+    assert await at.read(await at.open(path)) == content
+    await at.fs.unlink(*await at.entry(path), CALLER)
+    at.restart()
+    assert await at.read(fh) == content
+    at.crash()
+    with pytest.raises(errors.Lost):
+        await at.read(fh)
+
+
+@pytest.mark.parametrize("is_raced", [False, True])
+@in_team
+async def test_inherited_files_overwrite_no_later_change(team: Team, tmp_path: Path, is_raced: bool) -> None:
+    await team.tracker.open_issue(ANN, "title", "text")
+    at, ours = Restarts(team, tmp_path), await team.commit(team.first)
+    await at.create(LOCK, ours.encode())
+    await at.create(f"{ISSUE}/.draft", b"ours")
+    if is_raced:
+        await team.push(MAIN, theirs := await team.commit(team.first, files={b"f": b"theirs"}))
+        await team.tracker.edit(1, ANN, body="theirs")
+    at.restart()
+    for names in ((LOCK, f"r.git/{MAIN}"), (f"{ISSUE}/.draft", f"{ISSUE}/body.md")):
+        with pytest.raises(errors.Stale) if is_raced else nullcontext():
+            await at.rename(*names)
+    assert (team.ref(MAIN), team.tracker.body(1)) == ((theirs, "theirs") if is_raced else (ours, "ours"))
+
+
+@in_team
+async def test_inherited_files_keep_their_checks(team: Team, tmp_path: Path) -> None:
+    at = Restarts(team, tmp_path)
+    await at.create("r.git/config.lock", b"credentials")
+    await at.create("r.git/refs/heads/a.lock", team.first.encode())
+    invalid = await at.create("r.git/refs/heads/b.lock", b"no id")
+    await at.write(hook := await at.open("r.git/hooks/verdict", os.O_RDWR), b"1 refs/heads/a..b 0")
+    at.restart()
+    assert b"a..b" in await at.read(hook)
+    with pytest.raises(errors.InvalidArgument):
+        await at.fs.file(invalid).flush()
+    with pytest.raises(errors.AccessDenied):
+        await at.fs.open(await at.inode("r.git/config.lock"), os.O_RDONLY, CALLER._replace(uid=4711))

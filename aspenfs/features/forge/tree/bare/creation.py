@@ -8,7 +8,7 @@ and until the repository has a ref or an issue.
 import os
 import re
 import stat
-from typing import Final
+from typing import Any, Final
 
 from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.features.forge.core.ports import Principal
@@ -17,6 +17,7 @@ from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.tree.bare.config import stored_settings
 from aspenfs.features.forge.tree.bare.layout import LOOSE_FILE
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
+from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Caller, SetAttr
 
 HIDDEN_NS: Final = 60_000_000_000  # in case git dies before it writes HEAD, and its pid is unknown or reused
@@ -47,12 +48,20 @@ class Creation:
         if self._host.runs(caller.pid, b"git"):
             self._hide_head(caller)
 
+    def describe(self) -> tuple[Any, ...]:
+        """Returns what `resume` needs after a restart. It may have credentials."""
+        return self._headless, self._settings
+
+    def resume(self, description: tuple[Any, ...]) -> None:
+        self._headless, self._settings = description
+        self._hidden_ns = self._forge.clock.monotonic_ns()
+
     def end_if_over(self) -> None:
         if maker := self._makers.get(self._id):
-            is_used = not is_unused(self._repository)
-            if is_used or not self._host.is_alive(maker[1]):
+            is_used, is_alive = not is_unused(self._repository), self._host.is_alive(maker[1])
+            if is_used or not is_alive:
                 self._settings = b""
-            if is_used:
+            if is_used and self._host.git_command(maker[1]) != b"clone":  # `is_rival` needs it until then
                 del self._makers[self._id]
 
     def _is_makers_user(self, caller: Caller) -> bool:
@@ -62,10 +71,23 @@ class Creation:
     def _is_maker(self, caller: Caller) -> bool:
         return self._is_makers_user(caller) and self._makers[self._id][1] == caller.pid
 
+    def is_rival(self, caller: Caller) -> bool:
+        """Whether the caller is a clone whose mkdir(2) came second, on any host.
+
+        Git ignores that error. It would mix its settings with the first clone's, and then remove its files.
+        """
+        maker = self._makers.get(self._id)
+        if maker is None and len(self._repository.refs.known) > 1:
+            return False
+        is_clone = self._host.git_command(caller.pid) == b"clone"
+        return is_clone and not (maker and same_process(caller.pid, maker[1]))
+
     def may_undo(self, caller: Caller) -> bool:
         """Whether the caller is a failed clone, or its user who removes what a killed one has left."""
         return self._is_maker(caller) or (
-            self._is_makers_user(caller) and b"[remote " in stored_settings(self._repository, caller.uid)
+            self._is_makers_user(caller)
+            and not self.is_rival(caller)
+            and b"[remote " in stored_settings(self._repository, caller.uid)
         )
 
     def repeats_mode(self, wanted: SetAttr, caller: Caller) -> bool:

@@ -4,15 +4,16 @@ Git creates such files next to the ones that they will replace. They are kept on
 other hosts never see them. A lock ends with the process that created it. A descriptor refers to the file that
 it opened, never to its name, because another process may have a new lock of that name by then.
 
-The daemon's successor inherits the names of locks and of what is in a quarantine, as files that give EIO and
-can only be removed. If the names were free, git would rename the lock of the next push and report success, or
-take an empty quarantine for a complete one. Only the closed lock of a ref keeps its content: git closes all
-locks of a transaction before it renames the first, and must be able to rename the rest.
+A restart hands these files over (`unfinished.py`). After a crash, the daemon's successor inherits only the
+names of locks and of what is in a quarantine, as files that give EIO and can only be removed. If the names
+were free, git would rename the lock of the next push and report success, or take an empty quarantine for a
+complete one. Only the closed lock of a ref keeps its content: git closes all locks of a transaction before it
+renames the first, and must be able to rename the rest.
 """
 
 import posixpath
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -22,6 +23,7 @@ from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.refs.tags import PackedRefs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.layout import QUARANTINE
+from aspenfs.features.forge.tree.nodes import UNFINISHED
 from aspenfs.seams import Clock
 from aspenfs.vfs.tree import Caller, OpenFile
 
@@ -64,6 +66,12 @@ class ForgeHost(Protocol):
     @property
     def indexes(self) -> IndexStore: ...
     def spool(self) -> Spool: ...
+    def leave_spools(self, spools: Sequence[Spool]) -> Any:
+        """Leaves spools to the daemon's successor, and returns the argument for its `take_spools`."""
+
+    def take_spools(self, left: Any) -> Sequence[Spool] | None:
+        """Returns all spools of the previous daemon in their order, or None if one is lost."""
+
     def is_alive(self, pid: int) -> bool:
         """Returns whether the process still exists; True if that cannot be determined."""
 
@@ -120,6 +128,21 @@ class LocalFile:
     @property
     def size(self) -> int:
         return self.spool.size
+
+    def describe(self) -> tuple[Any, ...]:
+        """Returns all but the content, for `resumed`. The successor verifies a pack again."""
+        made = self.mode, self.uid, self.gid, self.pid, self.time_ns, self._bytes_max
+        flags = self.is_sealed, self.is_synced, self.is_private, self.is_lost
+        return made, flags, self.base, self.packed, self.lfs_object
+
+    @classmethod
+    def resumed(cls, spool: Spool, description: tuple[Any, ...]) -> "LocalFile":
+        made, flags, base, packed, pointer = description
+        file = cls(spool, *made)
+        file.is_sealed, file.is_synced, file.is_private, file.is_lost = flags
+        file.base, file.packed = base, packed and PackedRefs(*packed)
+        file.lfs_object = pointer and Pointer(*pointer)
+        return file
 
     def content(self, limit: int) -> bytes:
         if self.size > limit:
@@ -180,6 +203,9 @@ class OpenLocalFile(OpenFile):
         if not direct_io:  # else it is new
             file.changed()
 
+    def describe_privately(self) -> tuple[str, bool]:
+        return UNFINISHED, self.needs_flush
+
     async def read(self, offset: int, size: int) -> bytes:
         return self.file.spool.read(offset, size)
 
@@ -225,6 +251,9 @@ class LocalFileTable:
     def file(self, path: bytes) -> LocalFile | None:
         found = self._known.get(path)
         return found if isinstance(found, LocalFile) else None
+
+    def files(self) -> Mapping[bytes, LocalFile]:
+        return {path: local for path, local in self._known.items() if isinstance(local, LocalFile)}
 
     def files_of(self, pid: int) -> Iterator[tuple[bytes, LocalFile]]:
         """Yields the files that a process has made, with their paths."""

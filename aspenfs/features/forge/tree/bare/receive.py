@@ -84,6 +84,8 @@ class GitWriteHandler:
         if not settings.may_push(self._who):
             with recorded_push(settings.name, self._who):
                 raise errors.AccessDenied(f"{settings.name}: not a writer")
+        if area.creation.is_rival(caller):
+            raise errors.AlreadyExists(f"{settings.name}: another process has created it")
 
     def _check_own(self, local: LocalEntry) -> None:
         if self._user.uid not in (0, local.uid):
@@ -120,7 +122,7 @@ class GitWriteHandler:
         self.local.check_room(self._user.uid)
         file = self._new_file(mode, REF_FILE_BYTES_MAX if path.startswith(b"refs/") else FILE_BYTES_MAX)
         if is_copy:
-            file.at_utime = partial(self._store_copy, path)
+            file.at_utime = partial(self.store_copy, path)
         self.local.add(path, file)  # at once: whoever comes while we wait finds it
         if path.endswith(b".lock"):
             try:
@@ -135,7 +137,7 @@ class GitWriteHandler:
         now_ns = self.area.forge.clock.time_ns()
         return LocalFile(self.area.host.spool(), mode & 0o755, *self._user, self._pid, now_ns, bytes_max)
 
-    async def _store_copy(self, path: bytes, file: LocalFile) -> None:
+    async def store_copy(self, path: bytes, file: LocalFile) -> None:
         """Stores a file that a clone has copied under its final name. Git sets the times last."""
         if self.local.get(path) is file:
             with logging_refusal(self._user.uid, path):

@@ -14,6 +14,7 @@ from aspenfs.features.forge.core.pkt_line import NO_OBJECT
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.update import RefChange, check_refs
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
+from aspenfs.features.forge.tree.nodes import UNFINISHED
 from aspenfs.vfs.tree import OpenFile
 
 _PID_DIGITS_MAX: Final = 10
@@ -30,9 +31,11 @@ class OpenUpdateHookFile(OpenFile):
     keep_cache = False
     is_local = True
 
-    def __init__(self, area: MountedRepository, who: Principal) -> None:
-        self._area, self._who = area, who
-        self._unread = b""
+    def __init__(self, area: MountedRepository, who: Principal, unread: bytes = b"") -> None:
+        self._area, self._who, self._unread = area, who, unread
+
+    def describe_privately(self) -> tuple[str, int, int | None, bytes]:
+        return UNFINISHED, self._who.uid, self._who.subject.identity.gid, self._unread
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None

@@ -21,7 +21,7 @@ from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, Bro
 from aspenfs.features.forge.tree.browse.field_file import FieldFile, LimitedBufferedFile
 from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.features.forge.tree.browse.workspace import EditorDraft
-from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.features.forge.tree.nodes import UNFINISHED, ForgeNode
 from aspenfs.text import decode_text
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
@@ -156,6 +156,9 @@ class OpenEditorDraft(LimitedBufferedFile):
     def __init__(self, view: BrowseContext, draft: EditorDraft) -> None:
         super().__init__(view, draft.uid, draft.buffer)
         self._draft = draft
+
+    def describe_privately(self) -> tuple[str, bool]:
+        return UNFINISHED, self.needs_flush
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None

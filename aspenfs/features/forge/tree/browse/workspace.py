@@ -38,6 +38,19 @@ class EditorDraft:
     is_saved: bool = False  # it was renamed onto a field
     is_lost: bool = False  # its content was in the previous daemon
 
+    def describe(self) -> tuple[Any, ...]:
+        """Returns the draft with its content, for `resumed`. One with a gap counts as lost."""
+        made = self.uid, self.gid, self.pid, self.time_ns
+        content = None if self.is_lost or not self.buffer.is_whole else self.buffer.whole()
+        return made, tuple(self.bases.items()), content, self.is_saved
+
+    @classmethod
+    def resumed(cls, description: tuple[Any, ...]) -> "EditorDraft":
+        (uid, gid, pid, time_ns), bases, content, is_saved = description
+        draft = cls(uid, gid, pid, time_ns, dict(bases), is_saved=is_saved, is_lost=content is None)
+        draft.buffer.append(content or b"")
+        return draft
+
     def check_kept(self) -> None:
         if self.is_lost:
             raise errors.Lost("a temporary file was in the memory of the previous daemon: write it again")
@@ -92,6 +105,10 @@ class EditWorkspace:
 
     def draft(self, uid: int, place: Hashable) -> EditorDraft | None:
         return self._drafts.get(uid, {}).get(place)
+
+    def drafts(self) -> list[tuple[Hashable, EditorDraft]]:
+        """Returns the drafts of all users, with their places."""
+        return [one for drafts in self._drafts.values() for one in drafts.items()]
 
     def keep_draft(self, place: Hashable, draft: EditorDraft) -> None:
         drafts = self._drafts.setdefault(draft.uid, {})
