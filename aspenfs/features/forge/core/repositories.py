@@ -1,6 +1,6 @@
 """Finds, creates, renames and deletes repositories, and changes their settings."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -27,6 +27,7 @@ from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
 from aspenfs.features.forge.core.tracker.waiting import WaitingIndex
 from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_line
+from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.store import Store
@@ -51,6 +52,7 @@ SWEPT_ROWS: Final = 200  # by one transaction
 ABANDONED_NS: Final = 300 * 1_000_000_000  # after the last transaction of an unfinished copy
 _SETTINGS_A_STEP: Final = 64  # that a sweep decodes before other tasks run
 NAMES_A_STEP: Final = 512  # some 3 ms
+RENAMES_MAX: Final = TXN_OPS_MAX // 5  # in one transaction: each takes five operations
 
 
 class Forge:
@@ -291,26 +293,30 @@ class Forge:
 
         Raises AlreadyExists if the new name is taken.
         """
-        new_name = check_repository(new_name)
-        repository = self.find(name)
-        retry = retry_of(name)
+        await self.rename_all({name: new_name}, who)
+
+    async def rename_all(self, new_names: Mapping[str, str], who: Principal) -> None:
+        """Renames repositories like `rename`, in one transaction. Raises TxnTooLarge if they do not fit."""
+        moves = {check_repository(new): self.find(old) for old, new in new_names.items()}
+        free = [one for name in moves for one in (absent(rows.NAME + name.encode()), *self._apart(name))]
+        retry = retry_of(", ".join(new_names))
         while retry.attempt():
-            same, former = _settings_for_admin(repository, who, "rename it")
-            old_key, new_key = rows.NAME + former.name.encode(), rows.NAME + new_name.encode()
-            moved = pack_settings(replace(former, name=new_name))
-            changes = [
-                delete(old_key),
-                put(new_key, repository.id),
-                put(rows.SETTINGS + repository.id, moved),
-            ]
-            if self.store.alone or self.store.level >= levels.FORGE_REDIRECTS:
-                changes.append(put(rows.REDIRECT + former.name.encode(), repository.id))
-                changes.append(delete(rows.REDIRECT + new_name.encode()))
-            result = await self.store.txn([same, absent(new_key), *self._apart(new_name)], changes)
-            if result.succeeded:
+            compares, changes = [], list[Operation]()
+            for new_name, repository in moves.items():
+                same, former = _settings_for_admin(repository, who, "rename it")
+                compares.append(same)
+                changes += [
+                    delete(rows.NAME + former.name.encode()),
+                    put(rows.NAME + new_name.encode(), repository.id),
+                    put(rows.SETTINGS + repository.id, pack_settings(replace(former, name=new_name))),
+                ]
+                if self.store.alone or self.store.level >= levels.FORGE_REDIRECTS:
+                    changes.append(put(rows.REDIRECT + former.name.encode(), repository.id))
+                    changes.append(delete(rows.REDIRECT + new_name.encode()))
+            if (await self.store.txn([*compares, *dict.fromkeys(free)], changes)).succeeded:
                 return
-            if repository.same_settings() == same:
-                self._explain(new_name)
+            if [one.same_settings() for one in moves.values()] == compares:
+                self._explain(max(moves, key=self.obstacle))
 
     async def delete(self, name: str, who: Principal, *, if_unused: bool = False) -> None:
         """Deletes a repository. One transaction hides it from everybody; its rows are then removed

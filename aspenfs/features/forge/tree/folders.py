@@ -7,15 +7,14 @@ folder, so an empty one exists only on the host that made it.
 import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import SUFFIX, check_repository
-from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.core.repositories import RENAMES_MAX, Forge
 from aspenfs.features.forge.tree.bare.files import GitDirectory
 from aspenfs.features.forge.tree.browse.root import BrowseRoot
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
@@ -194,7 +193,7 @@ class WritableFolder(RepositoryFolder):
     async def rename(
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
     ) -> None:
-        """Renames a repository, or those of a folder one after the other, once all of them are checked."""
+        """Renames a repository, or those of a folder once all of them are checked."""
         suffix, forge, who = SUFFIX.encode(), self._forge, self._people.who(caller.uid, caller.gid)
         if not isinstance(target, WritableFolder) or name.endswith(suffix) != new_name.endswith(suffix):
             raise self.refusal()
@@ -210,18 +209,34 @@ class WritableFolder(RepositoryFolder):
 
         is_folder = isinstance(self._find(os.fsdecode(name)), RepositoryFolder)
         repositories, folders = moved(forge.names(path) if is_folder else [path]), moved(self._empty_at(path))
-        audited = partial(self._audited, caller, "forge.rename")
-        with logging_refusal(caller.uid, name), audited(name=path, new_name=new_path):
+        audited = self._audited(caller, "forge.rename", name=path, new_name=new_path)
+        with logging_refusal(caller.uid, name), audited:
             for folder in (*folders, *folders.values()):
                 await self._permit(caller, SecretsOperation.CREATE, f"{folder}/")
             for old, new in repositories.items():
                 await self._permit(caller, SecretsOperation.DELETE, old)
                 await self._permit(caller, SecretsOperation.CREATE, new)
                 forge.find(old).settings.check_admin(who, "rename it")
+            if is_folder:
+                await self._move(list(repositories.items()), caller)
+            else:
+                await forge.rename(path, new_path, who)
             for old, new in folders.items():
                 self._empty[new] = self._empty.pop(old, caller.uid)
-            for old, new in repositories.items():
-                with audited(name=old, new_name=new) if is_folder else nullcontext():
-                    await forge.rename(old, new, who)
-                    await self._settle(new)
+            for new in repositories.values():
+                await self._settle(new)
         self._keep(self.path, caller.uid)
+
+    async def _move(self, names: list[tuple[str, str]], caller: Caller) -> None:
+        """Renames repositories, as many at once as a transaction holds."""
+        who, count = self._people.who(caller.uid, caller.gid), RENAMES_MAX
+        while some := dict(names[:count]):
+            try:
+                with ExitStack() as records:
+                    for old, new in some.items():
+                        records.enter_context(self._audited(caller, "forge.rename", name=old, new_name=new))
+                    await self._forge.rename_all(some, who)
+                del names[:count]
+            except errors.TxnTooLarge:  # their policies are long
+                if not (count := len(some) // 2):
+                    raise

@@ -216,3 +216,45 @@ async def test_a_shell_in_a_moved_folder_does_not_bring_the_old_name_back(team, 
         await paths.tree.mkdir(inside, b"b.git", 0o755, paths.caller)
     with pytest.raises(errors.Stale):
         await paths.tree.rename(paths.tree.root, b"r.git", inside, b"r.git", 0, paths.caller)
+
+
+@pytest.mark.parametrize(("count", "commits"), [(25, 1), (26, 2)])
+@in_team
+async def test_a_folder_moves_in_as_few_transactions_as_fit(team, tmp_path, count, commits):
+    for number in range(count):
+        await team.forge.create(f"team/{number}", ADMIN)
+    before = team.store.revision
+    await Paths(team, tmp_path, allow).rename("team", "crew")
+    assert (len(team.forge.names("crew")), team.store.revision - before) == (count, commits)
+    assert team.forge.follow("team/9").settings.name == "crew/9"
+
+
+@in_team
+async def test_a_folder_stays_whole_if_another_host_takes_one_of_the_new_names(team, tmp_path):
+    async def race(caller, operation, name):
+        if name == "crew/z":
+            await team.forge.create(name, ADMIN)
+
+    for name in ("team/a", "team/z"):
+        await team.forge.create(name, ADMIN)
+    paths = Paths(team, tmp_path, race)
+    await paths.mkdir("team/empty")
+    with pytest.raises(errors.AlreadyExists, match="crew/z"):
+        await paths.rename("team", "crew")
+    assert await paths.listdir("team") == ["a", "a.git", "empty", "z", "z.git"]
+
+
+@in_team
+async def test_a_clone_that_has_lost_the_mkdir_cannot_disturb_the_winner(team, tmp_path):
+    here, there = Paths(team, tmp_path, allow), Paths(team, tmp_path)
+    here.tree.host.git_command = there.tree.host.git_command = lambda pid: b"clone"
+    await here.mkdir("new.git")
+    await configure(here, "new.git", REMOTE)
+    await here.create("new.git/config.lock")
+    here.caller = OTHER_PROCESS
+    with pytest.raises(errors.AlreadyExists):
+        await here.unlink("new.git/config.lock")
+    with pytest.raises(errors.NotPermitted):
+        await here.rmdir("new.git")
+    with pytest.raises(errors.AlreadyExists):
+        await there.create("new.git/config.lock")
