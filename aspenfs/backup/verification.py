@@ -72,8 +72,18 @@ class BackupVerifier:
         self._lost: list[tuple[bytes, str]] = []
 
     def feed(self, data: bytes) -> None:
-        for frame in self._reader.feed(data):
-            self._take(frame)
+        if self._end is None:
+            for frame in self._reader.feed(data):
+                self._take(frame)
+                if frame.kind == BackupFrameKind.END:
+                    break
+            has_more = self._end is not None and self._reader.left > 0
+        else:
+            has_more = bool(data)
+        if has_more:  # such as the padding of a tape
+            at = self._reader.offset
+            advice = f"the backup itself is whole, so cut the rest off with `head -c {at}`"
+            raise Corrupt(self._reader.name, at, "there is more data after the end", advice)
 
     def finish(self) -> tuple[BackupHeader, BackupTrailer]:
         """Ends the input, and returns the header and the trailer. Raises Corrupt unless the backup was
@@ -84,8 +94,6 @@ class BackupVerifier:
             if left:
                 raise self._corrupt(at, f"the file is cut off: it ends {left} bytes behind this")
             raise self._corrupt(at, "the file is cut off here" if at else "the file is empty")
-        if left:
-            raise self._corrupt(at, "something follows the end of the backup")
         return self._header, self._end
 
     @property
@@ -106,8 +114,6 @@ class BackupVerifier:
                 raise self._corrupt(at, "the first frame is not the header")
             self._header = fmt.unpack_header(frame, self._reader.name)
             self._contents.header(self._header)
-        elif self._end is not None:
-            raise self._corrupt(at, "a frame after the end")
         elif kind == BackupFrameKind.ROWS and not self._last_chunk:
             self._take_rows(frame, bool(self._header.kept_until_ns))
         elif kind == BackupFrameKind.CHUNK:

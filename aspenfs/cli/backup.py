@@ -382,14 +382,14 @@ def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
     A regular file appears, complete and durable, only if the block ends without an error.
     """
     if (inherited := user_files.output_descriptor(file)) == 1:
-        _refuse_terminal(sys.stdout)
+        _check_device(sys.stdout)
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
     target = Path(os.path.abspath(file))
     if inherited is not None or _is_special(target):
         with open(target if inherited is None else os.dup(inherited), "wb") as device:
-            _refuse_terminal(device)
+            _check_device(device)
             yield device
         return
     if target.exists() and not force:
@@ -418,9 +418,14 @@ def _shares_output(file: str, stream: IO[str] | None) -> bool:
     return False
 
 
-def _refuse_terminal(output: IO[Any]) -> None:
+def _check_device(output: IO[Any]) -> None:
     if output.isatty():
         raise click.UsageError("a terminal is no place for a backup: name a FILE, or use a pipe")
+    with contextlib.suppress(OSError):  # a stream without a descriptor
+        if stat.S_ISBLK(os.fstat(output.fileno()).st_mode):
+            raise click.UsageError(
+                "a restore cannot find the end of a backup on a block device: mount it, and name a FILE there"
+            )
 
 
 def _is_special(target: Path) -> bool:

@@ -92,7 +92,7 @@ def test_a_file_that_is_cut_off_is_found(backup: bytes) -> None:
 
 @pytest.mark.parametrize("more", [b"x", b"x" * 1000, bytes(fmt.FRAME_HEAD_BYTES)])
 def test_what_follows_the_end_is_no_part_of_a_backup(backup: bytes, more: bytes) -> None:
-    with pytest.raises(Corrupt):
+    with pytest.raises(Corrupt, match=f"is whole.*head -c {len(backup)}`"):
         verify(backup + more)
 
 

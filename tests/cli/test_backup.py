@@ -195,6 +195,14 @@ def test_a_pipe_is_written_as_it_is(place: Path, sender: Sender, tmp_path: Path,
     assert stat.S_ISFIFO(pipe.stat().st_mode)
 
 
+def test_a_block_device_is_not_overwritten(
+    place: Path, sender: Sender, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stat, "S_ISBLK", stat.S_ISCHR)  # only root could make a real one
+    result = run(place, "backup", "--force", os.devnull)
+    assert (result.exit_code, "block device" in result.output) == (USAGE, True)
+
+
 def test_verifying_names_offset_and_cause(place: Path, tmp_path: Path, whole: bytes) -> None:
     path = tmp_path / "b"
     path.write_bytes(whole)
