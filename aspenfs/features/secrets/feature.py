@@ -19,6 +19,7 @@ _MONITORS: Final[WeakKeyDictionary[SecretsTree, ExpiryMonitor]] = WeakKeyDiction
 
 
 def _make(resources: Resources) -> SecretsTree:
+    import trio
 
     from aspenfs.access.core.router import AccessCore
     from aspenfs.features.secrets.core.engines import ENGINES
@@ -45,7 +46,7 @@ def _make(resources: Resources) -> SecretsTree:
         (".env", "kv"): EnvironmentView,
         (".env", "kv-v1"): EnvironmentView,
     }
-    return SecretsTree(core, areas, resources.usage, resources.mount.table)
+    return SecretsTree(core, areas, resources.usage, resources.mount.table, new_event=trio.Event)
 
 
 def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:

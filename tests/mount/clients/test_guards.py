@@ -26,7 +26,7 @@ from aspenfs.features.client_mounts.core import credentials, protocol
 from aspenfs.features.client_mounts.core.protocol import Notice, Reference
 from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
 from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, HANDLES_MAX, LOCKS_MAX
-from aspenfs.features.secrets.tree.kv import CLIENT_EMPTY_MAX
+from aspenfs.features.secrets.tree.empty_directories import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.lock_table import END_MAX
@@ -175,7 +175,7 @@ def client(world: World) -> BareClient:
     return world.connect()
 
 
-DRAFT = b"draft", True, None, None, False
+DRAFT = b"draft", True, None, None, None, False
 
 
 def change(**fields: int) -> tuple[int | None, ...]:

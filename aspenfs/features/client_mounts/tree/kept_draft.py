@@ -11,17 +11,20 @@ from aspenfs.vfs.tree import SetAttr
 class KeptDraft:
     """Its arguments are a member's `DraftCopy`. Only members read `versions`."""
 
-    def __init__(self, content: bytes, is_changed: bool, *versions: Any) -> None:
+    def __init__(self, content: bytes, is_changed: bool, appended_from: int | None, *versions: Any) -> None:
         self._buffer, self.is_changed, self._versions = Buffer(content, DATA_BYTES_MAX), is_changed, versions
+        self._appended_from = appended_from
 
     def apply(self, call: RemoteCall) -> None:
         """Repeats a write or truncation that the member has accepted."""
-        self.is_changed = True
+        self.is_changed, appends = True, False
         if call.name == "setattr":
             self._buffer.resize(SetAttr(*call.arguments[1]).size or 0)
         else:
             _, offset, data, appends = call.arguments
             self._buffer.write(len(self._buffer) if appends else offset, data)
+        if not appends:
+            self._appended_from = None
 
     def fields(self) -> tuple[Any, ...]:
-        return self._buffer.whole(), self.is_changed, *self._versions
+        return self._buffer.whole(), self.is_changed, self._appended_from, *self._versions

@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsEngine, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.tree.empty_directories import EmptyDirectories
 from aspenfs.features.secrets.tree.writers import OpenWriters
 from aspenfs.seams import Clock
 from aspenfs.vfs.bytes_file import BytesFile
@@ -24,17 +25,15 @@ from aspenfs.vfs.tree import OpenFile
 class ViewContext(NamedTuple):
     """The inputs of an `EngineView`: the path of its mount, the engine, the engine's storage and a clock.
 
-    `empty_directories` exist only on this node. The daemon's successor inherits them. `is_client` means that
-    the view serves one client mount. `writers` are the tree's, since open files outlast a seal.
+    `writers` are the tree's, since open files outlast a seal.
     """
 
     mount: str
     engine: SecretsEngine
     storage: EngineStorage
     clock: Clock
-    empty_directories: dict[str, None]
-    is_client: bool = False
-    writers: OpenWriters = OpenWriters()
+    directories: EmptyDirectories
+    writers: OpenWriters
     core: AccessCore | None = None
 
 

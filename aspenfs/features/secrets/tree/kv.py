@@ -10,6 +10,7 @@ import re
 import stat
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from aspenfs import errors
@@ -34,8 +35,7 @@ from aspenfs.features.secrets.tree.readers import VersionFile
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.vfs.tree import OpenFile
 
-EMPTY_MAX: Final = 10_000  # directories, until the next mount
-CLIENT_EMPTY_MAX: Final = 1_000  # of one client mount
+_DELETED_MAX: Final = 1_000  # secrets below a directory that rmdir(2) hides; each lookup of it checks them
 FIELDS_END: Final = ".d"  # a.d/user is the field `user` of the secret `a`
 _NAMES_A_STEP: Final = 256  # of a listing; each takes a seek
 SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
@@ -49,8 +49,7 @@ class KvSecretsView(EngineView, WrittenView):
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
         self._mount, self._versions = place.mount, place.engine.versions
         self._is_versioned = isinstance(place.engine, KvEngine)
-        self._empty = place.empty_directories  # that were made here and have nothing in them yet
-        self._is_client = place.is_client
+        self._directories, self._empty = place.directories, place.directories.shown
         self._writers, self._shows_fields = place.writers, shows_fields
 
     def _data(self, secret: str) -> str:
@@ -90,8 +89,7 @@ class KvSecretsView(EngineView, WrittenView):
             if seen in (None, await self.newest(secret)):
                 raise
             raise errors.Conflict(f"{secret} has got another version since it was opened") from None
-        while self._empty and (secret := _parent(secret).rstrip("/")):
-            self._empty.pop(secret, None)
+        self._directories.note_stored(secret)
         return response.version
 
     async def content(self, who: Authorizer, name: str) -> bytes:
@@ -109,6 +107,14 @@ class KvSecretsView(EngineView, WrittenView):
         metadata = await self._versions.metadata(secret)
         return metadata.current if metadata is not None else 0
 
+    async def exists(self, secret: str) -> bool:
+        metadata = await self._versions.metadata(secret)
+        newest = metadata.versions.get(metadata.current) if metadata is not None else None
+        return newest is not None and newest.is_readable(self._versions.clock.time_ns())
+
+    def may_read(self, who: Authorizer, name: str) -> bool:
+        return who.may(SecretsOperation.READ, self._data(name))
+
     async def if_older(self, secret: str, version: int) -> int:
         """Returns `version` for `read`, or 0 if it is the newest, since a policy may forbid the parameter."""
         return version if self._is_versioned and version != await self.newest(secret) else 0
@@ -117,6 +123,21 @@ class KvSecretsView(EngineView, WrittenView):
 
     def _has_below(self, path: str) -> bool:
         return not path or bool(self._versions.storage.names(f"{METADATA}{path}/", limit=1))
+
+    async def _has_only_deleted(self, path: str) -> bool:
+        """Whether all secrets at and below a path are deleted. Returns False if there are too many."""
+        rows = islice(self._versions.storage.walk(f"{METADATA}{path}/"), _DELETED_MAX + 1)
+        for count, secret in enumerate([path, *(row.removeprefix(METADATA) for row in rows)]):
+            if count > _DELETED_MAX or await self.exists(secret):
+                return False
+        return True
+
+    async def _is_directory(self, path: str) -> bool:
+        if path in self._directories.removed:
+            if await self._has_only_deleted(path):
+                return False
+            self._directories.removed.pop(path, None)
+        return path in self._empty or self._has_below(path)
 
     async def prepare(self, path: str, names: Sequence[str]) -> None:
         await self._versions.load(path, names)
@@ -132,7 +153,7 @@ class KvSecretsView(EngineView, WrittenView):
             metadata = await self._versions.metadata(secret)
             newest = metadata.versions.get(metadata.current) if metadata is not None else None
             return ViewStat(stat.S_IFREG | 0o400, len(fields[name]), newest.created_ns if newest else 0)
-        if path in self._empty or self._has_below(path):
+        if await self._is_directory(path):
             if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
                 raise who.hide(self._data(path))
             found = directory(listed=who.may(SecretsOperation.LIST, self._directory(path)))
@@ -199,11 +220,13 @@ class KvSecretsView(EngineView, WrittenView):
         if not after:
             if path and self._versions.storage.stat(METADATA + path) is not None:
                 shown = [VALUE_NAME, *shown]
-            writings = (writer.writing for writer in self._writers)
-            new = (one.name for one in writings if one.is_new and one.mount == self._mount)
-            made = {name[len(below) :] for name in (*self._empty, *new) if _parent(name) == below}
-            shown = [*(made - {name.rstrip("/") for name in names}), *shown]
+            shown = [*(self._unstored_in(path) - {name.rstrip("/") for name in names}), *shown]
         return shown, names[-1] if len(names) == limit else None
+
+    def _unstored_in(self, path: str) -> set[str]:
+        """Returns the names of the empty directories and the new open files in a directory."""
+        new = (one.rpartition("/") for one in self._writers.new_names(self._mount))
+        return {*self._directories.below(path), *(name for above, _, name in new if above == path)}
 
     # --- open files ---
 
@@ -298,27 +321,40 @@ class KvSecretsView(EngineView, WrittenView):
     async def make_directory(self, who: Authorizer, path: str) -> None:
         if not who.may_create_below(self._data(path)):
             await who.check(SecretsOperation.CREATE, self._data(path))
+        self._directories.removed.pop(path, None)
         if self._has_below(path):  # or it raises NameTooLong
             return
         await self._keep_fields(path)
-        if len(self._empty) >= (most := CLIENT_EMPTY_MAX if self._is_client else EMPTY_MAX):
-            raise errors.NoSpace(f"{most} directories of secrets are empty: write something into them")
-        self._empty[path] = None
+        self._directories.make(path)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
-        if self._has_below(path):
-            raise errors.DirectoryNotEmpty(path)
-        if path not in self._empty:
+        """Deleted secrets keep their history, so their directory is only hidden on this mount."""
+        has_history = self._has_below(path)
+        if not (has_history or path in self._empty):
             raise errors.NotFound(path)
-        if not who.may(SecretsOperation.CREATE, self._data(path)) and not who.may_create_below(
-            self._data(path)
-        ):
-            who.require(SecretsOperation.DELETE, self._data(path))
-        del self._empty[path]
+        if has_history:
+            may_know = path and who.may(SecretsOperation.LIST, self._directory(path))
+            if not (may_know and await self._has_only_deleted(path)):
+                raise errors.DirectoryNotEmpty(path)
+        if self._unstored_in(path):
+            raise errors.DirectoryNotEmpty(path)
+        data = self._data(path)
+        may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
+        if not (may_make or who.may_all(SecretsOperation.DELETE, f"{data}/")):
+            who.require(SecretsOperation.DELETE, data)
+        self._empty.pop(path, None)
+        if has_history:
+            self._directories.hide(path)
 
     async def remove(self, who: Authorizer, path: str) -> None:
-        await who.request(SecretsOperation.DELETE, self._data(await self._changeable(path)))
-        self._writers.removed(self._mount, secret_of(path), who)
+        secret = await self._changeable(path)
+        async with self._writers.changing(self._mount, secret):
+            await self._delete(who, secret)
+            self._writers.removed(self._mount, secret)
+
+    async def _delete(self, who: Authorizer, secret: str) -> None:
+        await who.request(SecretsOperation.DELETE, self._data(secret))
+        self._directories.note_deleted(secret, self._has_below)
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Writes the secret's value as a new version of the target, then deletes the source. Editors save
@@ -327,15 +363,19 @@ class KvSecretsView(EngineView, WrittenView):
         if flags:
             raise errors.InvalidArgument("flags of renameat2(2)")
         secret, target = secret_of(path), secret_of(new_path)
-        if self._has_below(path) or self._has_below(new_path):
+        if path in self._empty or self._has_below(path) or self._has_below(new_path):
             raise errors.NotSupported("directories of secrets cannot be renamed")
         who.require(SecretsOperation.DELETE, self._data(secret))
         await self._keep_fields(new_path)
-        value, version = await self.read(who, secret)
-        if target != secret:
+        if target == secret:
+            return
+        async with self._writers.changing(self._mount, secret, target):
+            version, value = await self.newest(secret), SecretValue.of_file(b"")
+            if await self.exists(secret) or not self._writers.is_creating(self._mount, secret, who):
+                value, version = await self.read(who, secret)
             number = await self.write(who, target, value, None)
-            self._writers.renamed(self._mount, (secret, version), (target, number), who)
-            await who.request(SecretsOperation.DELETE, self._data(secret))
+            await self._writers.renamed(self._mount, (secret, version), (target, number))
+            await self._delete(who, secret)
 
 
 def _files_of(value: SecretValue) -> Mapping[str, bytes]:

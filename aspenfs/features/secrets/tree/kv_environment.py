@@ -27,7 +27,9 @@ class EnvironmentView(EngineView):
     def __init__(self, place: ViewContext) -> None:
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
         self._mount, self._versions = place.mount, place.engine.versions
-        self._secrets = KvSecretsView(place._replace(writers=OpenWriters()), shows_fields=False)
+        self._secrets = KvSecretsView(
+            place._replace(writers=OpenWriters(place.writers.new_event)), shows_fields=False
+        )
 
     async def prepare(self, path: str, names: Sequence[str]) -> None:
         await self._secrets.prepare(path, names)

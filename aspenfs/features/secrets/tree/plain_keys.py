@@ -3,6 +3,7 @@
 import os
 from functools import partial
 from itertools import islice
+from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.access.core.request import ExactPath, SecretsOperation
@@ -31,12 +32,14 @@ from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, Written
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
+_TIMES: Final = frozenset({"mtime", "ctime", "atime", "origin", "opened"})  # among the attributes of kv/
+
 
 class PlainKeysView(EngineView, WrittenView):
     def __init__(self, place: ViewContext) -> None:
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
-        self._writers = place.writers
+        self._writers, self._directories = place.writers, place.directories
 
     def _policy_path(self, path: str) -> str:
         return ExactPath(f"{self.mount}/{path}")
@@ -45,9 +48,25 @@ class PlainKeysView(EngineView, WrittenView):
         """Returns the path whose `list` shows a directory. A piece of a long name counts as its parent."""
         return self._policy_path(as_text(prefix[: prefix.rfind(b"/") + 1]))
 
+    def _has_below(self, path: str) -> bool:
+        prefix = target_of(path).directory
+        return prefix is not None and is_directory(self.keys, prefix)
+
+    def _is_emptied(self, path: str) -> bool:
+        """Whether a directory has lost its last key by this mount, and no key has taken its name."""
+        if path not in self._directories.shown or self._has_below(path):
+            return False
+        key = target_of(path).key
+        return key is None or self.keys.get(as_text(key)) is None
+
+    def _emptied_in(self, path: str) -> list[str]:
+        return [
+            name for name in self._directories.below(path) if self._is_emptied(f"{path}/{name}".lstrip("/"))
+        ]
+
     async def find(self, who: Authorizer, path: str) -> ViewStat:
         raw, prefix = target_of(path)
-        if prefix is not None and is_directory(self.keys, prefix):
+        if prefix is not None and (is_directory(self.keys, prefix) or self._is_emptied(path)):
             if path and not who.may_reach(self._listing_path(prefix)[:-1]):
                 raise errors.NotFound(path)
             return directory(listed=who.may(SecretsOperation.LIST, self._listing_path(prefix)))
@@ -74,6 +93,7 @@ class PlainKeysView(EngineView, WrittenView):
             page = list(islice(entries(self.keys, prefix, as_bytes(position)), limit + 1))
             following = as_text(page.pop()[0]) if len(page) > limit else None
             own = [VALUE_NAME] if not position and key and self.keys.get(as_text(key)) is not None else []
+            own += [] if position else self._emptied_in(path)
             return own + [as_text(name) for _, name in page], following
 
         return listed
@@ -97,7 +117,11 @@ class PlainKeysView(EngineView, WrittenView):
         """Returns an open file that begins with the `value` of revision `seen`, or that empties the key."""
         writing = Writing(self.mount, key, who.identity.uid, who.identity.pid or 0, limits.VALUE_BYTES_MAX)
         newest = await self.newest(key)
-        writing = writing._replace(emptied_at=newest) if value is None else writing._replace(seen=seen)
+        writing = (
+            writing._replace(emptied_at=newest, is_new=not newest)
+            if value is None
+            else writing._replace(seen=seen)
+        )
         return SecretWriter(self._writers, writing, value or b"").join(flags, newest)
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
@@ -127,6 +151,12 @@ class PlainKeysView(EngineView, WrittenView):
         record = self.keys.get(key)
         return 0 if record is None else record.mod_revision
 
+    async def exists(self, key: str) -> bool:
+        return self.keys.get(key) is not None
+
+    def may_read(self, who: Authorizer, name: str) -> bool:
+        return who.may(SecretsOperation.READ, self._policy_path(name))
+
     async def content(self, who: Authorizer, name: str) -> bytes:
         found = await who.request(SecretsOperation.READ, self._policy_path(name))
         return SecretValue.of_fields(found.data or {}).content
@@ -135,6 +165,7 @@ class PlainKeysView(EngineView, WrittenView):
         fields = SecretValue(RAW, content).fields()
         fields.cas = seen
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
+        self._directories.note_stored(name)
         return response.version or await self.newest(name)
 
     def check_write(self, who: Authorizer, name: str) -> None:
@@ -142,8 +173,39 @@ class PlainKeysView(EngineView, WrittenView):
             who.require(SecretsOperation.UPDATE, self._policy_path(name))
 
     async def remove(self, who: Authorizer, path: str) -> None:
+        async with self._writers.changing(self.mount, key_of(path)):
+            await self._delete(who, path)
+            self._writers.removed(self.mount, key_of(path))
+
+    async def _delete(self, who: Authorizer, path: str) -> None:
         await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
-        self._writers.removed(self.mount, key_of(path), who)
+        self._directories.note_deleted(path, self._has_below)
+
+    async def remove_directory(self, who: Authorizer, path: str) -> None:
+        who.require(SecretsOperation.DELETE, self._listing_path(target_of(path).directory or b""))
+        if self._has_below(path) or self._emptied_in(path):
+            raise errors.DirectoryNotEmpty(path)
+        self._directories.shown.pop(path, None)
+
+    async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
+        """Writes the value to the target, which keeps its owner and mode, and then deletes the source."""
+        if flags:
+            raise errors.InvalidArgument("flags of renameat2(2)")
+        if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
+            raise errors.NotSupported("directories of keys are renamed in kv/")
+        key, target = key_of(path), key_of(new_path)
+        who.require(SecretsOperation.DELETE, self._policy_path(key))
+        if key == target:
+            return
+        async with self._writers.changing(self.mount, key, target):
+            record, revision, value = self.keys.get(key), await self.newest(key), b""
+            if record is not None and (record.lease or record.attributes.keys() - _TIMES):
+                raise errors.NotSupported("this key would lose its owner, mode or lease: rename it in kv/")
+            if record is not None or not self._writers.is_creating(self.mount, key, who):
+                value = await self.content(who, key)
+            new_revision = await self.store(who, target, value, None)
+            await self._writers.renamed(self.mount, (key, revision), (target, new_revision))
+            await self._delete(who, path)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         key = key_of(path)

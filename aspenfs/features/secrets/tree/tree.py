@@ -39,6 +39,7 @@ from aspenfs.features.secrets.core.kv.mount_options import kind_of
 from aspenfs.features.secrets.core.pki.owned import ExportOwner
 from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
 from aspenfs.features.secrets.tree import engine_view as areas
+from aspenfs.features.secrets.tree.empty_directories import EmptyDirectories
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
 from aspenfs.features.secrets.tree.inotify import SecretChanges
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
@@ -49,6 +50,7 @@ from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_reque
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
 from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.ledger import Tables, plain_table
@@ -99,6 +101,8 @@ class SecretsTree(Tree):
         usage: Callable[[], Usage],
         table: Tables = plain_table,
         client: CallerCredentials | None = None,
+        *,
+        new_event: Callable[[], Signal],
     ) -> None:
         self._client = client
         self._field_prefixes: tuple[str, ...] = ()
@@ -111,7 +115,7 @@ class SecretsTree(Tree):
         self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.store)
         # By `AccessCore.period`, and then the inode, or the parent, the name, the uid and the gid.
         self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.store, _ATTRIBUTES_MAX)
-        self._writers = OpenWriters()
+        self._writers = OpenWriters(new_event)
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
@@ -130,7 +134,7 @@ class SecretsTree(Tree):
         }
         if owner is not None:
             makes["", "pki"] = partial(ClientPkiView, owner)
-        return SecretsTree(self.core, makes, self._usage, client=client)
+        return SecretsTree(self.core, makes, self._usage, client=client, new_event=self._writers.new_event)
 
     def limit_to_fields(self, paths: Iterable[str]) -> None:
         """Hides the secrets at and below these paths NAME.d, which may show only the fields of NAME."""
@@ -207,8 +211,11 @@ class SecretsTree(Tree):
                     opened.mounts.engine(mount),
                     opened.storage(bytes.fromhex(mount.storage)),
                     self.core.clock,
-                    self._table(f"secrets directories {mount.storage}"),
-                    self._client is not None,
+                    EmptyDirectories(
+                        self._table(f"secrets directories {mount.storage}"),
+                        self._table(f"secrets removed directories {mount.storage}"),
+                        is_client=self._client is not None,
+                    ),
                     self._writers,
                     self.core,
                 )
@@ -453,6 +460,7 @@ class SecretsTree(Tree):
     async def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
         area, who, below = await self._at(self._child(parent, name, caller), _pid(caller))
         await area.remove_directory(who, below)
+        self._attrs.clear()  # it needs no commit
 
     async def rename(
         self,

@@ -1,17 +1,21 @@
 """Secrets and keys that are open for writing. Each has a copy of the value, which is stored as a whole.
 
+Shells ignore the errors of close(2), so only an edit in place conflicts with other writers. An append goes to
+the end of the newest version. A replacement keeps what its mount has appended since the truncation.
+
 The ledger must hold no value. So a handover passes the copies on by another way, and a crash loses them.
 """
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.router import Authorizer
 from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
@@ -26,6 +30,13 @@ class WrittenView(ABC):
     @abstractmethod
     async def newest(self, name: str, /) -> int:
         """Returns a number that rises with each version of a value; 0 if it has none."""
+
+    @abstractmethod
+    async def exists(self, name: str, /) -> bool:
+        """Whether there is a newest version that is not deleted."""
+
+    @abstractmethod
+    def may_read(self, who: Authorizer, name: str) -> bool: ...
 
     @abstractmethod
     async def content(self, who: Authorizer, name: str) -> bytes:
@@ -63,6 +74,7 @@ class DraftCopy(NamedTuple):
 
     content: bytes
     is_changed: bool
+    appended_from: int | None
     seen: int | None
     emptied_at: int | None
     is_new: bool
@@ -71,22 +83,47 @@ class DraftCopy(NamedTuple):
 class OpenWriters(list["SecretWriter"]):
     """The open files of one tree, oldest first."""
 
+    def __init__(self, new_event: Callable[[], Signal]) -> None:
+        self.new_event = new_event
+        self._changing: dict[tuple[str, str], Signal] = {}
+
+    def at(self, mount: str, name: str) -> list["SecretWriter"]:
+        return [one for one in self if one.writing[:2] == (mount, name)]
+
     def of(self, mount: str, name: str, who: Authorizer) -> list["SecretWriter"]:
         return [one for one in self if one.writing[:3] == (mount, name, who.identity.uid)]
 
-    def removed(self, mount: str, name: str, who: Authorizer) -> None:
-        """Keeps the user's open files from bringing back a value that it has removed or replaced."""
-        for one in self.of(mount, name, who):
+    def is_creating(self, mount: str, name: str, who: Authorizer) -> bool:
+        return any(one.writing.is_new for one in self.of(mount, name, who))
+
+    def new_names(self, mount: str) -> list[str]:
+        return [one.writing.name for one in self if one.writing.is_new and one.writing.mount == mount]
+
+    @asynccontextmanager
+    async def changing(self, mount: str, *names: str) -> AsyncIterator[None]:
+        """Makes this tree's changes of a value take turns, since each also updates its open files."""
+        keys = {(mount, name) for name in names}
+        while busy := keys & self._changing.keys():
+            await self._changing[busy.pop()].wait()
+        done = self.new_event()
+        self._changing.update(dict.fromkeys(keys, done))
+        try:
+            yield
+        finally:
+            for key in keys:
+                del self._changing[key]
+            done.set()
+
+    def removed(self, mount: str, name: str) -> None:
+        """Keeps the open files from bringing back a value that was removed or replaced."""
+        for one in self.at(mount, name):
             one.writing = one.writing._replace(name="", is_new=False)
 
-    def renamed(self, mount: str, old: tuple[str, int], new: tuple[str, int], who: Authorizer) -> None:
-        """Makes the user's open files follow a value from one name and version to another."""
-        self.removed(mount, new[0], who)
-        for one in self.of(mount, old[0], who):
-            seen = one.writing.seen
-            if seen is not None:
-                seen = new[1] if seen == old[1] else 0  # an outdated edit still conflicts
-            one.writing = one.writing._replace(name=new[0], seen=seen, emptied_at=None, is_new=False)
+    async def renamed(self, mount: str, old: tuple[str, int], new: tuple[str, int]) -> None:
+        """Makes the open files follow a value from one name and version to another."""
+        self.removed(mount, new[0])
+        for one in self.at(mount, old[0]):
+            await one.follow(new[0], old[1], new[1])
 
 
 Opener = Callable[[], Awaitable[tuple[WrittenView, Authorizer]]]
@@ -99,9 +136,9 @@ class SecretWriter(DraftFile):
     _place: Any
     is_appender = is_shared = False
     version = -1  # the newest at its open, or the last that was stored from its buffer
-    _appended_from: int | None = None  # the offset of its unstored bytes, if it has only appended
+    appended_from: int | None = None  # the offset of the buffer's unstored bytes, if all were appended
+    tail: bytes | None = None  # of a replacement: what other files have appended since the truncation
     former_buffer = 0  # identifies its buffer in the previous daemon
-    stored_by_other: bytes | None = None  # that version, if one of `_sharers` has stored it
 
     def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
         super().__init__(Buffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
@@ -115,41 +152,55 @@ class SecretWriter(DraftFile):
 
     def join(self, flags: int, version: int) -> "SecretWriter":
         """Shares one buffer with the files that its thread has opened on the same version, if either appends.
-        With a copy each, `>s 2>>s` would keep only one of the two streams.
+        With a copy each, `>s 2>>s` would not keep the order of its lines.
         """
         own, self.is_appender, self.version = self.writing, bool(flags & os.O_APPEND), version
-        if flags & (os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_RDWR) == os.O_APPEND:
-            self._appended_from = len(self.buffer)
+        if flags & (os.O_TRUNC | os.O_EXCL):
+            self.tail = b""
+        else:
+            self.appended_from = len(self.buffer)
         for other in reversed(self._writers) if own.pid else ():
             at = other.writing
             if other is self or at[:4] != own[:4] or other.version != version or not other.buffer.is_whole:
                 continue
             if flags & os.O_TRUNC:
                 if other.is_appender and (at.is_new or other.draft_size is None):
-                    other.buffer, other.writing = self.buffer, own
-                    self.is_shared = other.is_shared = True
+                    other.share(self)
             elif self.is_appender:
-                self.buffer, self.writing, self._is_changed = other.buffer, at, False
-                self.is_shared = other.is_shared = True
+                self.share(other)
+                self._is_changed = False
                 break
         return self
 
+    def share(self, other: "SecretWriter") -> None:
+        self.buffer, self.writing = other.buffer, other.writing
+        self.appended_from, self.tail = other.appended_from, other.tail
+        self.is_shared = other.is_shared = True
+
     def _sharers(self) -> list["SecretWriter"]:
-        return [one for one in self._writers if one.buffer is self.buffer and one is not self]
+        """Returns the files that have its buffer, including itself."""
+        return [one for one in self._writers if one.buffer is self.buffer] if self.is_shared else [self]
+
+    def _set_appended_from(self, offset: int | None) -> None:
+        for one in self._sharers():
+            one.appended_from = offset
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         if not self.appends:
-            self._appended_from = None
+            self._set_appended_from(None)
         return await super().write(offset, data)
 
     def resize(self, size: int) -> None:
-        self._appended_from = None
+        self._set_appended_from(None)
         super().resize(size)
+        for one in self._sharers():
+            if one.tail and not size:
+                one.tail = b""
 
     def discard(self) -> None:
-        if self._is_changed and self._sharers():
+        if self._is_changed and len(self._sharers()) > 1:
             self.buffer.refuse(errors.Lost("a write to this file has failed: write it again"))
         super().discard()
 
@@ -162,47 +213,77 @@ class SecretWriter(DraftFile):
         if self.writing.name:
             view.check_write(who, self.writing.name)
 
-    async def store(self, content: bytes) -> None:
-        (view, who), writing = await self._opener(), self.writing
-        if not writing.name:
-            return
-        stored, self.stored_by_other = self.stored_by_other, None
-        if stored == content and self.version == await view.newest(writing.name):
-            return
-        is_emptied = not content and writing.seen is None and writing.emptied_at is not None
-        if is_emptied and await view.newest(writing.name) != writing.emptied_at:
-            return  # the truncation came first
-        if self._appended_from is None or self.is_shared:
-            number = await view.store(who, writing.name, content, writing.seen)
-        else:
-            number = await self._append(view, who, content, content[self._appended_from :])
-        for one in (self, *self._sharers()):
-            # An append must not replace a version that somebody else writes later.
-            seen = None if one.writing.seen is None and not one.is_appender else number
-            one.writing = one.writing._replace(seen=seen, emptied_at=None, is_new=False)
-            one.version, one.stored_by_other = number, None if one is self else content
+    async def follow(self, name: str, version: int, new_version: int) -> None:
+        """Takes the new name of a renamed value. If its user may not write there, it keeps the old one."""
+        with suppress(errors.AccessDenied):
+            view, who = await self._opener()
+            view.check_write(who, name)
+            if (seen := self.writing.seen) is not None:
+                seen = new_version if seen == version else 0  # an outdated edit still conflicts
+            self.writing = self.writing._replace(name=name, seen=seen, emptied_at=None, is_new=False)
+            self.version = new_version if self.version == version else -1
 
-    async def _append(self, view: WrittenView, who: Authorizer, content: bytes, added: bytes) -> int:
-        """Stores `content`, or else `added` after a newer version: a shell would ignore Conflict at close."""
-        name, seen, retry = self.writing.name, self.writing.seen, Retry()
-        if seen is None:
-            seen = self.version
-            if seen:  # it is deleted, or somebody has created it since the kernel's lookup
-                with suppress(errors.NotFound, errors.AccessDenied):
-                    content = await view.content(who, name) + added
-        while retry.attempt():
-            try:
-                number = await view.store(who, name, content, seen)
-            except errors.Conflict as conflict:
-                seen = await view.newest(name)
-                try:
-                    content = await view.content(who, name) + added
-                except (errors.NotFound, errors.AccessDenied):
-                    raise conflict from None
+    async def store(self, content: bytes) -> None:
+        while name := self.writing.name:
+            async with self._writers.changing(self.writing.mount, name):
+                if name == self.writing.name:  # or a rename came first
+                    return await self._store_buffer(*await self._opener())
+
+    async def _store_buffer(self, view: WrittenView, who: Authorizer) -> None:
+        content, start = self.buffer.whole(), self.appended_from
+        if start == len(content) and not self.writing.is_new:
+            return  # another file has stored this buffer
+        self._set_appended_from(len(content))
+        try:
+            if start is None or not content:
+                await self._replace(view, who, content)
             else:
-                if not self._is_changed and not self.is_shared:
-                    self.buffer, self._appended_from = Buffer(content, self.writing.bytes_max), len(content)
-                return number
+                await self._append(view, who, content[:start], content[start:])
+        except BaseException:
+            # It may be stored. So the daemon's successor must not append it again, nor replace with it.
+            self._set_appended_from(None)
+            if start is not None and self.writing.seen is None:
+                self.writing = self.writing._replace(seen=max(self.version, 0))
+            raise
+
+    async def _replace(self, view: WrittenView, who: Authorizer, content: bytes) -> None:
+        at = self.writing
+        if not content and at.seen is None and at.emptied_at not in (None, await view.newest(at.name)):
+            return  # the truncation came first
+        if at.seen and self.tail is None and not at.is_new and not await view.exists(at.name):
+            raise errors.Conflict("it has been deleted since it was opened")
+        self._note_stored(await view.store(who, at.name, content + (self.tail or b""), at.seen))
+
+    async def _append(self, view: WrittenView, who: Authorizer, known: bytes, added: bytes) -> None:
+        """Stores `added` after the newest version. `known` precedes it in the buffer."""
+        mount, name, retry = self.writing.mount, self.writing.name, Retry()
+        while retry.attempt():
+            base, before = await view.newest(name), b""
+            if await view.exists(name):
+                is_own = base == self.version and not self.tail and not view.may_read(who, name)
+                with suppress(errors.NotFound):
+                    before = known if is_own else await view.content(who, name)
+            with suppress(errors.Conflict):
+                number = await view.store(who, name, before + added, base)
+                break
+        self._note_stored(number if before == known + (self.tail or b"") else -1)
+        for other in self._writers.at(mount, name):
+            if other.buffer is not self.buffer:
+                other.keep_append(added, base, number)
+
+    def _note_stored(self, version: int) -> None:
+        """`version` is -1 if the value has bytes that this file lacks, so that its edits conflict."""
+        for one in self._sharers():
+            seen = None if one.writing.seen is None and not one.is_appender else max(version, 0)
+            one.writing, one.version = one.writing._replace(seen=seen, emptied_at=None, is_new=False), version
+
+    def keep_append(self, added: bytes, base: int, version: int) -> None:
+        """Notes that another file has made `version` by appending to the version `base`."""
+        if self.tail is not None:
+            at = self.writing
+            self.tail = (self.tail + added)[: at.bytes_max + 1]  # enough to be refused
+            seen, emptied_at = (version if one == base else one for one in (at.seen, at.emptied_at))
+            self.writing = at._replace(seen=seen, emptied_at=emptied_at, is_new=False)
 
     async def release(self) -> None:
         try:
@@ -216,12 +297,16 @@ class SecretWriter(DraftFile):
         if not self.buffer.is_whole:
             return None
         at = self.writing
-        return DraftCopy(self.buffer.whole(), self._is_changed, at.seen, at.emptied_at, at.is_new)
+        return DraftCopy(
+            self.buffer.whole(), self._is_changed, self.appended_from, at.seen, at.emptied_at, at.is_new
+        )
 
     def restore(self, copy: DraftCopy) -> None:
         seen = self.writing.seen if copy.seen is None else copy.seen
         self.writing = self.writing._replace(seen=seen, emptied_at=copy.emptied_at, is_new=copy.is_new)
         self.buffer, self._is_changed = Buffer(copy.content, self.writing.bytes_max), copy.is_changed
+        self.appended_from, self.tail = copy.appended_from, b"" if seen is None else None
+        self.version = -1 if copy.seen is None else copy.seen
 
     # --- takeover ---
 
@@ -236,6 +321,7 @@ class SecretWriter(DraftFile):
             "content": content,
             "changed": self._is_changed,
             "shared": (id(self.buffer), self.is_appender, self.version),
+            "appended": (self.appended_from, self.tail),
         }
 
     @classmethod
@@ -243,6 +329,7 @@ class SecretWriter(DraftFile):
         writer = cls(writers, Writing(*description["writing"]), description["content"] or b"")
         writer._is_changed = description["changed"]
         writer.former_buffer, writer.is_appender, writer.version = description.get("shared", (0, False, -1))
+        writer.appended_from, writer.tail = description.get("appended", (None, None))
         for other in writers:
             if other is not writer and other.former_buffer == writer.former_buffer != 0:
                 writer.buffer, writer.is_shared, other.is_shared = other.buffer, True, True

@@ -44,7 +44,7 @@ CALLS = {
     "writers": (((1, b"x", 5),),),
     "commit": ((1,),),
     "recover": (b"mount", 1, b"session"),
-    "restore_draft": (INODE, 1, 1, (b"data", True, 1, 1, False)),
+    "restore_draft": (INODE, 1, 1, (b"data", True, 1, 1, 1, False)),
     "settle": (1,),
     "reclaim": (1, (((1, (1, False, True, 0, 9, 1)),),)),
     "reclaimed": (),

@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.tree.request_files import REQUEST_BYTES_MAX
@@ -52,7 +53,7 @@ REFUSED = [
     (errors.InvalidArgument, "write", ".metadata/secret/app/db", b"{"),
     (errors.InvalidArgument, "write", ".metadata/secret/app/db", b"[]"),
     (errors.TooLarge, "write", ".metadata/secret/app/db", TOO_MUCH),
-    (errors.NotSupported, "rename", "keys/a", "keys/b"),
+    (errors.InvalidArgument, "rename", "keys/a", "keys/b", 2),
     (errors.NotFound, "stat", "sys/none"),
     (errors.AccessDenied, "read", "sys/unseal"),
     (errors.AccessDenied, "write", "sys/seal"),
@@ -404,7 +405,7 @@ def test_empty_directories_are_bounded_and_a_secret_makes_room(monkeypatch: pyte
         await root.write("secret/a/x")
         await root.mkdir("secret/b")
 
-    monkeypatch.setattr("aspenfs.features.secrets.tree.kv.EMPTY_MAX", 1)
+    monkeypatch.setattr("aspenfs.features.secrets.tree.empty_directories.EMPTY_MAX", 1)
     as_root(main)
 
 
@@ -421,7 +422,7 @@ def test_a_rule_for_one_secret_opens_no_directory_below_its_name() -> None:
 def test_a_mount_of_secrets_alone_shows_the_space_of_the_disk() -> None:
     async def main(root: User) -> None:
         usage = Usage(4096, 100, 50, 0, 0)
-        assert await SecretsTree(root.api.core, {}, lambda: usage).statfs() == usage
+        assert await SecretsTree(root.api.core, {}, lambda: usage, new_event=trio.Event).statfs() == usage
 
     as_root(main)
 

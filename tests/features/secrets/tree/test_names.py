@@ -5,6 +5,8 @@ import os
 import pytest
 
 from aspenfs import errors
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import put
 from tests.features.secrets.tree.user import REPLACE, as_root
 from tests.support.secrets.memory_trail import Trail
 
@@ -84,5 +86,78 @@ def test_an_edit_of_a_key_does_not_undo_a_later_write(exists):
         with pytest.raises(errors.Conflict):
             await file.release()
         assert await root.read("keys/a") == b"faster"
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "old", "keys"])
+def test_a_directory_outlasts_its_last_file_until_it_is_removed(mount):
+    async def main(root):
+        await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
+        request = (
+            ("secret/data/d/e/a", {"data": {}}) if mount == "secret" else (f"{mount}/d/e/a", {"value": "x"})
+        )
+        await root.api("update", *request)
+        await root.unlink(f"{mount}/d/e/a")
+        await root.write(f"{mount}/d/e/a")
+        with pytest.raises(errors.DirectoryNotEmpty):
+            await root.rmdir(f"{mount}/d/e")
+        await root.unlink(f"{mount}/d/e/a")
+        assert await root.names(f"{mount}/d") == ["e"]
+        with pytest.raises(errors.AccessDenied):
+            await (await root.other({f"{mount}/*": "read list"})).rmdir(f"{mount}/d/e")
+        for path in (f"{mount}/d/e", f"{mount}/d"):
+            await root.rmdir(path)
+            with pytest.raises(errors.NotFound):
+                await root.stat(path)
+        if mount == "secret":
+            request = "secret/undelete/d/e/a", {"versions": [2]}
+        await root.api("update", *request)
+        assert await root.read(f"{mount}/d/e/a") == b"x"
+
+    as_root(main)
+
+
+def test_a_directory_with_an_empty_one_or_a_new_file_is_not_removed():
+    async def main(root):
+        for path in ("secret/d", "secret/d/e"):
+            await root.mkdir(path)
+        await root.open("secret/d/e/a", REPLACE)
+        for path in ("secret/d", "secret/d/e"):
+            with pytest.raises(errors.DirectoryNotEmpty):
+                await root.rmdir(path)
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "keys"])
+def test_a_new_file_is_renamed_before_its_first_write(mount):
+    async def main(root):
+        file = await root.open(f"{mount}/a", REPLACE)
+        await root.rename(f"{mount}/a", f"{mount}/b")
+        await file.write(0, b"late")
+        await file.release()
+        assert await root.read(f"{mount}/b") == b"late"
+
+    as_root(main)
+
+
+def test_a_rename_of_a_key_shows_no_value_to_more_users():
+    async def main(root):
+        await root.api.store.txn([], [put(KEYS + b"private", b"old", 0, {"mode": 0o600})])
+        with pytest.raises(errors.NotSupported):
+            await root.rename("keys/private", "keys/backup")
+        await root.write("keys/new", b"new")
+        for source, target in (("read", "update"), ("update delete", "update"), ("read delete", "read")):
+            user = await root.other({"keys/new": source, "keys/private": target})
+            with pytest.raises(errors.AccessDenied):
+                await user.rename("keys/new", "keys/private")
+        await root.rename("keys/new", "keys/private")
+        record = root.api.store.get(KEYS + b"private")
+        assert (record.value, record.attributes["mode"], await root.names("keys")) == (
+            b"new",
+            0o600,
+            ["private"],
+        )
 
     as_root(main)

@@ -43,7 +43,7 @@ class Node(Secrets, NoAudit):
         self.core = SecretsCore(
             store, KeysHere(), clock, SystemEntropy(), lambda: name, audit=self, accounts=self.accounts.get
         )
-        self.user = User(self, SecretsTree(self.core, AREAS, None), 1000)
+        self.user = User(self, SecretsTree(self.core, AREAS, None, new_event=trio.Event), 1000)
         self.renewer = CertificateRenewer(self.core, tuple)
 
     def write(self, access):

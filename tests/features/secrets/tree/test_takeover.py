@@ -5,6 +5,7 @@ import stat
 
 import msgpack
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.tree.tree import SecretsTree
@@ -17,7 +18,7 @@ def recorded(value):
 
 
 def successor(tree, *inodes):
-    new = SecretsTree(tree.core, AREAS, tree._usage)
+    new = SecretsTree(tree.core, AREAS, tree._usage, new_event=trio.Event)
     new.adopt({ino: recorded(tree.describe(ino)) for ino in inodes}, 1000)
     return new
 

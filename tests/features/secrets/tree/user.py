@@ -7,6 +7,8 @@ import json
 import os
 from collections.abc import Awaitable, Callable
 
+import trio
+
 from aspenfs import errors
 from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.kv_environment import EnvironmentView
@@ -113,6 +115,14 @@ def as_root(main: Callable[[User], Awaitable[None]]) -> None:
 
     async def body() -> None:
         api = await Secrets().init(3, 2)
-        await main(User(api, SecretsTree(api.core, AREAS, lambda: Usage._make(0 for _ in Usage._fields)), 0))
+        await main(
+            User(
+                api,
+                SecretsTree(
+                    api.core, AREAS, lambda: Usage._make(0 for _ in Usage._fields), new_event=trio.Event
+                ),
+                0,
+            )
+        )
 
     run(body)
