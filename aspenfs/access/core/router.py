@@ -377,7 +377,7 @@ class AccessCore:
     async def authorizer(self, caller: CallerCredentials) -> "Authorizer":
         """Authenticates a caller once for many paths. The result is cached until the store changes.
 
-        Raises Sealed if the node is sealed.
+        Only its requests consume uses of a token. Raises Sealed if the node is sealed.
         """
         if not self.seal.is_open:
             self._authorizers.clear()
@@ -390,7 +390,7 @@ class AccessCore:
         hashed = await opened.path_hashes.load()
         refusal = self._entry(caller, SecretsOperation.READ, hashed("secrets"))
         try:
-            identity = await self._identify(opened, caller, refusal)
+            identity = await self._identify(opened, caller, refusal, is_use=False)
         except errors.AccessDenied:
             if refusal.access.entity:  # it is disabled, and no request will follow that could be audited
                 with refusal:

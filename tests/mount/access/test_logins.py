@@ -98,6 +98,18 @@ def line(server, export: str = "work") -> list[str]:
     return ["--line", server.call("export.line", name=export)["line"]]
 
 
+def test_a_client_spends_one_use_of_its_token_for_each_value(server, host):
+    server.write("secret/data/work/counted", data={"value": "v"})
+    proof = approle(server, "counted", token_policies=["export-work"], token_num_uses=100)
+    before = tokens(server, "approle")
+    host.attach(proof, *line(server), "--method", "approle", "--role", "counted")
+    (accessor,) = {*tokens(server, "approle")} - {*before}
+    host.sh("cd secrets/secret/work && ls -l && cat counted counted")
+    assert server.write("auth/token/lookup-accessor", accessor=accessor)["data"]["num_uses"] == 100 - 1 - 2
+    host.stop()
+    assert wait_for(lambda: accessor not in tokens(server, "approle"), WAIT_S)
+
+
 def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
     member, proof = server.mount, host.base / "proof"
     settings = {"token_policies": ["export-work"], "token_no_default_policy": True}
