@@ -376,7 +376,14 @@ class TopicsTree(Tree):
 
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
         places = {ino: TopicPath(TopicPathKind[kind], *rest) for ino, (kind, *rest) in described.items()}
-        self._inodes.adopt(places, last_ino)
+        # An open stream keeps its number only with its window. Without one it would look empty for ever.
+        is_open = self._resources.mount.is_open
+        kept = {
+            ino: one
+            for ino, one in places.items()
+            if one.kind is not TopicPathKind.STREAM or not is_open(ino)
+        }
+        self._inodes.adopt(kept, max([last_ino, *places]))
         serials = [place.number for place in places.values() if place.kind is TopicPathKind.DRAFT]
         self._drafts.adopt(max(serials, default=0))
 
@@ -386,13 +393,17 @@ class TopicsTree(Tree):
             await done.wait()
 
     def hand_over(self) -> dict[str, Any]:
-        streams = {place[1:]: state for place, state in self._streams.states().items()}
+        streams = [
+            (self._inodes.number(one), one[1:], state) for one, state in self._streams.states().items()
+        ]
         return {"drafts": self._drafts.hand_over(), "streams": streams}
 
     def inherit(self, left: Mapping[str, Any]) -> None:
         self._drafts.inherit(left["drafts"])
-        for fields, state in left["streams"].items():
-            self._streams.add(TopicPath(TopicPathKind.STREAM, *fields), state)
+        for ino, fields, state in left["streams"]:
+            place = TopicPath(TopicPathKind.STREAM, *fields)
+            self._inodes.adopt({ino: place}, ino)
+            self._streams.add(place, state)
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
         place = self._inodes.item(ino)

@@ -154,3 +154,20 @@ async def test_readers_go_on_at_their_byte_after_a_restart(node: Node, topics: T
     assert (await at.read(unread)).endswith(b"}\n1")
     at.restart_with_drafts()
     assert await at.read(unread) == b""
+
+
+@alone
+async def test_a_stream_that_a_crash_has_ended_is_replaced_not_empty(node: Node, topics: Topics) -> None:
+    """tail(1) reads only when the size changes, so it would wait for ever."""
+    at = await mounted(node)
+    fh, inode = await at.open("t/stream"), await at.inode("t/stream")
+    at.restart_with_drafts()
+    assert await at.inode("t/stream") == inode
+    at.crash()
+    for _ in range(2):
+        with pytest.raises(errors.Stale):
+            await at.fs.getattr(inode)
+        assert await at.inode("t/stream") != inode
+        await at.open("t/stream")
+        at.restart_with_drafts()
+    await at.fs.release(fh)
