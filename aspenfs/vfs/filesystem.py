@@ -290,7 +290,12 @@ class FileSystem:
             await self.confirm(inode)
         if tree.shows_store:
             await self.coherence.strict_barrier(tree, ino)
-        attr = await tree.getattr_by(ino, caller)
+        try:
+            attr = await tree.getattr_by(ino, caller)
+        except errors.NotFound:
+            if self.values is None or (left := self.values.of_removed(inode)) is None:
+                raise
+            return UNCACHED, left
         if tree.shows_store and self.forbids_attr_caching(attr.mode):
             await self.coherence.before_listing(tree, ino)
             attr = await tree.getattr_by(ino, caller)

@@ -239,6 +239,18 @@ class WholeValues:
             self._sizes.note(inode, attr.size)
         return UNCACHED, attr
 
+    def of_removed(self, inode: int) -> Attr | None:
+        """Returns the attributes of an open secret that was removed or renamed, and None for other inodes.
+        Its tree knows only paths, but cat(1) and others use no descriptor for which fstat(2) fails.
+        """
+        (tree, ino), view = self.inodes.locate(inode), self.views.get(inode)
+        if view is None or not view.handles or not tree.has_values or tree.has_keys:
+            return None
+        mode, uid, gid = view.access or (stat.S_IFREG | 0o600, view.handles[0].uid, 0)
+        size = max(one.size or 0 for one in view.handles)
+        view.resized()
+        return _with_size(Attr(ino, mode, 1, uid, gid, 0, 0, 0, 0, 0, 0), size)
+
     async def _handles_of(
         self, view: KernelView[ValueHandle], thread: int, *, is_by_path: bool
     ) -> list[ValueHandle]:

@@ -425,3 +425,9 @@ def test_removing_and_renaming_ask_the_policy_of_the_caller(mount: Mount, here: 
         said = sh(here, f'{sys.executable} -c "{script}"')
         assert said.stdout == "v\n"
         assert "PermissionError" in said.stderr
+
+
+def test_an_open_secret_stays_usable_without_its_name(here: Path) -> None:
+    script = "printf a > was; exec 3< was 4>> was; mv was is; printf b | cat >&4; exec 4>&-; cat - is <&3"
+    assert sh(here / "secret", script).stdout == "aab"
+    assert not (here / "secret/was").exists()
