@@ -42,7 +42,7 @@ ENGINES: Final = {
         SSH_ENGINE,
         exposed=_OF_AUTHORITY,
     ),
-    "keys": EngineType(lambda it: PlainKeys(it.store), built_in=MOUNT),
+    "keys": EngineType(lambda it: PlainKeys(it.store, it.clock), built_in=MOUNT),
 }
 FIRST_MOUNTS: Final = {one.first_path: kind for kind, one in ENGINES.items() if one.first_path}
 

@@ -15,6 +15,7 @@ from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
+from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.symlinks import as_regular_file
@@ -32,8 +33,8 @@ ROUTES: Final = RouteTable(
 class PlainKeys:
     """The `SecretsEngine` that reads and writes the unencrypted keys of `kv/`."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, store: Store, clock: Clock) -> None:
+        self._store, self._clock = store, clock
 
     def get(self, path: str) -> Record | None:
         return self._store.get(_key(path))
@@ -57,7 +58,9 @@ class PlainKeys:
             raise errors.TooLarge(f"{path}: {len(value)} bytes; {limits.VALUE_BYTES_MAX} are possible")
         key = _key(path)
         unchanged = [] if seen is None else [compare_mod_revision(key, EQUAL, seen)]
-        return await self._change(update(key, value, 0, as_regular_file(self._store, key)), unchanged)
+        changes = as_regular_file(self._store, key)
+        changes.update(mtime=self._clock.time_ns(), ctime=b"", atime=b"")  # as for a replacement in kv/
+        return await self._change(update(key, value, 0, changes), unchanged)
 
     async def delete(self, path: str) -> None:
         await self._change(delete(_key(path)))

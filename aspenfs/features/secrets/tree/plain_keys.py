@@ -80,8 +80,12 @@ class PlainKeysView(EngineView, WrittenView):
         is_open = self._writers.of(self.mount, key, who)
         if not is_open and (record is None or not (reads or writes)):
             raise errors.NotFound(path)
-        found = value_file(len(record.value) if record is not None else 0, 0, reads=reads, writes=writes)
-        return found._replace(version=record.mod_revision) if record is not None and reads else found
+        if record is None or not reads:
+            return value_file(0, 0, reads=reads, writes=writes)
+        time_ns = record.attributes.get("mtime")
+        time_ns = time_ns if isinstance(time_ns, int) else record.mod_revision  # as in kv/
+        found = value_file(len(record.value), time_ns, reads=reads, writes=writes)
+        return found._replace(version=record.mod_revision)
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
         key, prefix = target_of(path)

@@ -161,3 +161,13 @@ def test_a_rename_of_a_key_shows_no_value_to_more_users():
         )
 
     as_root(main)
+
+
+def test_a_key_has_the_time_of_its_last_write_here_and_in_kv():
+    async def main(root):
+        await root.api.store.txn([], [put(KEYS + b"a", b"1", 0, {"mtime": 5})])
+        assert (await root.stat("keys/a")).mtime_ns == 5
+        await root.write("keys/a", b"2")
+        assert (await root.stat("keys/a")).mtime_ns == root.api.store.get(KEYS + b"a").attributes["mtime"] > 5
+
+    as_root(main)
