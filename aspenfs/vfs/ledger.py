@@ -6,11 +6,12 @@ Record a change before the reply that depends on it. Never record a secret.
 
 The memory has six words, the table of `quick_opens.py`, and then two halves. One half has the log, a sequence
 of msgpack arrays. When the log has grown, its content is written to the other half, and a single store to the
-word END switches over.
+word END switches over. A large ledger is written in steps, a little with each new record.
 """
 
 from array import array
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Any, Final, Protocol
 
 import msgpack
@@ -20,6 +21,9 @@ HANDLES: Final = "handles"  # the table of open files, whose new keys count only
 WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
 _QUICK_OPENS_AT: Final = 4096
 GROWTH_BYTES_MIN: Final = 1 << 18  # between two compactions
+_FIRST_STEP_BYTES: Final = 1 << 16  # of a compaction; most need no second step
+_COPIED_PER_BYTE: Final = 8  # of each record that is appended during a compaction
+_PIECE_ITEMS: Final = 256
 _WARM_BYTES: Final = 1 << 20  # of each half stay in memory, which saves page faults
 
 # The words. `fuse/tap.c` writes all but the first: the log's end at the last reply that was sent, and at the
@@ -86,6 +90,20 @@ class _Table(dict[Any, Any]):
         self._append((_ALL_ITEMS, self._name, {}))
 
 
+def _pieces(known: dict[int, int], tables: dict[str, dict[Any, Any]]) -> Iterator[bytes]:
+    """Yields a log that has these counts and tables, in pieces of a few items."""
+    packer = msgpack.Packer(unicode_errors="surrogateescape")
+    inodes, counts = iter(known), iter(known.values())
+    while some := array("Q", islice(inodes, _PIECE_ITEMS)):
+        yield packer.pack((_ALL_COUNTS, some.tobytes(), array("Q", islice(counts, len(some))).tobytes()))
+    for name, table in tables.items():
+        head = packer.pack_array_header(3) + packer.pack(_ALL_ITEMS) + packer.pack(name)
+        yield head + packer.pack_map_header(len(table))
+        items = iter(table.items())
+        while part := dict(islice(items, _PIECE_ITEMS)):
+            yield packer.pack(part).removeprefix(packer.pack_map_header(len(part)))
+
+
 class Ledger:
     """The ledger of one mount. It belongs to the thread that serves the mount.
 
@@ -106,6 +124,8 @@ class Ledger:
         self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
         self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
         self._end, self._limit = self._words[_END] or WORDS_BYTES, 0
+        self._compaction: Iterator[int] | None = None
+        self._due_bytes = 0  # that the compaction should have written by now, and has not
         self.known: dict[int, int] = {}
         self._tables: dict[str, _Table] = {}
         self._read(self._words[_REPLIED if is_waiting(self._words[_REQUEST]) else _REPLYING])
@@ -150,26 +170,44 @@ class Ledger:
     def _append(self, record: tuple[Any, ...]) -> None:
         data, start = self._pack(record), self._end
         end = start + len(data)
+        self._memory[start:end] = data
+        self._words[_END] = self._end = end
         if end > self._limit:
-            self.compact()  # which includes this change
-        else:
-            self._memory[start:end] = data
-            self._words[_END] = self._end = end
+            self._continue_compaction(len(data) * _COPIED_PER_BYTE)
 
     def compact(self) -> None:
         """Replaces the log by the present counts and tables, which then count whatever is replied."""
-        counts = _ALL_COUNTS, array("Q", self.known).tobytes(), array("Q", self.known.values()).tobytes()
-        tables = ((_ALL_ITEMS, name, table) for name, table in self._tables.items())
-        data = b"".join(map(msgpack.Packer(unicode_errors="surrogateescape").pack, (counts, *tables)))
-        old, words = self._start(), self._words
-        start = WORDS_BYTES if old == self._second else self._second
-        end = start + len(data)
-        self._memory[start:end] = data
+        self._compaction = None
+        self._continue_compaction(len(self._memory))
+
+    def _continue_compaction(self, due_bytes: int) -> None:
+        if self._compaction is None:
+            self._compaction, self._due_bytes = self._compact_in_steps(), _FIRST_STEP_BYTES
+        self._due_bytes += due_bytes
+        while self._due_bytes > 0:
+            if (size := next(self._compaction, None)) is None:
+                self._compaction = None
+                return
+            self._due_bytes -= size
+
+    def _compact_in_steps(self) -> Iterator[int]:
+        """Writes the present counts and tables to the other half, and yields the size of each piece. Then it
+        adds the records that have come meanwhile, and switches over.
+        """
+        old, words, copied_at = self._start(), self._words, self._end
+        end = start = WORDS_BYTES if old == self._second else self._second
+        for piece in _pieces(self.known.copy(), {name: table.copy() for name, table in self._tables.items()}):
+            self._memory[end : end + len(piece)] = piece
+            end += len(piece)
+            yield len(piece)
+        later = self._memory[copied_at : self._end]
+        self._memory[end : end + len(later)] = later
+        end += len(later)
         words[_END] = end  # the marks now point outside the log, which `_read` takes for its end
         words[_REPLIED] = words[_REPLYING] = end
         if self._end > old + _WARM_BYTES:
             self._discard(old + _WARM_BYTES, self._end - old - _WARM_BYTES)
-        self._end, self._limit = end, end + max(GROWTH_BYTES_MIN, len(data))
+        self._end, self._limit = end, end + max(GROWTH_BYTES_MIN, end - start)
 
     def _start(self) -> int:
         return self._second if self._end >= self._second else WORDS_BYTES

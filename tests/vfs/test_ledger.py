@@ -77,6 +77,30 @@ def test_counts_and_handles_are_the_kernels_after_a_death_at_any_step() -> None:
             assert (ledger.known, ledger.table(HANDLES), ledger.table("notes")) == (counts, handles, notes)
 
 
+def test_a_large_ledger_is_compacted_in_steps_and_is_whole_after_each(monkeypatch) -> None:
+    monkeypatch.setattr(ledger_module, "_FIRST_STEP_BYTES", 0)
+    monkeypatch.setattr(ledger_module, "_PIECE_ITEMS", 20)
+    draw, memory, copy = random.Random(55), Memory(), Memory()
+    ledger, switches = memory.open(), 0
+    table = ledger.table("notes")
+    for number in range(700):
+        inode, before, end = draw.randrange(150), bytes(memory.view[WORDS_BYTES:]), memory.words[0]
+        if number % 4:
+            ledger.known[inode] = ledger.known.get(inode, 0) + 1
+            ledger.looked_up(inode)
+            table[inode] = b"note %d" % number
+        elif table.pop(inode, None):
+            ledger.forgot(inode, ledger.known.pop(inode))
+        memory.reply()
+        if not 0 <= memory.words[0] - end < 200:
+            switches += 1
+            assert sum(old != new for old, new in zip(before, memory.view[WORDS_BYTES:], strict=True)) < 800
+        copy.view[:] = memory.view
+        successor = copy.open()
+        assert (successor.known, successor.table("notes")) == (ledger.known, table)
+    assert switches > 2
+
+
 def test_every_change_of_a_table_is_inherited() -> None:
     memory = Memory()
     table = memory.open().table("any")
