@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 
 Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
 DIRENTPLUS_BYTES_MIN: Final = 160  # linux/fuse.h, struct fuse_direntplus and a short name
+ENTRIES_A_STEP: Final = 100  # of one READDIR, whose size is that of the caller's buffer: up to 15 ms
 FORGETS_A_STEP: Final = 256  # a kernel that is short of memory sends tens of thousands in one request
 DOTS: Final = 2  # . and .. come before a directory's own entries, at positions 1 and 2
 FUSEError = pyfuse3.FUSEError
@@ -462,8 +463,8 @@ class Operations(pyfuse3.Operations):
                 await trio.to_thread.run_sync(pyfuse3.invalidate_inode, inode, abandon_on_cancel=True)
 
     async def _list(self, inode: int, start_id: int, size: int, token: Any) -> bool:
-        """Adds as many entries after `start_id` to a READDIR reply as fit. Returns False if there
-        are none.
+        """Adds as many entries after `start_id` to a READDIR reply as fit, and as one step may take. Returns
+        False if there are none.
         """
         fs, reply, attributes = self.fs, pyfuse3.readdir_reply, self.attributes
         given = False
@@ -476,7 +477,10 @@ class Operations(pyfuse3.Operations):
                 if not reply(token, name, attributes(child, tree, attr), at + 1):
                     return True
         position, owner = start_id, fs.inodes.locate(inode)[0]
-        while listed := await fs.directories.names(inode, position, size // DIRENTPLUS_BYTES_MIN + 1):
+        limit = size // DIRENTPLUS_BYTES_MIN + 1
+        if not owner.is_remote:  # there, each step costs a round trip
+            limit = min(limit, ENTRIES_A_STEP)
+        while listed := await fs.directories.names(inode, position, limit):
             found = await fs.directories.lookup_all(inode, [name for name, _ in listed])
             if abandoned and own_abandoned():  # the kernel would count no lookups
                 return True
@@ -491,6 +495,8 @@ class Operations(pyfuse3.Operations):
                     return True
                 given = True
                 fs.inodes.remember(child)  # it came with attributes, so it counts as a lookup
+            if given and len(listed) == limit:
+                break
         return given
 
     @errors_to_errno

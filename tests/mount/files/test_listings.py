@@ -344,3 +344,13 @@ def test_no_listing_is_old_however_many_list_and_change_at_once(files: Path, cou
     for worker in workers:
         worker.join(60)
     assert [worker.exitcode for worker in workers] == [0] * len(workers)
+
+
+def test_a_large_buffer_does_not_make_one_step_of_a_whole_listing(files: Path) -> None:
+    for number in range(150):
+        touch(files / f"{number}")
+    descriptor = os.open(files, os.O_RDONLY)
+    first, rest = getdents(descriptor, 1 << 17), read_on(descriptor)
+    os.close(descriptor)
+    assert rest
+    assert len(first + rest) == 152
