@@ -253,14 +253,17 @@ class Notifier:
             self._kernel_calls += 1
             self._unknown += failure in _HARMLESS
 
-    async def extend(self, inode: int, content: bytes) -> None:
+    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
         """Raises the size that the kernel has for a file to that of `content`, by storing its last byte. The
-        kernel may wait for a page that is being read, so a thread does it.
+        kernel may wait for a page that is being read, so a thread does it if the file `is_open`. Otherwise no
+        page is: the kernel sends RELEASE only when the file's read-ahead and write-back have ended.
         """
+        last_byte = inode, len(content) - 1, content[-1:]
         with suppress(OSError):  # it has forgotten the inode
-            await trio.to_thread.run_sync(
-                pyfuse3.notify_store, inode, len(content) - 1, content[-1:], abandon_on_cancel=True
-            )
+            if is_open:
+                await trio.to_thread.run_sync(pyfuse3.notify_store, *last_byte, abandon_on_cancel=True)
+            else:
+                tap.store_byte(*last_byte)
 
     async def write_back(self, inode: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that were changed through mappings have been written, and

@@ -63,7 +63,8 @@ class PreparedReads:
             return
         if hook is None or hook.session is None or not hook.session.read_next_at_once():
             return
-        replies = pack_replies(inode, len(value), attr, fs.inodes.timeouts(tree, ino)[1] if attr else 0.0)
+        timeout_s = fs.inodes.timeouts(tree, ino)[1] if attr and not file.needs_quiet else 0.0
+        replies = pack_replies(inode, len(value), attr, timeout_s)
         self._prepared, tap.prepared_value.value = (file, attr), value
         tap.prepared[:] = file.handle.to_bytes(8, sys.byteorder) + replies
 

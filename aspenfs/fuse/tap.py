@@ -25,6 +25,8 @@ _LIBRARY: Final = Path(__file__).with_name("libtap.so")
 HEADER: Final = struct.Struct("=IIQQIIIHH")
 _INVAL_INODE_OUT: Final = struct.Struct("=Qqq")  # inode, offset, length
 _NOTIFY_INVAL_INODE: Final = 2
+_STORE_BYTE: Final = struct.Struct("=Ii8x QQI4x c")  # length, code; inode, offset, size; the byte
+_NOTIFY_STORE: Final = 4
 HEAD_BYTES: Final = 128  # as in tap.c
 ARGUMENTS: Final = HEADER.size  # where a request's arguments begin
 
@@ -237,6 +239,13 @@ def drop_pages(inode: int, start: int, end: int) -> None:
     """
     with contextlib.suppress(FileNotFoundError):  # the kernel does not know the inode
         send(_fd.value, 0, _NOTIFY_INVAL_INODE, _INVAL_INODE_OUT.pack(inode, start, end - start))
+
+
+def store_byte(inode: int, offset: int, byte: bytes) -> None:
+    """Stores a byte in a file's pages, from this thread. That would wait for a READ or WRITE of the page, so
+    the file must not be open. Raises OSError if the kernel does not know the inode.
+    """
+    os.write(_fd.value, _STORE_BYTE.pack(_STORE_BYTE.size, _NOTIFY_STORE, inode, offset, 1, byte))
 
 
 def drop_inodes(inodes: Iterable[int]) -> int:

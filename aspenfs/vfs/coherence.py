@@ -98,8 +98,10 @@ class KernelCache(Protocol):
     def drop_attributes(self, inode: int) -> None:
         """Drops the inode's cached attributes synchronously."""
 
-    async def extend(self, inode: int, content: bytes) -> None:
-        """Raises the size that the kernel has for a file to that of `content`."""
+    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
+        """Raises the size that the kernel has for a file to that of `content`. `is_open` may be False only if
+        the kernel has released all open files of the inode.
+        """
 
     def mark(self) -> int:
         """Returns a token for all invalidations queued so far, to pass to `is_finished`."""
@@ -152,7 +154,7 @@ class NoKernel:
     def drop_attributes(self, inode: int) -> None:
         pass
 
-    async def extend(self, inode: int, content: bytes) -> None:
+    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
         pass
 
     def mark(self) -> int:

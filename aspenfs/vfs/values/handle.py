@@ -113,9 +113,9 @@ class ValueHandle(OpenFile):
         return data
 
     def undisputed_value(self) -> bytes | None:
-        """Returns the value of a new reader, if it is the stored one and the kernel has its size."""
+        """Returns the value of a new reader, if it is the stored one and no other file is open."""
         view = self.view
-        if self.reader is None or self.needs_quiet or len(view.handles) > 1 or view.queue:
+        if self.reader is None or len(view.handles) > 1 or view.queue:
             return None
         return self.reader.content if not self.is_key or self.target.is_unchanged() else None
 
@@ -270,4 +270,5 @@ class ValueHandle(OpenFile):
             failures.inodes.pop(self.view.inode, None)
 
     async def release(self) -> None:
+        self.shared.new_timers.pop(self, None)
         await self.target.release()

@@ -233,11 +233,12 @@ class KernelView(Generic[H]):
                 coherence.kernel.drop_attributes(self.inode)
             if content and self.raised_to != len(content):
                 self.raised_to = len(content)
-                await coherence.kernel.extend(self.inode, content)
+                is_open = self.inode in self._shared.inodes.open_counts  # this reader does not count yet
+                await coherence.kernel.extend(self.inode, content, is_open=is_open)
         finally:
             self._is_showing = False
         reader.needs_quiet, reader.claim_ends_ns = True, clock.monotonic_ns() + CLAIM_NS
-        self._host.tasks.spawn(partial(self._notice_end, reader))
+        self._shared.start_timer(reader, partial(self._notice_end, reader))
 
     async def _notice_end(self, reader: H) -> None:
         await self.wait_for(lambda one: one is reader)

@@ -80,8 +80,8 @@ class Shared:
         self._is_starting = False
 
     def start_timer(self, handle: OpenValue, timer: Callable[[], Awaitable[None]]) -> None:
-        """Runs a draft's timer after a moment, unless it is removed from `new_timers` by then. Most drafts
-        are stored sooner, and so need no task.
+        """Runs an open file's timer after a moment, unless it is removed from `new_timers` by then. Most
+        files are closed sooner, and so need no task.
         """
         self.new_timers[handle] = timer
         if not self._is_starting:

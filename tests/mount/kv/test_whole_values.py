@@ -12,7 +12,7 @@ import sqlite3
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
@@ -403,6 +403,20 @@ def test_a_reader_keeps_its_value_and_its_size_and_a_key_is_read_anew_from_its_s
         site.put(path, b"x" + BIG)
         assert os.read(file, 9) == os.read(file, 9) == b""
         assert os.pread(file, 1 << 20, 0) == (b"x" + BIG if site.top == "kv" else BIG)
+
+
+@on("alone", long=["member", "client"])
+def test_sendfile_gets_all_of_a_longer_value_after_the_last_reader_of_the_old_one(site):
+    path = site.fresh()
+    with ThreadPoolExecutor() as pool, opened(os.devnull, os.O_WRONLY) as sink:
+        with opened(path):
+            site.put(path, OLD * 9)
+            opening = pool.submit(os.open, path, os.O_RDONLY)
+            wait([opening], 0.3)  # meanwhile the kernel keeps the old size
+        try:
+            assert os.sendfile(sink, opening.result(), 0, MIB) == len(OLD) * 9
+        finally:
+            os.close(opening.result())
 
 
 @on("member", long=["member secret", "client", "client secret", "alone"])
