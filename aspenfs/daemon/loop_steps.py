@@ -20,6 +20,7 @@ from aspenfs.control.protocol import ControlRequest
 from aspenfs.fuse import tap, waiting
 from aspenfs.host.kernel_timer import KernelTimer
 from aspenfs.host.polling import current_poller
+from aspenfs.web.connection import HttpConnection
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,10 @@ _POSTPONE_S: Final = 0.15  # the shared timer wakes the loop again before _SAMPL
 LOGGED_S: Final = LONG_S + _SAMPLE_S  # such a step has been sampled; an election can begin at 0.7 s
 _LOG_PAUSE_S: Final = 10.0  # unless a step is the longest so far
 _FUNCTIONS_MAX: Final = 12  # in one line of the log
+_SERVERS: Final = "aspenfs.fuse.", "aspenfs.control.server", "aspenfs.web.worker"
+# These run in a worker of the mount, whose last request has nothing to do with them.
+_BETWEEN_REQUESTS: Final = "Poller.dispatch", "WorkerTurns._visit", "PreparedReads._end_burst"
+_FUSE_FIELDS: Final = "opcode={} inode={} uid={} pid={} "
 
 
 class LoopSteps:
@@ -86,18 +91,34 @@ class LoopSteps:
 
 def _describe(innermost: FrameType) -> str:
     """Returns the request and the functions of a stack. It shows no argument, since any may be secret."""
-    request, functions = "", []
+    request, functions = None, []
     for frame, line in traceback.walk_stack(innermost):
         module, name = frame.f_globals.get("__name__", ""), frame.f_code.co_qualname
         if frame is innermost or module.startswith("aspenfs."):
             functions.append(f"{name}:{line}")
-        if name == "WorkerTurns._steps" and (worker := frame.f_locals.get("worker")):
-            header = waiting.Request(waiting.suspended.get(worker.task) or tap.head()).header
-            request = f"opcode={header.opcode} inode={header.inode} uid={header.uid} pid={header.pid} "
-        elif module == "aspenfs.control.server":
-            match frame.f_locals:
-                case {"request": ControlRequest(method=method), "uid": uid, "pid": pid}:
-                    request = f"method={method} uid={uid} pid={pid} "
+        if request is None:
+            request = _request_of(frame, module, name)
     if len(functions) > _FUNCTIONS_MAX:
         functions[_FUNCTIONS_MAX // 2 : -_FUNCTIONS_MAX // 2] = ["..."]
-    return f"{request}in {' > '.join(reversed(functions))}"
+    return f"{request or ''}in {' > '.join(reversed(functions))}"
+
+
+def _request_of(frame: FrameType, module: str, name: str) -> str | None:
+    """Returns the fields of the request that a frame serves, or None if an outer frame has to tell."""
+    if name in _BETWEEN_REQUESTS:
+        return ""
+    if not module.startswith(_SERVERS):
+        return None
+    match name, frame.f_locals:
+        case "WorkerTurns._steps", {"worker": worker}:
+            header = waiting.Request(waiting.suspended.get(worker.task) or tap.head()).header
+            return _FUSE_FIELDS.format(header.opcode, header.inode, header.uid, header.pid)
+        case ("RawCalls._take", {"header": raw}) | ("RawCalls._serve", {"request": raw}):
+            return _FUSE_FIELDS.format(raw.opcode, raw.inode, raw.uid, raw.pid)
+        case "PreparedReads._offer", {"inode": inode, "uid": uid, "thread": pid}:
+            return _FUSE_FIELDS.format(waiting.OPEN, inode, uid, pid)
+        case _, {"request": ControlRequest(method=method), "uid": uid, "pid": pid}:
+            return f"method={method} uid={uid} pid={pid} "
+        case _, {"client": HttpConnection(peer=peer)}:
+            return f"http remote={peer.remote} " if peer.remote else f"http uid={peer.uid} pid={peer.pid} "
+    return None

@@ -1,12 +1,16 @@
 """Long steps of the event loop are counted, and logged with what has caused them."""
 
 import logging
+import socket
+import sys
 import time
 
 import trio
 import trio.testing
 
-from aspenfs.daemon.loop_steps import LOGGED_S, LoopSteps
+from aspenfs.daemon.loop_steps import LOGGED_S, LoopSteps, _describe
+from aspenfs.fuse.loop import LoopHook
+from aspenfs.host import polling
 
 
 def test_waits_are_no_steps_and_the_log_is_not_flooded(caplog):
@@ -38,3 +42,28 @@ def test_a_long_step_is_logged_with_its_function(caplog, monkeypatch):
 
     trio.run(main)
     assert "block_the_loop" in caplog.text
+
+
+def test_a_callback_is_not_blamed_on_the_last_request_of_the_mount():
+    hook, samples = LoopHook(0), []
+    leader, peer = socket.socketpair()
+
+    def apply_entries():
+        samples.append(_describe(sys._getframe()))
+        return True
+
+    async def worker():
+        leader.send(b"entries")
+        polling.current_poller().dispatch(0)  # as it does while it waits for the next request
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(polling.serve, peer.fileno(), apply_entries)
+            await trio.testing.wait_all_tasks_blocked()
+            async with hook.open_nursery() as session:
+                session.start_soon(worker)
+
+    with leader, peer:
+        trio.run(main)
+    assert "WorkerTurns._steps" in samples[0]
+    assert samples[0].startswith("in ")

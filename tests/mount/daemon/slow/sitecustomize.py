@@ -1,24 +1,38 @@
-"""Loaded by the Python of a daemon under test: looking for the topic `sluggish` blocks its event loop."""
+"""Loaded by the Python of a daemon under test: looking for the topic `sluggish` blocks its event loop. So do
+fallocate(2), an open with O_NOATIME, and the seal's status.
+"""
 
 import os
 import sys
 import time
 
 if "ASPEN_MOUNT_OPTIONS" in os.environ and "daemon" in sys.orig_argv[-1]:
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.daemon import loop_steps
     from aspenfs.features.topics.core.catalog import TopicCatalog
+    from aspenfs.fuse.extra_requests import ExtraRequests
+    from aspenfs.vfs.quick_opens import QuickOpens
 
-    find, run, running = TopicCatalog.find, loop_steps.LoopSteps.run, []
+    run, running = loop_steps.LoopSteps.run, []
 
     async def run_noted(self):
         running.append(self)
         await run(self)
 
-    def find_slowly(self, topic):
-        for steps in running if topic == "sluggish" else ():
-            time.sleep(loop_steps.LOGGED_S)
-            while steps._sample[0] != steps._began_s and time.monotonic() < steps._began_s + 20:
-                time.sleep(0.01)
-        return find(self, topic)
+    def slow_down(owner, name, is_slow):
+        function = getattr(owner, name)
 
-    TopicCatalog.find, loop_steps.LoopSteps.run, loop_steps._LOG_PAUSE_S = find_slowly, run_noted, 0
+        def call_slowly(*arguments):
+            for steps in running if is_slow(arguments) else ():
+                time.sleep(loop_steps.LOGGED_S)
+                while steps._sample[0] != steps._began_s and time.monotonic() < steps._began_s + 20:
+                    time.sleep(0.01)
+            return function(*arguments)
+
+        setattr(owner, name, call_slowly)
+
+    loop_steps.LoopSteps.run, loop_steps._LOG_PAUSE_S = run_noted, 0
+    slow_down(TopicCatalog, "find", lambda arguments: "sluggish" in arguments)
+    slow_down(AccessCore, "_answer_sealed", lambda arguments: "sys/seal-status" in arguments)
+    slow_down(ExtraRequests, "fallocate", lambda _: True)
+    slow_down(QuickOpens, "offer", lambda arguments: arguments[3] & os.O_NOATIME)
