@@ -212,7 +212,7 @@ class Locks:
     async def drop_unclaimed(self, tag: int, pause: Callable[[], Awaitable[None]]) -> None:
         """Removes the locks and requests that a client has left elsewhere, so that nobody waits for them."""
         await self.store.barrier()
-        for ino in list(lock_rows.files(self.volume)):
+        for ino in sorted(lock_rows.files_with_tag(self.volume, tag)):
             hosts = {lock.host for lock in lock_rows.read(self.volume, ino).table if tag_of(lock) == tag}
             if hosts and self.store.node_id not in hosts:
                 await self.reclaim(ino, tag, (), 0)

@@ -42,10 +42,14 @@ def tag_of(lock: Lock) -> int:
     return lock.pid << _SINCE_BITS | lock.since & _SINCE_MASK if lock.pid >> _PID_BITS else 0
 
 
+def pid_of(tag: int) -> int:
+    return tag >> _SINCE_BITS
+
+
 def with_tag(lock: Lock, tag: int) -> Lock:
     if not tag:
         return lock
-    return lock._replace(pid=tag >> _SINCE_BITS, since=lock.since & ~_SINCE_MASK | tag & _SINCE_MASK)
+    return lock._replace(pid=pid_of(tag), since=lock.since & ~_SINCE_MASK | tag & _SINCE_MASK)
 
 
 def shown(lock: Lock) -> Lock:

@@ -21,7 +21,7 @@ from aspenfs import errors
 from aspenfs.chunks.core.rows import I64
 from aspenfs.file_locks.delegations import is_delegation
 from aspenfs.file_locks.keys import KEPT_LOCKS_PREFIX, LOCK_PREFIX, lock_key, lock_prefix, session_key
-from aspenfs.file_locks.parking import PARKED, by_age, parked
+from aspenfs.file_locks.parking import PARKED, by_age, parked, pid_of, tag_of
 from aspenfs.file_locks.ports import LockHost
 from aspenfs.limits import LOCK_HOSTS_MAX
 from aspenfs.state_machine.types import (
@@ -170,6 +170,16 @@ def files(volume: LockHost, *, waited_for: bool = False) -> Iterator[int]:
         if ino != last and (record.value[1] or not waited_for):
             last = ino
             yield ino
+
+
+def files_with_tag(volume: LockHost, tag: int) -> set[int]:
+    """Returns the inodes with a lock or request of one client. It decodes only the rows that may have one."""
+    pid = struct.pack("<I", pid_of(tag))
+    return {
+        int.from_bytes(key[3:11], "big")
+        for key, record in volume.store.scan(LOCK_PREFIX, prefix_end(LOCK_PREFIX))
+        if pid in record.value and tag in map(tag_of, unpack(0, record.value)[1])
+    }
 
 
 # --- hosts whose locks are not in rows: `f/k` node ---
