@@ -134,6 +134,7 @@ class Client:
             nursery.start_soon(self._outage.run)
             nursery.start_soon(repeat, TICK_S, self._tick)
             nursery.start_soon(repeat, _SWEEP_S, self._sweep)
+            nursery.start_soon(self._admit_writers_at_stop)
             nursery.start_soon(stop_at_signals, self._unmount)
             if takeover is not None:
                 nursery.start_soon(takeover.listen, self._stop.set, self._keeper_gone)
@@ -253,6 +254,10 @@ class Client:
         return 0
 
     # --- ending ---
+
+    async def _admit_writers_at_stop(self) -> None:
+        await self._stop.wait()
+        self._remote.files.room.admit_writers()
 
     def _stays(self) -> bool:
         return self._is_kept and not self._is_unmounting

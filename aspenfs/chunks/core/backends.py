@@ -26,6 +26,13 @@ class ObjectTier(Protocol):
     def writes_through(self) -> bool:
         """Whether a file counts as written only when its chunks are in the object store."""
 
+    @property
+    def has_reserve(self) -> bool:
+        """Whether the cache, even if it is full, can take the writes that clients have sent already."""
+
+    def must_wait(self) -> bool:
+        """Whether `wait_for_room` would wait."""
+
     async def wait_for_room(self) -> None:
         """Waits while the cache is full of chunks that are not uploaded yet; otherwise does not suspend. May
         raise NoSpace.

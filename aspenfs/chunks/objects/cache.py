@@ -56,6 +56,11 @@ class DiskCache:
         return self._chunks.total_bytes > self._ceiling_bytes and bool(self._catalog.target)
 
     @property
+    def has_reserve(self) -> bool:
+        """Whether the cache is less than halfway from `is_full` to `is_overfull`."""
+        return self._chunks.total_bytes <= self._ceiling_bytes + (self.limit_bytes - self._low_bytes) // 4
+
+    @property
     def is_overfull(self) -> bool:
         """Whether the cache is too full to accept chunks from other nodes.
 

@@ -176,7 +176,11 @@ class BucketTier:
         """Ends all waits for room, at a handover. The cache grows only by the writes that are under way."""
         self._admits_all = True
 
-    def _must_wait(self) -> bool:
+    @property
+    def has_reserve(self) -> bool:
+        return self.cache.has_reserve
+
+    def must_wait(self) -> bool:
         if self._admits_all:
             return False
         if not self.cache.is_full:
@@ -185,18 +189,18 @@ class BucketTier:
         return can_shrink and self.catalog.can_upload
 
     async def wait_for_room(self) -> None:
-        if not self._must_wait():
+        if not self.must_wait():
             return
         self.waits += 1
         uploader, cache = self.uploader, self.cache
         progress, earlier = (cache.evicted_bytes, self.catalog.uploads), uploader.failure
         with trio.move_on_after(OBJECT_WAIT_S):
-            while self._must_wait() and not (cache.is_stuck and uploader.was_refused_since(earlier)):
+            while self.must_wait() and not (cache.is_stuck and uploader.was_refused_since(earlier)):
                 if cache.is_stuck:
                     uploader.hurry()
                 await cache.wait_for_round()
         has_advanced = uploader.is_advancing or progress != (cache.evicted_bytes, self.catalog.uploads)
-        if self._must_wait() and not has_advanced:
+        if self.must_wait() and not has_advanced:
             cause = uploader.failure or "`aspen status` says why"
             raise errors.NoSpace(f"the cache is full of chunks that the object store has not taken: {cause}")
 

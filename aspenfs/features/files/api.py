@@ -88,6 +88,12 @@ def has_lost_change(file: OpenFile) -> bool:
     return isinstance(file, OpenInode) and file.gate.find_error(file.ino, file.errors_seen) is not None
 
 
+def allow_reserve(file: OpenFile) -> None:
+    """Lets the writes through a file pass a full cache, as long as that `has_reserve`."""
+    if isinstance(file, OpenInode):
+        file.uses_reserve = True
+
+
 def written_state(file: OpenFile) -> tuple[int, int] | None:
     """Returns the ctime and size of a file, unless a write that has returned is buffered or lost."""
     assert isinstance(file, OpenInode)

@@ -14,7 +14,7 @@ import pytest
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
 from tests.support.mount.networks import usable_network
-from tests.support.sizes import sized
+from tests.support.sizes import long_only, sized
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True
@@ -165,6 +165,30 @@ def test_an_outage_shows_the_newest_state_of_what_was_read(member: Node, client:
     assert not any(b"hunter2" in path.read_bytes() for path in client.state.rglob("*") if path.is_file())
     write_all(member, "after")
     wait_all(client, "after")
+
+
+@long_only
+@pytest.mark.parametrize("path", ["secrets/secret/own", "kv/own", "files/own"])
+def test_an_outage_shows_nothing_that_the_client_has_overwritten(cluster, member, path) -> None:
+    (member.mountpoint / path).write_text("old")
+    with ThreadPoolExecutor(1) as pool, closing(ClientHost(3, cluster.network)) as host:
+        host.attach(make_export(member, path.split("/")[0], os.path.dirname(path), "--outage-reads", "1h"))
+        here = host.mountpoint / path
+
+        def read() -> str:
+            with here.open() as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                return file.read()
+
+        assert wait_for(lambda: read() and host.figure("outage_reads_left_seconds"), WAIT_S)
+        with here.open("r+b", buffering=0) as writer:
+            writer.write(b"new")
+            if path.startswith("secrets"):
+                writer.close()
+            with paused(member):
+                assert wait_for(lambda: host.figure("outage_reads_active"), WAIT_S)
+                wait([reading := pool.submit(read)], 2)
+        assert reading.result() == "new"
 
 
 @pytest.mark.parametrize("cause", ["revoked", "sealed", "expired", "not allowed"][: sized(1, long=4)])

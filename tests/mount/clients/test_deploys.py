@@ -95,14 +95,17 @@ def test_an_outage_shows_the_new_target_of_a_symbolic_link(hosts):
     deploy = "cd files/cached; mkdir {0}a {0}b; truncate -s {1} {0}a/f {0}b/f; "
     deploy += f"ln -sfn ../cached/{{0}}a relative; ln -sfn {top}/{{0}}b absolute"
     member.sh(deploy.format("old", 1))
-    assert wait_for((top / "absolute/f").exists, WAIT_S)
+    member.sh(deploy.format("new", size).replace(" relative", " r").replace(" absolute", " a"))
+    assert wait_for(lambda: "a" in os.listdir(top), WAIT_S)
+    sent, there = member.figure("clients_sent_bytes_total") + 2 * size, member.mountpoint / "files/cached"
+    for link in ("relative", "absolute"):  # each is switched right after its first use
+        assert (top / link / "f").read_bytes() == b"\0"
+        (there / link[0]).rename(there / link)
+    assert wait_for(lambda: member.figure("clients_sent_bytes_total") > sent, WAIT_S)
     read = "cat files/cached/relative/f files/cached/absolute/f | wc -c"
-    assert client.sh(read) == "2\n"
-    grow = f"truncate -s {size} files/cached/old"  # a whole refresh lies between these two
-    for script, count in ((f"{grow}a/f", 1), (f"{grow}b/f", 1), (deploy.format("new", size), 2)):
-        sent = member.figure("clients_sent_bytes_total") + count * size
-        member.sh(script)
-        assert wait_for(lambda sent=sent: member.figure("clients_sent_bytes_total") > sent, WAIT_S)
+    sent = member.figure("clients_sent_bytes_total") + 2 * size
+    member.sh(deploy.format("third", size))
+    assert wait_for(lambda: member.figure("clients_sent_bytes_total") > sent, WAIT_S)
     with losses.reconnecting(client):
         member.pause()
         try:

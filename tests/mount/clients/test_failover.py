@@ -199,6 +199,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
         *("small = open('small', O_RDONLY)", "large = open('large', O_RDONLY)"),
         *("draft = open('draft', O_WRONLY | O_TRUNC)", "write(draft, b'ne')"),
     )
+    unnamed = scene.caller(host, "files").prepare("f = open('.', O_TMPFILE | O_RDWR)", "put(f)", "fsync(f)")
     holder = scene.caller(host if other is scene.member else other)
     holder.prepare("f = new('files/wanted')", "flock(f, LOCK_EX)")
     interrupted, patient = scene.waiter("files/wanted"), scene.waiter("files/wanted")
@@ -209,6 +210,9 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
 
     for tree, caller in callers.items():
         check_files(scene, caller, tree, column)
+    if unnamed("get(f)") == "new" or column == STOP or column not in ENDS_SESSION:
+        assert unnamed("link(f'/proc/self/fd/{f}', 'named', src_dir_fd=f)", "close(f)") == "ok ok"
+        assert other.sh("cat files/named") == "new"
     has_draft = column not in (OWN_CRASH, DISMISSAL)  # the latter has cost locks, which may guard it
     found = reader("get(small)", "get(large)", "write(draft, b'w')", "close(draft)")
     assert found == "old 00000000 " + ("1 ok" if has_draft else "EIO EIO")

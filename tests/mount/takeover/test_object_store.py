@@ -104,3 +104,35 @@ def test_a_restart_waits_neither_for_a_full_cache_nor_for_a_cold_read(scene: Sce
     scene.mend()
     assert reader.result() == appender.result() == int(member.sh("stat -c %s files/log")) == 64 * MIB
     assert_reads(member, "cold", 64 * MIB)
+
+
+@long_only
+def test_a_client_restarts_while_a_mapping_waits_for_its_upload(scene: Scene) -> None:
+    lines = "from mmap import mmap", f"f = new('a', bytes({SIZE}))", "m = mmap(f, 0)"
+    mapper = scene.caller(scene.client, *lines, f"m[:] = b'x' * {SIZE}")
+    scene.proxy.always, before = silent, len(scene.proxy.requests)
+    mapper.begin("m.flush()")
+    assert wait_for(lambda: "PUT" in [one.method for one in scene.proxy.requests[before:]], WAIT_S)
+    scene.restart(scene.client)
+    assert "given up" not in (scene.client.state / "daemon.log").read_text()
+    assert not mapper.has_result()
+    scene.mend()
+    assert mapper.result() == "ok"
+    assert scene.member.sh("cat files/a") == "x" * SIZE
+
+
+@long_only
+def test_a_full_cache_holds_up_only_the_writer_on_a_client_also_through_restarts(scene: Scene) -> None:
+    client, block = scene.client, MIB // 16
+    scene.proxy.always = silent
+    appender = scene.caller(client, "f = open('log', O_WRONLY | O_CREAT | O_APPEND)")
+    # Each statfs is a round trip, since so small a cache has a reserve for only few writes on their way.
+    appender.begin(f"sum(fstatvfs(f) and write(f, urandom({block})) for _ in range({40 * MIB // block}))")
+    assert wait_for(lambda: scene.member.figure("objects_cache_waits_total"), WAIT_S)
+    for node in (client, scene.member):
+        assert client.sh("echo on | tee kv/a > files/a; cat kv/a files/a", timeout_s=20) == "on\non\n"
+        scene.restart(node)
+    assert not appender.has_result()
+    scene.mend()
+    assert (appender.result(), appender("close(f)")) == (40 * MIB, "ok")
+    assert int(scene.member.sh("stat -c %s files/log")) == 40 * MIB

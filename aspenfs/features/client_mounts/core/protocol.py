@@ -51,7 +51,7 @@ ABILITIES: Final = (
     "users",  # a call may end in its user; an entry's negative uid or gid is an inverted one of the client
     "confirmations",  # a ping has the client's clock and its closed files; the notice CONFIRMED
     "values",  # O_DRAFT and the calls for whole values
-    "recovery",  # the calls recover, settle, reclaim, reclaimed and commit
+    "recovery",  # the calls recover, settle, reclaim, reclaimed, commit and wait_for_room; the notice FULL
     "inotify",  # the calls watch, unwatch and writers
     "drafts",  # the results of open, create and fsync have a secret's draft; the call restore_draft
 )
@@ -78,6 +78,7 @@ class Notice(IntEnum):
     WATCHED = 16  # index of a tree, a `Watched`, and the fields of that
     CONFIRMED = 20  # time on the client's clock, whether all is committed, revision of secrets, access times
     SEALED = 21  # the client must drop the secrets that it keeps
+    FULL = 22  # the cache of chunks is full, so the client calls `wait_for_room` before it writes more
 
 
 class Watched(IntEnum):
@@ -295,13 +296,14 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "settle": _fields(_HANDLE),
     "reclaim": _fields(_HANDLE, _array(_array(_fields(_HANDLE, _LOCK), LOCKS_MAX), 2)),
     "reclaimed": _fields(),
+    "wait_for_room": _fields(),
     "sync": _fields(),
     "detach": _fields(),
 }
 # A client does not wait for these. So the member begins no later call before they have ended.
 ORDERED: Final = frozenset({"write_behind", "reopen", "release", "discard", "forget", "detach", "reclaimed"})
 # In files/ these may wait for an object store. So a restart does not wait for them, and they are repeated.
-SLOW: Final = frozenset({"open", "read", "flush", "fsync", "allocate", "copy"})
+SLOW: Final = frozenset({"open", "read", "flush", "fsync", "allocate", "copy", "wait_for_room"})
 LOCK_WAIT: Final = "wait_for_lock"
 
 

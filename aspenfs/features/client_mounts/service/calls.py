@@ -30,7 +30,7 @@ from aspenfs.features.client_mounts.service.permissions import (
 )
 from aspenfs.features.client_mounts.service.session import Opened, Session
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
-from aspenfs.features.files.api import has_lost_change, settle_file
+from aspenfs.features.files.api import allow_reserve, has_lost_change, settle_file
 from aspenfs.features.secrets.api import DraftCopy, SecretsScope, SecretWriter
 from aspenfs.file_locks.parking import with_tag
 from aspenfs.limits import FILE_BYTES_MAX, MIB
@@ -625,11 +625,14 @@ class ClientCall:
             opened.is_resumed = True
             kept = self._cache.keep(opened.path, opened.ino) if opened.fh else None
             return None if kept is None else (kept.number, kept.ticket)
+        is_unnamed = flags & (os.O_TMPFILE | os.O_EXCL) == os.O_TMPFILE and flags & os.O_ACCMODE
         flags &= _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC)
         known = await self._find(reference, changes=bool(flags & os.O_ACCMODE))
         if known.path.tree == SECRETS:
             raise errors.Lost("this open secret was in the memory of another daemon")
         await self._open(known, handle, flags, is_again=True)
+        if is_unnamed and known.path.tree == FILES:  # `link` checks who may name it
+            self._member.files.tree.open_files.allow_first_link(known.ino)
         return None
 
     async def restore_draft(self, reference: Reference, handle: int, flags: int, copy: Any) -> None:
@@ -710,6 +713,8 @@ class ClientCall:
                 opened.target.buffer.refuse(error)
                 raise
         opened.target.appends = appends
+        if self._session.tag:
+            allow_reserve(opened.target)
         return await self._change_data(opened, opened.target.write(offset, data, False, True))
 
     async def write_behind(self, handle: int, offset: int, data: bytes, appends: bool) -> None:
@@ -725,6 +730,11 @@ class ClientCall:
         except errors.AspenError as error:
             opened.failure = error
             raise
+
+    async def wait_for_room(self) -> None:
+        """Waits for the object store in place of `write_behind`, which would hold up all later calls."""
+        if (objects := self._member.files.tree.volume.chunks.replicas.objects) is not None:
+            await objects.wait_for_room()
 
     async def load(self, handle: int) -> Value:
         return await _key(self._readable(handle)).load()

@@ -250,6 +250,9 @@ class ClientChannel(PeerChannel):
             outcome = errors.Lost("the member has failed at this call; its log has the cause")
         if written:
             self._marks.end(written)
+            objects = self.session.member.files.tree.volume.chunks.replicas.objects
+            if objects is not None and objects.must_wait():
+                self.notify((Notice.FULL,))
         if is_change(wire.name, wire.arguments) and not isinstance(outcome, ChangedSteps):
             self._note_outcome(
                 wire, call, errors.OutcomeUnknown() if scope.cancelled_caught else outcome, result

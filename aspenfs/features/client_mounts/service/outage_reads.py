@@ -14,7 +14,8 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.tree.cache import Answer
+from aspenfs.features.client_mounts.tree.cache import Answer, Question
+from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
 from aspenfs.host.display import utc
@@ -116,24 +117,46 @@ class ClientOutageReads:
         """Looks up where a symbolic link leads. If a deploy has switched it, what was read below its former
         target is then fetched below the new one.
         """
-        table, ino, target = link.inode.table, link.inode.parent, link.value
+        table, (ino, names) = link.inode.table, self._way(link)
+        try:
+            for name in names:
+                if name == b"..":
+                    ino = table.stem_parents.get(ino) or table.find(ino).parent
+                else:
+                    ino = (await tree.lookup(ino, name)).ino
+            self._cache.set_child(link, table.find(ino))
+        except errors.AspenError as error:
+            if isinstance(error, errors.ClusterError):
+                raise
+        link.is_followed = True
+
+    def cached_target(self, link: Answer) -> RemoteInode | None:
+        if not _is_new_link(link):
+            return None
+        table, (ino, names) = link.inode.table, self._way(link)
+        for name in names:
+            inode, below = table.by_ino.get(ino), table.stems.get(ino, {}).get(name)
+            if name == b"..":
+                ino = table.stem_parents.get(ino) or (inode.parent if inode else 0)
+            elif isinstance(below, int):
+                ino = below
+            else:
+                answer = inode and self._cache.find(inode, Question("lookup", name))
+                child = table.tops.get(below.id) if below else answer and answer.child
+                ino = child.ino if child else 0
+        return table.by_ino.get(ino)
+
+    def _way(self, link: Answer) -> tuple[int, list[bytes]]:
+        """Returns the directory at which a link's target begins, and its names; 0 if it leaves its tree."""
+        tree, ino, target = self._remote.tables[link.inode.table.tree][0], link.inode.parent, link.value
         if target.startswith(self._mountpoint):
             (root, ino), target = self._remote.filesystem.inodes.root, target.removeprefix(self._mountpoint)
             if root is not tree:
                 top, _, below = target.partition(b"/")
                 ino, target = tree.root, below if top == tree.name.encode() else b"/"
-        try:
-            if not target.startswith(b"/"):  # otherwise it leads out of this tree
-                for name in target.split(b"/"):
-                    if name == b"..":
-                        ino = table.stem_parents.get(ino) or table.find(ino).parent
-                    elif name not in (b"", b"."):
-                        ino = (await tree.lookup(ino, name)).ino
-                self._cache.set_child(link, table.find(ino))
-        except errors.AspenError as error:
-            if isinstance(error, errors.ClusterError):
-                raise
-        link.is_followed = True
+        if target.startswith(b"/"):
+            return 0, []
+        return ino, [name for name in target.split(b"/") if name not in (b"", b".")]
 
     def _is_due(self, answer: Answer) -> bool:
         inode = answer.inode

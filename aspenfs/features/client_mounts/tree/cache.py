@@ -86,6 +86,9 @@ class ClientOutage(Protocol):
     def end(self) -> None:
         """Records that a member with a majority was heard."""
 
+    def cached_target(self, link: Answer) -> RemoteInode | None:
+        """Returns the inode to which the kept names lead a symbolic link that is not followed yet."""
+
     async def wait(self, call: Awaitable[object]) -> bool:
         """Waits for `call`. Cancels it, and returns False, when `serves_copy` becomes true."""
 
@@ -130,6 +133,12 @@ class ReadCache:
         """Drops what this client's own change has made wrong, which not even an outage may show."""
         for question, answer in self._by_inode.get(directory, {}).items():
             if question.call == "listing" or question.name == name:
+                self._void(answer, None)
+
+    def content_changed(self, inode: RemoteInode) -> None:
+        """As `name_changed`, for a write that a program may now expect to read."""
+        for question, answer in self._by_inode.get(inode, {}).items():
+            if question.call == "open":
                 self._void(answer, None)
 
     # --- the rules ---
@@ -280,6 +289,8 @@ class ReadCache:
         for question, old in list(self._by_inode.get(former, {}).items()):
             new = self._answer(inode, question)
             new.child = new.child or old.child
+            if new.child is None and self.outage is not None:
+                new.child = self.outage.cached_target(old)
             if is_gone:
                 self.drop(old)
 

@@ -27,8 +27,8 @@ from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.kept_writes import KeptWrites
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall
-from aspenfs.features.client_mounts.tree.uploads import UploadWindow
-from aspenfs.limits import FILE_BYTES_MAX, LOST_INODES_MAX, MIB
+from aspenfs.features.client_mounts.tree.uploads import MemberRoom, UploadWindow
+from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX, LOST_INODES_MAX, MIB
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks, same_owner, with_lock, without_range
@@ -47,10 +47,12 @@ def _decode(locks: Any) -> Table:
 
 
 class RemoteFiles:
-    """All open files of a client, and its record of their locks. `Lock.handle` is a file's `number` there."""
+    """All open files of a client, and its record of their locks. `Lock.handle` is a file's `number` there.
+    `written` is called when this client has changed what a new reader of an inode gets.
+    """
 
-    def __init__(self, link: Link, table: Tables) -> None:
-        self.link = link
+    def __init__(self, link: Link, table: Tables, written: Callable[[RemoteInode], None]) -> None:
+        self.link, self.written = link, written
         self.by_number: dict[int, RemoteFile] = {}
         self.by_inode: dict[RemoteInode, list[RemoteFile]] = {}
         self.with_content: dict[RemoteFile, None] = {}  # oldest first
@@ -74,6 +76,7 @@ class RemoteFiles:
         self.is_clustered = False  # then the member has committed a creation or truncation by its answer
         self.kept: dict[RemoteInode, KeptWrites] = {}
         self.kept_bytes, self.uploads = 0, UploadWindow(link.now_s)
+        self.room = MemberRoom(link, self.check_recovery)
         self.uncommitted: dict[RemoteFile, bool] = {}  # no commit is asked for; True since the last sweep
         self._committing: dict[RemoteCall, Signal] = {}
         self._lock_changed = link.event()
@@ -213,10 +216,10 @@ class RemoteFiles:
         for start in range(0, len(due), ENTRIES_MAX):
             some = {file: file.last_in_order(file.changed_by) for file in due[start : start + ENTRIES_MAX]}
             call = RemoteCall("commit", ([file.number for file in some],), is_repeatable=False)
-            call.check, call.done = self._check_recovery, partial(self._commit_ended, some)
+            call.check, call.done = self.check_recovery, partial(self._commit_ended, some)
             self._committing[call] = self.link.start(call)
 
-    def _check_recovery(self) -> None:
+    def check_recovery(self) -> None:
         if not self.link.knows("recovery"):
             raise errors.UpgradeNeeded("this member reports no commits")
 
@@ -663,6 +666,8 @@ class RemoteFile(OpenFile):
         self._files.uploads.ended(call.order)
         if call.error is None:
             self.accepted_by = max(self.accepted_by, call.order)
+            if self.key[0] != SECRETS:  # which changes only when its draft is stored
+                self._files.written(self.inode)
             return
         self._files.drop_kept(self, call.order, has_landed=False, first=call.order)
         if call.name == "write_behind":
@@ -703,6 +708,8 @@ class RemoteFile(OpenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
+        if self.key[0] == FILES and offset + len(data) >= INLINE_WRITE_BYTES_MAX:  # else it makes no chunk
+            await self._files.room.wait()
         written = 0
         while True:
             await self._files.wait_for_room()
@@ -725,6 +732,7 @@ class RemoteFile(OpenFile):
         call = self._change("write_behind" if is_behind else "write", arguments, is_repeatable=not appends)
         if is_behind:
             self._start(call)
+            self._files.written(self.inode)
             await self._link.wait_sent(call)
             written = len(data)
         else:
@@ -732,8 +740,21 @@ class RemoteFile(OpenFile):
         if appends and not self.direct_io:  # another host's append may have come first
             self.inode.table.mount.invalidate_data(self.inode.ino)
         elif mapped:  # no FLUSH follows the write-back of a mapping
-            await self._flush("flush")
+            await self._commit_pages()
         return written
+
+    async def _commit_pages(self) -> None:
+        """With upload=through a flush also waits for the object store, and no restart could pass the WRITE.
+        So it comes only after a commit has failed, to report that.
+        """
+        if self.needs_flush and self.key[0] == FILES and self._link.knows("recovery"):
+            last = self.last_in_order(self.changed_by)
+            call = RemoteCall("commit", ([self.number],), check=self._files.check_recovery)
+            await self._link.start(call).wait()
+            if self.number in (call.result or ()):
+                self.note_synced(last)
+                return
+        await self._flush("flush")
 
     async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
         self._raise_late_error()
@@ -767,6 +788,9 @@ class RemoteFile(OpenFile):
         def done(call: RemoteCall) -> None:
             if call.error is not None and name == "flush" and self.key[0] != SECRETS:
                 self._files.keep_error(self, self._reported(call.error))
+            if call.error is None and self.key[0] == SECRETS and self.flags & os.O_ACCMODE:
+                self.inode.supersede()
+                self._files.written(self.inode)
             if call.error is None or (name == "fsync" and not isinstance(call.error, errors.ClusterError)):
                 self.note_synced(min(last, call.order))
             self.draft = KeptDraft(*call.result) if call.result and self.flags & os.O_ACCMODE else None

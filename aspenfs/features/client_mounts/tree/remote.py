@@ -51,7 +51,6 @@ class RemoteExport:
     ) -> None:
         self.link, self.filesystem, self.export = link, filesystem, export
         self.owner, self.after_crash = owner, after_crash
-        self.files = RemoteFiles(link, filesystem.inodes.table)
         self.tables: dict[int, tuple[Tree, RemoteInodes]] = {}  # by the tree's index
         self._tables_of: dict[Tree, RemoteInodes] = {}
         self.listings: Lru[RemoteInode, Listing] = Lru(LISTED_NAMES_MAX)
@@ -59,6 +58,7 @@ class RemoteExport:
         self._versions = 0
         is_strict = filesystem.coherence.mode == STRICT
         self.cache = ReadCache(export, lambda: clock.monotonic_ns() / 10**9, is_strict=is_strict)
+        self.files = RemoteFiles(link, filesystem.inodes.table, self.cache.content_changed)
         self._secrets_revision: int | None = None  # as of the last confirmation
         self.missing: set[str] = set()  # the exported or mounted paths that lead to no directory
         self.moved: Callable[[], None] = lambda: None  # called when the mounted directory may have left
@@ -175,6 +175,8 @@ class RemoteExport:
         self.noticed(kind, number, value, *later)
         if kind == Notice.SEALED:
             self.cache.withdraw(SECRETS)
+        if kind == Notice.FULL:
+            self.files.room.is_lacking = True
         if kind == Notice.EVERYTHING:
             self.drop_caches()
         if (found := self.tables.get(number >> TREE_SHIFT)) is None:

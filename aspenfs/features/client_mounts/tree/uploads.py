@@ -1,9 +1,11 @@
-"""Bounds the written bytes that are on their way by the speed of the line, so that other calls pass them."""
+"""Holds writes back while the line is slow or the member's cache is full, so that other calls pass them."""
 
 from collections.abc import Callable
 from typing import Final
 
+from aspenfs import errors
 from aspenfs.features.client_mounts.core.protocol import CALL_BYTES_MAX, DATA_BYTES_MAX
+from aspenfs.features.client_mounts.tree.link import Link, RemoteCall
 from aspenfs.limits import KIB
 from aspenfs.state_machine.watch import Signal
 
@@ -44,3 +46,41 @@ class UploadWindow:
         fitting = int(ahead / took_s * (DELAY_S + 2 * self._round_trip_s))
         if fitting < ahead or fitting > self._limit_bytes:  # a small write that is fast shows no limit
             self._limit_bytes = max(_BYTES_MIN, min(fitting, CALL_BYTES_MAX))
+
+
+class MemberRoom:
+    """The room in the member's cache of chunks. While it `is_lacking`, all writers wait for one call.
+    `check` raises if the member does not know that call.
+    """
+
+    def __init__(self, link: Link, check: Callable[[], None]) -> None:
+        self._link, self._check = link, check
+        self._asked: tuple[RemoteCall, Signal] | None = None
+        self.is_lacking = self._admits_all = False
+
+    async def wait(self) -> None:
+        """Raises NoSpace if the object store has made no room in time."""
+        if not self.is_lacking or self._admits_all or not self._link.knows("recovery"):
+            return
+        if (asked := self._asked) is None:
+            call = RemoteCall("wait_for_room", (), check=self._check, done=self._answered)
+            asked = self._asked = call, self._link.event()
+            self._link.start(call)
+        call, over = asked
+        await over.wait()
+        if isinstance(call.error, errors.NoSpace):  # the write itself meets any other error
+            raise call.error.with_traceback(None)
+
+    def _answered(self, call: RemoteCall) -> None:
+        self.is_lacking = isinstance(call.error, errors.NoSpace)
+        self._wake()
+
+    def admit_writers(self) -> None:
+        """Ends all waits, since the daemon is about to exit. The member has a reserve for these writes."""
+        self._admits_all = True
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._asked is not None:
+            self._asked[1].set()
+            self._asked = None

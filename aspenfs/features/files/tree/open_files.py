@@ -171,9 +171,15 @@ class OpenFiles:
         flags, unprivileged, errors_seen, times_lost, is_unnamed = description
         handle = self.new_handle(ino, flags, _Opener(int(unprivileged)))
         handle.errors_seen, handle.times_lost, handle.is_inherited = errors_seen, times_lost, True
-        if is_unnamed and self.store.get(layout.orphan_key(ino)) is not None:
-            self.unnamed.add(ino)
+        if is_unnamed:
+            self.allow_first_link(ino)
         return handle
+
+    def allow_first_link(self, ino: int) -> None:
+        """Lets `link` name an open file that another daemon has made with O_TMPFILE, if it has none yet."""
+        row = self.store.get(layout.orphan_key(ino)) and self.store.get(layout.inode_key(ino))
+        if row and not layout.unpack_inode(row.value).flags & layout.IN_TRASH:
+            self.unnamed.add(ino)
 
     def closed(self, handle: "OpenInode") -> None:
         """Records a close(2) on the handle. Its opener no longer counts as a writer, since a later error may
@@ -255,6 +261,7 @@ class OpenInode(ErrorReportingFile):
         "needs_flush",
         "times_lost",
         "unprivileged",
+        "uses_reserve",
         "writer",
     )
     is_sync_repeatable = True
@@ -266,6 +273,7 @@ class OpenInode(ErrorReportingFile):
         self.times_lost, self.is_inherited = files.locks.times_lost, False
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
         self.appends = bool(flags & os.O_APPEND)
+        self.uses_reserve = False  # of a full cache, since its client waits for room before it sends more
         self.direct_io = must_append_whole(flags, files.store.alone)
         objects = files.volume.chunks.replicas.objects
         self.needs_flush = objects is not None and bool(flags & os.O_ACCMODE) and objects.writes_through
@@ -300,7 +308,8 @@ class OpenInode(ErrorReportingFile):
         if unprivileged is None:
             unprivileged = self.unprivileged
         objects = files.volume.chunks.replicas.objects
-        if objects is not None and offset + len(data) >= INLINE_WRITE_BYTES_MAX:  # else it makes no chunk
+        makes_chunk = offset + len(data) >= INLINE_WRITE_BYTES_MAX
+        if objects is not None and makes_chunk and not (self.uses_reserve and objects.has_reserve):
             await objects.wait_for_room()
         if (self.direct_io or unprivileged) and not mapped:
             await files.before_write(ino, unprivileged, is_member)

@@ -48,6 +48,7 @@ CALLS = {
     "settle": (1,),
     "reclaim": (1, (((1, (1, False, True, 0, 9, 1)),),)),
     "reclaimed": (),
+    "wait_for_room": (),
     "forget": ((1, 2),),
 }
 WHOLE = [

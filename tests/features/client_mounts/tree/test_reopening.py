@@ -32,7 +32,7 @@ def test_a_reopen_without_a_quorum_is_repeated_and_costs_no_lock() -> None:
         files.resume((), ())
         return trio.run(Recovery(files).run, b"mount", (1, b"old"))
 
-    files = RemoteFiles(Mock(start=answer, waiting=list, now_s=float), plain_table)
+    files = RemoteFiles(Mock(start=answer, waiting=list, now_s=float), plain_table, Mock())
     inode = RemoteInode(RemoteInodes(FILES, Mock(inode_of=int)), 5, b"ticket")
     files.add(file := RemoteFile(files, inode, 1, os.O_RDWR))
     files.held[file.key] = held = (Lock(0, 7, True, True, 0, END_MAX, file.number, 0, 0),)
