@@ -11,6 +11,7 @@ from starlette.responses import Response as HTTPResponse
 
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation, SecretsResponse
+from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
 
 _HEADERS: Final = {"cache-control": "no-store"}
 _JSON: Final = "application/json"
@@ -45,7 +46,10 @@ def status_of(error: errors.AspenError) -> int:
 
 
 def of_error(error: errors.AspenError) -> HTTPResponse:
-    return of_refusal(status_of(error), str(error))
+    text = str(error)
+    if text == UNKNOWN_TOKEN:  # without these words, Vault Agent and Proxy keep it until its next renewal
+        text += " (invalid token)"
+    return of_refusal(status_of(error), text)
 
 
 def of_refusal(status: int, *texts: str) -> HTTPResponse:

@@ -166,7 +166,7 @@ def test_a_token_ends_by_time_by_uses_and_by_revocation(api: Api) -> None:
     spent.secrets.kv.v2.configure(max_versions=0)
     assert wait_for(lambda: not short.is_authenticated(), 20)
     for client in (revoked, spent, short):
-        with pytest.raises(hvac.exceptions.Forbidden):
+        with pytest.raises(hvac.exceptions.Forbidden, match="invalid token"):  # Vault Agent looks for this
             client.secrets.kv.v2.read_configuration()
 
 

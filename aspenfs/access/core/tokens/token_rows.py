@@ -50,6 +50,7 @@ _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields withou
 _NEWER: Final = ("login", "identity", "creator", "scope", "maker_policies", "named_ns")
 _PERSONAL_MADE: Final = "personal-made"
 _SECRET_BYTES: Final = 24
+UNKNOWN_TOKEN: Final = "permission denied: the token is unknown, expired or revoked"
 TOKEN_CHARACTERS: Final = len("hvs.") + _SECRET_BYTES * 4 // 3
 _ACCESSOR_BYTES: Final = 18
 _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
@@ -207,7 +208,7 @@ class TokenRows:
             except errors.Conflict:
                 again = await self.valid(found.id)
                 if again is None:
-                    raise errors.AccessDenied("permission denied") from None
+                    raise errors.AccessDenied(UNKNOWN_TOKEN) from None
                 found = again
 
     async def add(

@@ -26,7 +26,15 @@ from aspenfs.access.core.tokens import new_token
 from aspenfs.access.core.tokens.batch_tokens import is_batch
 from aspenfs.access.core.tokens.leases import LeaseHolder
 from aspenfs.access.core.tokens.token_roles import TokenRole, TokenRoles
-from aspenfs.access.core.tokens.token_rows import SECOND_NS, SPENT, Ended, StoredToken, Token, TokenRows
+from aspenfs.access.core.tokens.token_rows import (
+    SECOND_NS,
+    SPENT,
+    UNKNOWN_TOKEN,
+    Ended,
+    StoredToken,
+    Token,
+    TokenRows,
+)
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.retry import Retry
 
@@ -129,7 +137,7 @@ class Tokens:
         shown = clean(token)
         found = await self._rows.find(shown, spent=spent) if shown else None
         if found is None:
-            raise errors.AccessDenied("permission denied: the token is unknown, expired or revoked")
+            raise errors.AccessDenied(UNKNOWN_TOKEN)
         if names.INTERNAL_POLICY in found.token.policies:
             raise errors.AccessDenied("permission denied: this token wraps an answer; unwrap it")
         if not addresses.allow(found.token.cidrs, remote):
