@@ -107,9 +107,11 @@ class KvSecretsView(EngineView, WrittenView):
         metadata = await self._versions.metadata(secret)
         return metadata.current if metadata is not None else 0
 
-    async def exists(self, secret: str) -> bool:
+    async def exists(self, secret: str, created_ns: int = 0) -> bool:
         metadata = await self._versions.metadata(secret)
-        newest = metadata.versions.get(metadata.current) if metadata is not None else None
+        if metadata is None or created_ns not in (0, metadata.created_ns):
+            return False
+        newest = metadata.versions.get(metadata.current)
         return newest is not None and newest.is_readable(self._versions.clock.time_ns())
 
     def may_read(self, who: Authorizer, name: str) -> bool:
@@ -238,7 +240,8 @@ class KvSecretsView(EngineView, WrittenView):
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
             return await self._open_field(who, *field[:2])
         path, writes = self._data(secret), access != os.O_RDONLY
-        newest = await self.newest(secret) if writes else 0
+        metadata = await self._versions.metadata(secret) if writes else None
+        newest, created_ns = (0, 0) if metadata is None else (metadata.current, metadata.created_ns)
         own = self._writers.of(self._mount, secret, who) if writes else ()
         is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own)
         # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
@@ -254,7 +257,7 @@ class KvSecretsView(EngineView, WrittenView):
             if not writes:
                 return VersionFile(value.content, number)
             if not flags & os.O_TRUNC:
-                writing = self._writing(who, secret, number)
+                writing = self._writing(who, secret, number)._replace(created_ns=created_ns)
                 return SecretWriter(self._writers, writing, value.content).join(flags, number)
         return SecretWriter(self._writers, self._writing(who, secret, None, newest, is_new)).join(
             flags, newest

@@ -155,7 +155,7 @@ class PlainKeysView(EngineView, WrittenView):
         record = self.keys.get(key)
         return 0 if record is None else record.mod_revision
 
-    async def exists(self, key: str) -> bool:
+    async def exists(self, key: str, created_ns: int = 0) -> bool:
         return self.keys.get(key) is not None
 
     def may_read(self, who: Authorizer, name: str) -> bool:

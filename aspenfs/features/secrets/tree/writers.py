@@ -32,8 +32,8 @@ class WrittenView(ABC):
         """Returns a number that rises with each version of a value; 0 if it has none."""
 
     @abstractmethod
-    async def exists(self, name: str, /) -> bool:
-        """Whether there is a newest version that is not deleted."""
+    async def exists(self, name: str, created_ns: int = 0, /) -> bool:
+        """Whether there is a newest version that is not deleted. `created_ns` is that of a `Writing`."""
 
     @abstractmethod
     def may_read(self, who: Authorizer, name: str) -> bool: ...
@@ -57,6 +57,7 @@ class Writing(NamedTuple):
     `seen` is the version from which its content was read: if another has been written since, storing raises
     Conflict. `emptied_at` is the version at its truncation, until something is stored. `is_new` means that
     the value does not exist yet. `name` is empty once the file is removed, and then nothing is stored.
+    `created_ns`, unless 0, tells an edited secret from a later one, whose versions begin at 1 again.
     """
 
     mount: str
@@ -67,6 +68,7 @@ class Writing(NamedTuple):
     seen: int | None = None
     emptied_at: int | None = None
     is_new: bool = False
+    created_ns: int = 0
 
 
 class DraftCopy(NamedTuple):
@@ -220,7 +222,9 @@ class SecretWriter(DraftFile):
             view.check_write(who, name)
             if (seen := self.writing.seen) is not None:
                 seen = new_version if seen == version else 0  # an outdated edit still conflicts
-            self.writing = self.writing._replace(name=name, seen=seen, emptied_at=None, is_new=False)
+            self.writing = self.writing._replace(
+                name=name, seen=seen, emptied_at=None, is_new=False, created_ns=0
+            )
             self.version = new_version if self.version == version else -1
 
     async def store(self, content: bytes) -> None:
@@ -250,7 +254,7 @@ class SecretWriter(DraftFile):
         at = self.writing
         if not content and at.seen is None and at.emptied_at not in (None, await view.newest(at.name)):
             return  # the truncation came first
-        if at.seen and self.tail is None and not at.is_new and not await view.exists(at.name):
+        if at.seen and self.tail is None and not at.is_new and not await view.exists(at.name, at.created_ns):
             raise errors.Conflict("it has been deleted since it was opened")
         self._note_stored(await view.store(who, at.name, content + (self.tail or b""), at.seen))
 

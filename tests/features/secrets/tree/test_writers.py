@@ -133,3 +133,17 @@ def test_the_file_of_another_user_follows_as_far_as_its_policies_allow(mount, ta
                 await root.stat(f"{mount}/own")
 
     as_root(main)
+
+
+def test_an_edit_does_not_replace_a_later_secret_of_the_same_name_and_version():
+    async def main(root):
+        await root.write("secret/a", b"old")
+        editor = await begin(root, "secret/a", os.O_RDWR, b"O")
+        await root.api("delete", "secret/metadata/a")
+        root.api.clock.now_ns += 1
+        await root.write("secret/a", b"new")
+        with pytest.raises(errors.Conflict):
+            await editor.release()
+        assert await root.read("secret/a") == b"new"
+
+    as_root(main)
