@@ -325,7 +325,11 @@ class FileSystem:
         if self.values is not None and inode in self.values.views:
             file, size = None if fh is None else self.file(fh), wanted.size
             if size is not None and isinstance(file, WriterHandle) and await file.truncate(size, caller):
-                return UNCACHED, (await tree.getattr_by(ino, caller))._replace(size=size)
+                try:
+                    attr = await tree.getattr_by(ino, caller)
+                except errors.NotFound:
+                    _, attr = await self.getattr(inode, caller)  # which answers for a removed secret
+                return UNCACHED, attr._replace(size=size)
             await self.values.before_setattr(inode, wanted, caller.pid)
         try:
             if by_path and wanted.size is not None:

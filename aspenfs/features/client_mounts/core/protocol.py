@@ -53,7 +53,7 @@ ABILITIES: Final = (
     "values",  # O_DRAFT and the calls for whole values
     "recovery",  # the calls recover, settle, reclaim, reclaimed, commit and wait_for_room; the notice FULL
     "inotify",  # the calls watch, unwatch and writers
-    "drafts",  # the results of open, create and fsync have a secret's draft; the call restore_draft
+    "drafts",  # open, create and fsync return a secret's draft; the calls restore_draft and resize_draft
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -269,6 +269,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "reopen": _fields(_INODE, _HANDLE, _U32),
     "create": _fields(_INODE, _optional(_is_name), _HANDLE, _MODE, _U32),
     "restore_draft": _fields(_INODE, _HANDLE, _U32, _DRAFT),
+    "resize_draft": _fields(_HANDLE, _U63),
     "read": _fields(_HANDLE, _U63, _integer(0, DATA_BYTES_MAX + 1)),
     "write": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),
     "write_behind": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),

@@ -717,6 +717,14 @@ class ClientCall:
             allow_reserve(opened.target)
         return await self._change_data(opened, opened.target.write(offset, data, False, True))
 
+    async def resize_draft(self, handle: int, size: int) -> None:
+        """Implements ftruncate(2) of a secret. By now its path may name another secret, or none."""
+        opened = self._writable(handle, size)
+        if not isinstance(opened.target, SecretWriter):
+            raise errors.BadHandle("not an open secret")
+        await opened.target.check_write()
+        await self._change_data(opened, opened.target.truncate(size))
+
     async def write_behind(self, handle: int, offset: int, data: bytes, appends: bool) -> None:
         """Writes bytes whose write(2) has returned. After a failure the following ones fail too, since they
         would land behind a gap.

@@ -9,7 +9,7 @@ WRITES: Final = frozenset({"write", "write_behind"})
 # The changes whose caller needs the first entry of the answer, and all others.
 WITH_INODE: Final = frozenset({"open", "create", "mknod", "mkdir", "symlink", "link", "setattr"})
 _CHANGES: Final = WRITES.union(
-    ("allocate", "copy", "replace", "unlink", "rmdir", "rename", "setxattr", "removexattr")
+    ("allocate", "copy", "replace", "resize_draft", "unlink", "rmdir", "rename", "setxattr", "removexattr")
 )
 
 
@@ -22,6 +22,6 @@ def is_change(name: str, arguments: Any) -> bool:
 
 def changed_handle(name: str, arguments: Any) -> int:
     """Returns the handle whose bytes a call changes, or -1."""
-    if name in WRITES or name in ("allocate", "replace", "copy"):
+    if name in WRITES or name in ("allocate", "replace", "resize_draft", "copy"):
         return int(arguments[2 if name == "copy" else 0])
     return -1

@@ -5,7 +5,6 @@ from typing import Any
 from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.vfs.buffer import Buffer
-from aspenfs.vfs.tree import SetAttr
 
 
 class KeptDraft:
@@ -18,8 +17,8 @@ class KeptDraft:
     def apply(self, call: RemoteCall) -> None:
         """Repeats a write or truncation that the member has accepted."""
         self.is_changed, appends = True, False
-        if call.name == "setattr":
-            self._buffer.resize(SetAttr(*call.arguments[1]).size or 0)
+        if call.name == "resize_draft":
+            self._buffer.resize(call.arguments[1])
         else:
             _, offset, data, appends = call.arguments
             self._buffer.write(len(self._buffer) if appends else offset, data)

@@ -101,14 +101,14 @@ class RemoteSecret(RemoteValue):
 
     def _accepted(self, call: RemoteCall) -> None:
         super()._accepted(call)
-        if self.draft is not None and call.error is None and call.name in ("write", "setattr"):
+        if self.draft is not None and call.error is None and call.name in ("write", "resize_draft"):
             self.draft.apply(call)
         elif not isinstance(call.error, errors.NotSupported):  # as cp(1) gets before it writes
             self.draft = None
 
     def _check_repeat(self) -> None:
         super()._check_repeat()
-        if self.end is not None:  # a truncation names no handle, and would store a version
+        if self.end is not None:  # a truncation for release 0.3.0 names no handle, and would store a version
             raise self.end.with_traceback(None)
 
     async def load(self) -> Value:
@@ -123,8 +123,11 @@ class RemoteSecret(RemoteValue):
         return written
 
     async def truncate(self, size: int) -> None:
-        await self.call("seek", 0, os.SEEK_DATA)  # without this handle, the member would store a version
-        await self._resize(size)
+        if self._link.knows("drafts"):
+            await self._run_change(self._change("resize_draft", (self.number, size)))
+        else:
+            await self.call("seek", 0, os.SEEK_DATA)  # without this handle, the member would store a version
+            await self._resize(size)
         self.size, self._is_discarded = size, False
 
     async def commit(self) -> None:

@@ -132,7 +132,7 @@ class EngineView(ABC):
         """Is called when a process sets the mtime of the directory `path`."""
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
-        """Implements truncate(2), and a client's ftruncate(2), which arrives without a handle."""
+        """Implements truncate(2), and ftruncate(2) on a client of release 0.3.0, which sends no handle."""
         raise errors.AccessDenied(path)
 
 

@@ -36,6 +36,7 @@ CALLS = {
     "reopen": (INODE, 1, 0),
     "create": (INODE, NAME, 1, 0o644, 0),
     "allocate": (1, 0, 0, 9),
+    "resize_draft": (1, 9),
     "copy": (1, 0, 2, 0, 9),
     "fsync": (1, True),
     "close_locks": (1, 1),
