@@ -11,6 +11,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import termios
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -410,11 +411,13 @@ def test_sendfile_gets_all_of_a_longer_value_after_the_last_reader_of_the_old_on
     path = site.fresh()
     with ThreadPoolExecutor() as pool, opened(os.devnull, os.O_WRONLY) as sink:
         with opened(path):
-            site.put(path, OLD * 9)
+            site.put(path, bytes(99))
             opening = pool.submit(os.open, path, os.O_RDONLY)
             wait([opening], 0.3)  # meanwhile the kernel keeps the old size
         try:
-            assert os.sendfile(sink, opening.result(), 0, MIB) == len(OLD) * 9
+            kernel_size = fcntl.ioctl(opening.result(), termios.FIONREAD, bytes(4))  # it sends no request
+            assert int.from_bytes(kernel_size, sys.byteorder) == 99
+            assert os.sendfile(sink, opening.result(), 0, MIB) == 99
         finally:
             os.close(opening.result())
 
