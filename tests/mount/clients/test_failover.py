@@ -6,6 +6,7 @@ The cases that wait for a timeout of the product run only with `tools/test --lon
 import contextlib
 import itertools
 import json
+import os
 import signal
 import tempfile
 import time
@@ -328,6 +329,25 @@ def test_a_kill_loses_no_creation_truncation_or_write_that_has_returned(scene: S
     scene.kill()
     assert caller("close(message)", "close(log)", "fsync(top)", "close(made)") == "ok ok ok ok"
     assert scene.other.sh("cd files; grep -h '' message log made").split() == ["012", "old012", "012"]
+
+
+@long_only
+def test_pages_that_a_member_has_lost_are_written_again_when_it_admits_the_client(unattached: Scene) -> None:
+    unattached.order = [unattached.member]
+    scene = unattached.attach()
+    caller = scene.caller(scene.host, "files").prepare("g = new('b')", "flock(g, LOCK_EX)", "f = new('a')")
+    with losses.reconnecting(scene.host):
+        caller.prepare("[put(f, b'old') for _ in range(30)]", "fsync(f)")  # the member holds the file
+        scene.cut_from_majority()
+        caller.prepare("[pwrite(f, b'new', 3 * n) for n in range(30)]", "fstatvfs(f)")  # they are answered
+        os.kill(scene.member.pid, signal.SIGKILL)
+        # Until then the leader would accept the proposals that the member's kernel still has.
+        assert wait_for(lambda: scene.other.figure("members_unreachable"), WAIT_S)
+        scene.cluster.mend()
+        scene.member.await_successor()
+        open_secrets(scene.cluster)
+    assert caller("get(f)", "pread(f, 999, 0).count(b'new')") == "newnewne 30"
+    assert scene.is_locked("files/b")
 
 
 @long_only

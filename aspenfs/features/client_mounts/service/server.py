@@ -228,9 +228,9 @@ class ClientServer:
             if (former := self._channels.get(key)) is not None:
                 former.end("the client has connected again")
                 await former.is_idle.wait()
-            elif session is None or session.revision == grant.stored.revision:
+            elif session is None or (session.revision == grant.stored.revision and not session.needs_replay):
                 break
-            elif session.widen(grant):
+            elif not session.needs_replay and session.widen(grant):
                 self._records[key] = session.salt, session.revision
             else:
                 session.may_reclaim = not session.is_narrowed_by(grant)

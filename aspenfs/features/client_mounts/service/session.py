@@ -21,7 +21,7 @@ from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, SMALL_SECRET
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
-from aspenfs.features.files.api import FilesScope, commit_file
+from aspenfs.features.files.api import FilesScope, commit_file, has_lost_change
 from aspenfs.features.kv.api import KvScope
 from aspenfs.features.secrets.api import SecretsScope, SecretsTree, SecretWriter
 from aspenfs.features.snapshots.api import SnapshotsScope, SnapshotsTree
@@ -184,6 +184,14 @@ class Session:
         if self.member.secrets.core.seal.is_open or not self.keeps_drafts:
             return False
         return any(isinstance(opened.target, SecretWriter) for opened in self.handles.values())
+
+    @property
+    def needs_replay(self) -> bool:
+        """Whether this member has lost writes that the client would send again in a new session."""
+        if not self.tag or self.member.files.tree.store.is_only_member:  # it could not keep unlinked files
+            return False
+        written = (one for one in self.handles.values() if one.is_changed and one.flags & os.O_ACCMODE)
+        return any(has_lost_change(opened.target) for opened in written)
 
     def file(self, handle: int) -> Opened:
         if handle not in self.handles:
