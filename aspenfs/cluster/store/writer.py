@@ -202,6 +202,13 @@ class CommandWriter:
     def _is_congested(self) -> bool:
         return self._replica.proposed_bytes > PROPOSALS_BYTES_MAX or self._overlay.bytes > OVERLAY_BYTES_MAX
 
+    def _is_urgent(self, command: Command) -> bool:
+        """Whether a small command passes a congestion. A compaction makes room, and a lease would expire
+        while its renewal waits. On a full disk renewals would fill the overlay without a bound.
+        """
+        is_renewal = command.kind == commands.LEASE_KEEPALIVE
+        return command.kind == commands.COMPACT or (is_renewal and self._space.stall is None)
+
     async def _propose(
         self, command: Command, encoded: bytes, operations: Sequence[Operation], origin: object
     ) -> object:
@@ -215,7 +222,7 @@ class CommandWriter:
         return result
 
     async def _prepare(self, command: Command) -> None:
-        if self._is_congested and command.kind != commands.COMPACT:  # which is small, and makes room
+        if self._is_congested and not self._is_urgent(command):
             await self._wait_to_propose(command.body[1] if command.kind == commands.TXN else ())
         if self._before_propose is not None:
             try:

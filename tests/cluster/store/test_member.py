@@ -100,9 +100,13 @@ def test_a_congested_writer_gives_up_with_the_cause(
     async def main() -> None:
         with pytest.raises(errors.NoQuorum, match="still under way"):
             await store.txn([], [put(b"k/a", b"")])
+        with pytest.raises(errors.NoQuorum, match="does not run"):  # a renewal is proposed without waiting
+            await store.lease_keepalive(1)
         store.space.note_stall(errors.NoSpace("the state is full"))
         with pytest.raises(errors.NoSpace, match="the state is full"):
             await store.txn([], [put(b"k/a", b"")])
+        with pytest.raises(errors.NoSpace, match="the state is full"):
+            await store.lease_keepalive(1)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
