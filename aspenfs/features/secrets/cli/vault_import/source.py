@@ -18,6 +18,7 @@ from aspenfs.outgoing.source_address import parse_source
 from aspenfs.outgoing.tls import client_context
 
 CONNECTIONS_MAX: Final = 8
+_DOUBLE_DIGITS: Final = 17  # suffice to print any double
 
 
 class Refused(Exception):
@@ -58,7 +59,7 @@ class SourceVault:
             where = quoted(answer.headers.get("Location", ""))
             raise Failure(f"{self.address} sends its clients elsewhere", advice=f"give that address: {where}")
         try:
-            body = json.loads(answer.body)
+            body = json.loads(answer.body, parse_float=_double)
         except (ValueError, RecursionError):
             body = None
         if not isinstance(body, dict):
@@ -83,6 +84,13 @@ class SourceVault:
         data = self.read(path, list="true")
         keys = data.get("keys") if isinstance(data, dict) else None
         return [key for key in keys if isinstance(key, str)] if isinstance(keys, list) else []
+
+
+def _double(text: str) -> float:
+    """Parses a JSON number. Raises Refused if it has too many digits, which Vault's KV version 1 keeps."""
+    if len(text.lower().partition("e")[0].replace(".", "").strip("-0")) > _DOUBLE_DIGITS:
+        raise Refused(400, "a number in it would be rounded here: store that as a string")
+    return float(text)
 
 
 def printable(text: str) -> str:

@@ -70,3 +70,14 @@ def test_a_key_that_cannot_be_compared_is_reported_and_kept() -> None:
     result = Importer(there, here, overwrites=False, dry_run=False).key(MountPaths("transit", "transit"), "k")
     assert result == ImportResult(DIFFERS, "it may not be exported here")
     here.assert_called_once_with("read", "sys/mounts")
+
+
+def test_a_number_that_would_lose_digits_is_refused(monkeypatch):
+    def read(text):
+        answer = Mock(status=200, body=b'{"data": %b}' % text)
+        monkeypatch.setattr(HttpClient, "request", Mock(return_value=answer))
+        return SourceVault("http://127.0.0.1", "token", None).read("old/app")
+
+    assert read(b"[1e3, 0.10000000000000001, 1.50000000000000000000]") == [1000, 0.1, 1.5]
+    with pytest.raises(Refused, match="rounded"):
+        read(b"0.12345678901234567890123")
