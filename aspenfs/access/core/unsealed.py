@@ -29,6 +29,7 @@ from aspenfs.access.core.request import JSON, CallerIdentity, SecretsEngine, Sec
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.access.core.storage import SealedStorage
 from aspenfs.access.core.system.status import ALONE, NodeDescription
+from aspenfs.access.core.tokens.cutoffs import spellings
 from aspenfs.access.core.tokens.leases import LeaseHolder, SecretLeases
 from aspenfs.access.core.tokens.personal_tokens import PersonalTokens
 from aspenfs.access.core.tokens.token_rows import ROOT_PATH, Token
@@ -216,7 +217,8 @@ class UnsealedCore:
         return await self.tokens.holder(caller)
 
     async def revoke_tokens(self, prefix: str) -> None:
-        await self.tokens.revoke_below(prefix)
+        for spelling in spellings(prefix):
+            await self.tokens.revoke_below(spelling)
 
     # --- mounts ---
 

@@ -10,6 +10,7 @@ tokens are deleted in `token_rows.py`.
 
 import hashlib
 import json
+import re
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -19,6 +20,13 @@ from aspenfs.state_machine.retry import Retry
 
 PATHS_KEPT: Final = 1_000
 _CHANGED: Final = "cutoffs"
+_NAMED_LOGIN: Final = re.compile(r"(auth/.+/login/)([^/]+)")
+
+
+def spellings(path: str) -> list[str]:
+    """Returns `path`; for a login whose user name has capitals, also that with the name in lower case."""
+    found = _NAMED_LOGIN.fullmatch(path)
+    return sorted({path, found[1] + found[2].lower()}) if found else [path]
 
 
 class Cutoff(NamedTuple):
@@ -31,7 +39,7 @@ class Cutoff(NamedTuple):
     revision: int
 
     def covers(self, path: str) -> bool:
-        return f"{path}/".startswith(f"{self.prefix}/")
+        return f"{path}/".startswith(f"{self.prefix}/") or self.prefix in spellings(path)
 
 
 class Cutoffs:
@@ -47,7 +55,8 @@ class Cutoffs:
         known = self._known.get(path)
         if known is None or known[0] != changed.revision:
             parts = path.split("/")
-            found = await self._read([_digest("/".join(parts[: end + 1])) for end in range(len(parts))])
+            above = ["/".join(parts[:end]) for end in range(1, len(parts))]
+            found = await self._read([_digest(prefix) for prefix in (*above, *spellings(path))])
             known = changed.revision, max((cutoff.time_ns for cutoff in found), default=0)
             self._known.keep(path, known)
         return known[1]

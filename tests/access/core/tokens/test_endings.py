@@ -150,6 +150,22 @@ async def test_a_revoked_prefix_ends_the_tokens_of_a_node_whose_clock_is_ahead()
     assert await works(other, token) == [False]
 
 
+@pytest.mark.parametrize(("kind", "revoked"), [("service", "ann"), ("batch", "Ann")])
+@in_trio
+async def test_a_revoked_login_ends_its_tokens_however_the_name_was_typed(kind, revoked) -> None:
+    secrets, given = await started(), {"password": "secret"}
+    await secrets("update", "sys/auth/Staff", {"type": "userpass"})
+    for name in ("Ann", "anna"):
+        await secrets("update", f"auth/Staff/users/{name}", {**given, "token_type": kind})
+
+    async def token(name):
+        return (await secrets("update", f"auth/Staff/login/{name}", given)).auth["client_token"]
+
+    tokens = [await token(name) for name in ("ann", "ANN", "Anna")]
+    await secrets("update", f"sys/leases/revoke-prefix/auth/Staff/login/{revoked}")
+    assert await works(secrets, *tokens, await token("ANN")) == [False, False, True, True]
+
+
 @in_trio
 async def test_nothing_outlives_a_removal_that_got_no_further_than_the_table_of_mounts() -> None:
     """That is also what release 0.2.0 leaves."""
