@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from aspenfs.features.client_mounts.core.protocol import CALLS_MAX
 from aspenfs.limits import MIB
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
@@ -136,3 +137,19 @@ def test_a_full_cache_holds_up_only_the_writer_on_a_client_also_through_restarts
     scene.mend()
     assert (appender.result(), appender("close(f)")) == (40 * MIB, "ok")
     assert int(scene.member.sh("stat -c %s files/log")) == 40 * MIB
+
+
+@long_only
+def test_a_client_reaches_its_keys_however_many_calls_wait_for_the_store(scene: Scene) -> None:
+    client, count = scene.client, CALLS_MAX + 6
+    caller = scene.caller(client, "from concurrent.futures import ThreadPoolExecutor")
+    caller.prepare(f"files = [open(str(n), O_WRONLY | O_CREAT) for n in range({count})]")
+    scene.proxy.always = silent
+    caller.prepare("[write(f, urandom(20_000)) for f in files]")
+    before = client.figure("calls_total")
+    caller.prepare(f"syncs = ThreadPoolExecutor({count}).map(fsync, files)")
+    assert wait_for(lambda: client.figure("calls_total") > before + count // 2, WAIT_S)
+    assert client.sh("echo on > kv/a; cat kv/a; ls files/0", timeout_s=20) == "on\nfiles/0\n"
+    scene.restart(client)
+    scene.mend()
+    assert caller("len(list(syncs))") == str(count)

@@ -47,6 +47,8 @@ _REFUSED_S: Final = 5.0  # between two attempts with a token that was refused
 _RESPONSIVE_S: Final = 2.5 * PEER_PING_MS / 1000
 _CANCEL_S: Final = 5.0  # for the member to confirm that a wait for a lock has ended
 _REPLACED_S: Final = 2.0  # for the calls under way with a token that was replaced
+# The share of the calls that may wait for an object store, and of the bytes that they read.
+_SLOW_CALLS_MAX, _SLOW_BYTES_MAX = protocol.CALLS_MAX * 3 // 4, protocol.CALL_BYTES_MAX * 3 // 4
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: unsent calls must not arrive after their repetition
 
 
@@ -143,6 +145,9 @@ class MemberLink:
         self._queue: deque[_Pending] = deque()
         self._sent: dict[int, _Pending] = {}  # by order, which is the call's number too
         self._weight = self._lock_waits = 0
+        self._slow: dict[int, int] = {}  # the bytes that each unfinished call of `SLOW` reads, by order
+        self._slow_ended = trio.lowlevel.ParkingLot()
+        self._slow_turns = trio.Lock(), trio.Lock()  # keep the order of the other waiters, and of readers
         self._first: deque[_Pending] = deque()  # the only ones that are sent during a recovery
         self._is_recovering = False
         # A successor's files count their inherited changes as the first call. No number is used twice.
@@ -205,6 +210,8 @@ class MemberLink:
             self._first.append(pending)
             self._send()
         else:
+            if call.name in protocol.SLOW:
+                self._slow[call.order] = call.arguments[2] if call.name == "read" else 0
             self._queue.append(pending)
             self._send()
         return pending.over
@@ -257,6 +264,17 @@ class MemberLink:
                 await over.wait()
         return over.is_set() and call.error is None
 
+    async def wait_for_slow_room(self, *, reads: bool = False) -> None:
+        slow, turn = self._slow, self._slow_turns[reads]
+
+        def is_full() -> bool:
+            return len(slow) >= _SLOW_CALLS_MAX or (reads and sum(slow.values()) >= _SLOW_BYTES_MAX)
+
+        if turn.locked() or is_full():
+            async with turn:
+                while is_full():
+                    await self._slow_ended.park()
+
     async def wait_sent(self, call: RemoteCall) -> None:
         if self._queue and (pending := self._queue[-1]).call is call:
             pending.sent = trio.Event()
@@ -302,6 +320,8 @@ class MemberLink:
     def _finish(self, pending: _Pending, error: errors.AspenError | None) -> None:
         call = pending.call
         call.error = error
+        if self._slow.pop(call.order, None) is not None and self._slow_ended:
+            self._slow_ended.unpark_all()
         try:
             if call.done is not None:
                 call.done(call)

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.export import FILES, SECRETS
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
 from aspenfs.features.client_mounts.core.protocol import (
     CLOSED_MAX,
     CONTENT_BYTES_MAX,
@@ -700,6 +700,8 @@ class RemoteFile(OpenFile):
         self.inode.has_pages = not self.direct_io
         if self.content is not None:
             return self.content[offset : offset + size]
+        if self.key[0] not in (KV, SECRETS):
+            await self._link.wait_for_slow_room(reads=True)
         data: bytes = (await self.call("read", offset, min(size, DATA_BYTES_MAX))).result
         if len(data) == DATA_BYTES_MAX < size:
             return data + await self.read(offset + len(data), size - len(data))
@@ -754,7 +756,7 @@ class RemoteFile(OpenFile):
             if self.number in (call.result or ()):
                 self.note_synced(last)
                 return
-        await self._flush("flush")
+        await self._flush("flush", is_for_write=True)
 
     async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
         self._raise_late_error()
@@ -781,8 +783,10 @@ class RemoteFile(OpenFile):
         found: int | None = (await self.call("seek", min(offset, FILE_BYTES_MAX), whence)).result
         return found
 
-    async def _flush(self, name: str, *arguments: Any) -> None:
+    async def _flush(self, name: str, *arguments: Any, is_for_write: bool = False) -> None:
         """Runs a call that commits the changes so far, except those that the member may run beside it."""
+        if self.key[0] == FILES and not is_for_write:  # a restart waits for each WRITE
+            await self._link.wait_for_slow_room()
         last = self.last_in_order(END_MAX)
 
         def done(call: RemoteCall) -> None:

@@ -84,5 +84,10 @@ class Link(Protocol):
         Without a member it fails with NoQuorum after a while. Only a wait for a lock can be cancelled.
         """
 
+    async def wait_for_slow_room(self, *, reads: bool = False) -> None:
+        """Waits until a call that may wait for an object store would leave room for the other calls. Start it
+        before any further await.
+        """
+
     async def wait_sent(self, call: RemoteCall) -> None:
         """Waits until a started call is on its way to the member, or has its outcome."""

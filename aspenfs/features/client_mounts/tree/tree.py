@@ -519,6 +519,7 @@ class RemoteTree(Tree):
                 elif data is None and former is not None and self._cache.is_valid(former):
                     data = former.value.data
                 elif data is None and attr is not None and attr.size <= DATA_BYTES_MAX:
+                    await self._link.wait_for_slow_room(reads=True)
                     data = (await file.call("read", 0, DATA_BYTES_MAX)).result
             except errors.AspenError:  # the file is open, and a read reports the error
                 attr = None
@@ -557,6 +558,8 @@ class RemoteTree(Tree):
         return RemoteDirectory(self._files, ino) if self._inodes.tree == FILES else None
 
     async def _open(self, ino: int, flags: int) -> RemoteFile:
+        if not (self.has_values or flags & (os.O_ACCMODE | os.O_TRUNC)):  # its answer may have the content
+            await self._link.wait_for_slow_room()
         inode, opened = self._inodes.find(ino), list[RemoteFile]()
         check = partial(self._files.check_forfeited, inode) if flags & os.O_TRUNC else None
         if check is not None:
