@@ -38,9 +38,11 @@ class ClusterUnseal:
     async def _answer(self, sender: Any, body: Any) -> Mapping[str, Any]:
         if not isinstance(body, dict) or not isinstance(body.get("key"), bytes):
             raise errors.InvalidArgument("not a share")
-        if not self._seal.is_open:
+        was_sealed = not self._seal.is_open
+        if was_sealed:
             await self._seal.unseal(body["key"])
-            for callback in self.on_unsealed if self._seal.is_open else ():
+        if was_sealed and self._seal.is_open:
+            for callback in self.on_unsealed:
                 callback(self.names().get(sender, str(sender)))
         return self._seal.status()
 
