@@ -333,7 +333,7 @@ class _Import:
         """Counts the texts of reviews and their comments on lines. Returns whether all have arrived."""
         keys = [review_key(one) for one in reviews if one.get("body")]
         keys += [comment_key(one) for one in on_lines if one.get("body")]
-        unlisted = max(0, sum(one["comments_count"] for one in reviews) - len(on_lines))
+        unlisted: int = max(0, sum(one["comments_count"] for one in reviews) - len(on_lines))
         if not keys and not unlisted:
             return True
         stored: int = self._call("stored", items=[(number, keys)]).result["counts"][0] or 0
