@@ -132,9 +132,8 @@ def setup(
         "  aspen account add NAME         for each person\n  aspen backup schedule DIR"
     )
     if result["keys_file"]:
-        has = "the shares and " if keys_file.shares(Path(chosen.keys)) else ""
         click.echo(f"\nMove {chosen.keys} to a safe place off this host.")
-        click.echo(f"It has {has}the key of the backups, and nothing can recreate it.")
+        click.echo(keys_file.describe(Path(chosen.keys)))
 
 
 def mount_existing(

@@ -45,3 +45,11 @@ def write(file: Path, cluster: str, made: Mapping[str, Any]) -> None:
 def shares(file: Path) -> list[str]:
     text = user_files.read_text(file, KEYS_BYTES_MAX) if file.exists() else ""
     return re.findall(r"^[# ]*share \d+: (\S+)", text, re.MULTILINE)
+
+
+def describe(file: Path) -> str:
+    """Returns a sentence on what the file holds. It may also come from `aspen secrets init` or `rekey`."""
+    if "AGE-SECRET-KEY-" not in user_files.read_text(file, KEYS_BYTES_MAX):
+        return "It may have shares, but not the key of the backups: also keep the file with that key."
+    has = "the shares and " if shares(file) else ""
+    return f"It has {has}the key of the backups, and nothing can recreate it."

@@ -84,7 +84,9 @@ class HostSetup:
         self._running = running = KeptMount.require(directory).options
         network = peer_settings.effective(directory.path, running.listen, running.advertise)
         self._network = network or peer_settings.decide()
-        self._files = unit.host_files(running.mountpoint)
+        # After a change of the mountpoint, the options still name the files in the former directory.
+        used = {os.path.dirname(file) for file in (running.http_cert, running.of_features["unseal"]) if file}
+        self._files = Path(chosen.files) if chosen.files in used else unit.host_files(running.mountpoint)
         self._key = self._files / "unseal.key"
         found = identity.read(directory.path)
         assert found is not None
@@ -100,7 +102,7 @@ class HostSetup:
             self._check_membership()
             if ticket and choices.read(self._directory.path) is None:
                 self._retire_key()  # of a former node on this host
-            self._choose()
+            self._choose(files=str(self._files))
             with suppress(errors.Sealed):  # it waits for the current state, which a seal's status does not
                 self._call("setup.shared")
             self._initialize()
@@ -230,6 +232,9 @@ class HostSetup:
             self.notes["secrets"] = "sealed after each boot, until you run `aspen secrets unseal`"
             for key in (*self._files.glob("unseal.key"), *self._files.glob("unseal.key.*.old")):
                 identity.remove_file(key)
+            if os.path.exists(file):
+                advice = "delete it, or revoke it with `aspen secrets opener rm`"
+                self.notes["your key"] = f"{file} stays on this disk, where a thief could use it: {advice}"
             return ["unseal="] if self._running.of_features["unseal"] else []
         self.notes["secrets"] = f"unsealed at boot by {file}; so {TRADE}"
         self._key = Path(file)

@@ -112,6 +112,29 @@ def test_no_key_unseals_after_a_renamed_host_gives_its_own_up_and_lets_another_j
 
 
 @long_only
+def test_setup_still_manages_its_key_and_certificate_at_another_mountpoint(hosts):
+    a, _ = hosts
+    first = finish(a, "setup", "demo")
+    a.stop()
+    a.mountpoint = a.mountpoint.rename(a.base / "moved")
+    assert finish(a, "setup", "demo", "--no-unseal-at-boot")["url"] == first["url"]
+    assert not [*a.base.glob("*/unseal.key")]
+
+
+@long_only
+def test_setup_reports_truly_on_key_files_that_it_has_not_written(hosts):
+    a, _ = hosts
+    finish(a, "setup", "demo")
+    shares, own = a.base / "shares", a.base / "own.key"
+    shares.write_text("\n".join(re.findall("share .*", (a.base / "demo-keys.txt").read_text())))
+    a.aspen("secrets", "opener", "add", "own", str(own))
+    a.restart("-o", f"unseal={own}")
+    said = " ".join(a.aspen("setup", "--keys", str(shares), "--no-unseal-at-boot").decode().split())
+    a.pid = read_pid(a.state / "daemon.pid")
+    assert ("but not the key of the backups" in said, f"{own} stays" in said) == (True, True)
+
+
+@long_only
 def test_a_removed_host_is_led_back_and_gets_a_new_key(hosts):
     a, b = hosts
     finish(a, "setup", "demo")

@@ -25,6 +25,7 @@ class Choices(NamedTuple):
     https_port: int | None = None
     https_names: list[str] | None = None
     host_name: str = ""  # fully qualified
+    files: str = ""  # the directory for the unseal key and the certificate
     certificate: str = ""  # the file with key and chain, which the daemon renews
 
 
