@@ -69,11 +69,17 @@ def find(directory: StateDirectory) -> LastMount | None:
 def new_options(options: MountOptions, served: Collection[str] = ()) -> set[str] | None:
     """Returns the names of the options that have not worked yet: neither the last mount nor the words in
     `served` have them with this value. Returns None for a node that was never mounted.
+
+    A listener also counts as new if a new one has its port, since either may be the one that fails to bind.
     """
     last = find(StateDirectory(Path(options.state_dir)))
     if last is None and not served:
         return None
-    return {word.partition("=")[0] for word in {*options.words} - {*served, *(last.options if last else ())}}
+    new = {word.partition("=")[0] for word in {*options.words} - {*served, *(last.options if last else ())}}
+    listeners = {name: getattr(options, name) for name in ("listen", "http", "etcd", "metrics")}
+    ports = {name: where.rpartition(":")[2] for name, where in listeners.items() if where}
+    new_ports = {ports[name] for name in new & ports.keys()}
+    return new | {name for name, port in ports.items() if port in new_ports}
 
 
 def write(directory: StateDirectory, mount: LastMount) -> None:
