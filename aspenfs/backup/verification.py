@@ -72,14 +72,13 @@ class BackupVerifier:
         self._lost: list[tuple[bytes, str]] = []
 
     def feed(self, data: bytes) -> None:
+        has_more = self._end is not None and bool(data)
         if self._end is None:
             for frame in self._reader.feed(data):
                 self._take(frame)
                 if frame.kind == BackupFrameKind.END:
+                    has_more = self._reader.left > 0
                     break
-            has_more = self._end is not None and self._reader.left > 0
-        else:
-            has_more = bool(data)
         if has_more:  # such as the padding of a tape
             at = self._reader.offset
             advice = f"the backup itself is whole, so cut the rest off with `head -c {at}`"
