@@ -2,6 +2,7 @@
 watches reach beyond the export. tests/mount/events/test_inotify.py has the events.
 """
 
+import time
 from contextlib import closing
 
 import pytest
@@ -75,6 +76,7 @@ def test_a_certificate_renews_itself_and_belongs_to_one_export(member, connect):
 
     member.aspen("export", "delete", "web")
     assert connect(make_export(member, "web", ROLE)).call("listing", top(ROLE), None, None).result[1] == ()
+    time.sleep(3)  # a renewal would end the warning that dates from the time without any export
     assert wait_for(lambda: "its owner may not issue it" in str(member.call("status")["warnings"]))
 
 

@@ -63,6 +63,11 @@ def test_a_put_replaces_earlier_edits_and_takes_in_later_ones() -> None:
     assert coalesce(operations) == [put(b"f/a", b"newer", 7)]
 
 
+def test_a_key_that_is_deleted_and_put_again_is_a_new_key() -> None:
+    before, operations = [put(b"f/a", b"old")], [delete(b"f/a"), put(b"f/a", b"new")]
+    assert rows_after(before, coalesce(operations)) == rows_after(before, operations)
+
+
 def test_edits_of_overlapping_fields_keep_their_order() -> None:
     edits = add(0, 1), patch(0, bytes(16)), add(0, 1)
     assert coalesce(merge(b"f/a", edit) for edit in edits) == [merge(b"f/a", *edits)]

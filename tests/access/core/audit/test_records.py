@@ -87,6 +87,7 @@ def test_without_room_for_a_record_nothing_is_read_written_or_unsealed() -> None
     async def main() -> None:
         secrets, trail = await audited()
         await secrets("update", "secret/data/a", {"data": {"x": 1}})
+        await secrets("update", "sys/auth/a/users", {"type": "approle"})
         trail.is_full = True
         for operation, path in (
             ("read", "secret/data/a"),
