@@ -52,6 +52,12 @@ def test_any_bytes_are_refs_or_refused(data: bytes) -> None:
             continue
 
 
+@pytest.mark.parametrize("content", [b"", b"\n", ID[:-1].encode()])
+def test_an_incomplete_lock_file_is_no_ref(content: bytes) -> None:
+    with pytest.raises(errors.InvalidArgument):
+        read_ref(content)
+
+
 def test_packed_refs_as_git_writes_them_are_read(tmp_path: Path) -> None:
     peeled = f"# pack-refs with: peeled fully-peeled sorted \n{ID} refs/tags/v1\n^{ID}\n".encode()
     assert parse(peeled) == {b"refs/tags/v1": ID.encode()}
