@@ -79,6 +79,7 @@ def test_restored_tree_shows_at_once_although_the_kernel_saw_it_go(own_mount: Mo
         result = _json(mount, "trash", "restore", project)
         assert [item["path"] for item in result.pop("items")][:2] == ["files/project", "files/project/src"]
         assert result == {"restored": 3, "left": 0, "skipped": [], "dry_run": False}
+        assert project.exists()  # first, since a listing would correct the kernel's cache
         assert os.listdir(project.parent) == ["project"]
         assert (file.read_text(), file.stat().st_nlink, file.parent.stat().st_mode) == ("text", 1, 0o40700)
     finally:
