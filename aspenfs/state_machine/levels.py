@@ -46,6 +46,7 @@ FORMER_NAMES: Final = 5  # stored names follow their owner, where older releases
 GROUPS_TTL: Final = 5  # memberships from a JWT expire, and older releases could not read that setting
 DRAFTS: Final = 5  # drafts, new targets and requested reviewers of patches, which older releases would ignore
 GIT_CONFIG: Final = 5  # the remotes of users in a repository, which older releases would not delete
+MODE_AGES: Final = 5  # a directory of kv/ records the age of its mode, which an older chmod would not reset
 LARGE_TXNS: Final = (
     5  # compares of ranges, and large deletions and results, which older releases would refuse
 )

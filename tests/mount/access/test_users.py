@@ -1,5 +1,6 @@
 """Users other than root on their socket. The kernel, through the mount, is the judge of their rights."""
 
+import ctypes
 import itertools
 import os
 import queue
@@ -10,7 +11,7 @@ import socket
 import struct
 import subprocess
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -223,6 +224,61 @@ def test_compacted_does_not_tell_which_keys_a_removed_directory_had(mount):
     for read, wanted in ((by_range, []), (by_watch, True), (by_events, True)):
         with connect(mount, NOBODY) as user:
             assert read(user, b"later/k") == wanted
+
+
+def test_a_restart_opens_no_private_history_and_closes_no_public_one(mount):
+    top, names = mount.mountpoint / "kv" / "ages", ("chmod", "chown", "guard", "put", "unmarked", "a", "b")
+
+    def history(name):
+        prefix = b"ages/%s/" % name.encode()
+        with connect(mount, NOBODY) as user:
+            values = [one.value for one in user.range(prefix, prefix_end(prefix), revision=old)]
+            assert any(events for _, events in user.watch(prefix, prefix_end(prefix), from_revision=first))
+            return values
+
+    with connect(mount, 0) as root:
+        for name in (*names, "a2", "b2", "same", "implicit"):
+            put(root, b"ages/%s/key" % name.encode())
+        for name in ("put", "a2", "same"):
+            (top / name).chmod(0o775)
+            (top / name / "sub").mkdir()
+        mount.aspen("snapshot", "create", "ages")
+        for name in names:
+            (top / name).chmod(0o700)
+            os.utime(top / name)
+        first = put(root, b"ages/chmod", b"then")
+        for name in (*names, "same", "implicit"):
+            old = put(root, b"ages/%s/key" % name.encode(), b"then")
+        (top / "chmod").chmod(0o755)
+        os.chown(top / "chown", NOBODY, -1)
+        root.call("kv.guard", prefix=b"ages/guard/", remove=True)
+        for name in ("put", "unmarked"):
+            mount.aspen("snapshot", "restore", "ages", f"kv/ages/{name}", "--overwrite", "--delete")
+        for name in "ab":
+            assert not ctypes.CDLL(None).renameat2(0, bytes(top / name), 0, bytes(top / f"{name}2"), 2)
+        (top / "same").chmod(0o775)
+        for name in (*names, "same", "implicit"):
+            os.utime(top / name)
+            (top / name / "new").write_text("v")
+    mount.restart()
+    (top / "same").chmod(0o755)  # this change is remembered
+    assert history("same") == history("implicit") == [b"then"]
+    exposed = []
+    for key in (b"ages/chmod", *(b"ages/%s/key" % name.encode() for name in names)):
+        with connect(mount, NOBODY) as user, suppress(errors.Compacted):
+            exposed += [one.key for one in user.range(key, key + b"\0", revision=old)]
+    assert not exposed
+
+
+def test_a_restart_does_not_open_the_history_of_a_closed_top_directory(mount):
+    (mount.mountpoint / "kv").chmod(0o700)
+    with connect(mount, 0) as root:
+        old = put(root, b"top-key")
+    (mount.mountpoint / "kv").chmod(0o755)
+    mount.restart()
+    for guess in (b"top-k", b"top-x"):
+        with connect(mount, NOBODY) as user, pytest.raises(errors.Compacted):
+            listed(user, guess, revision=old)
 
 
 def test_follower_has_what_its_user_can_list_after_each_change_of_rights(mount):

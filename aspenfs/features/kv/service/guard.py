@@ -10,6 +10,7 @@ from aspenfs.control.command import Call
 from aspenfs.features.kv.service.rpc import param
 from aspenfs.features.kv.tree.attributes import CTIME, DIRECTORY_MODE, MODE, MTIME, UID, directory_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.mode_age import new_mode
 from aspenfs.host.local_user import Ownership
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.snapshots import NAMED
@@ -30,8 +31,10 @@ async def guard(space: KeySpace, call: Call) -> Mapping[str, Any]:
     )
     prefix = guarded_prefix(keys, param(call.params, "prefix", bytes))
     warnings = list((still_closed if opens else still_open)(keys, prefix))
+    changes: dict[str, int | bytes | str]
     changes = {MODE: DIRECTORY_MODE} if opens else {MODE: stat.S_IRWXU, UID: space.uid}
     changes[CTIME if space.marker(prefix) else MTIME] = space.clock.time_ns()
+    changes |= new_mode(store.revision, space.clock.time_ns())
     result = await store.txn([], [update(MARKERS + prefix, b"", 0, changes)])
     await store.committed(result.revision)
     return {"path": shown_path(prefix), "warnings": warnings}

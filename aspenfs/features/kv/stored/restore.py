@@ -10,10 +10,19 @@ from aspenfs import errors
 from aspenfs.features.kv.stored.reader import KIND
 from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME, OPENED
 from aspenfs.features.kv.tree.key_space import MARKERS
+from aspenfs.features.kv.tree.mode_age import MODE_ID, MODE_SINCE, new_mode
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Operation,
+    Record,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    put,
+)
 from aspenfs.stored.actions import (
     ADDED,
     DELETED,
@@ -52,7 +61,13 @@ def _path(key: bytes) -> bytes:
 def _is_same(key: bytes, one: Record, other: Record) -> bool:
     """Whether two rows are equal but for the times that no user has set, as in files/."""
     ignored = dict.fromkeys((ATIME, CTIME, OPENED) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
+    ignored |= {MODE_ID: 0, MODE_SINCE: 0}
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
+
+
+def _is_blank(marker: Record | None) -> bool:
+    """Whether a row is a marker that a restore has left in place of none."""
+    return marker is not None and marker.attributes.keys() == {MODE_ID}
 
 
 async def diff(job: Diff) -> None:
@@ -60,7 +75,7 @@ async def diff(job: Diff) -> None:
 
     async def compare(key: bytes, old: Record | None, new: Record | None) -> None:
         if old is None or new is None:
-            if old is not new:
+            if old is not new and not _is_blank(new):
                 await job.report.note(ADDED if old is None else REMOVED, _path(key))
         elif not _is_same(key, old, new):
             await job.report.note(MODIFIED, _path(key))
@@ -102,19 +117,36 @@ class KeysRestore:
             marker = MARKERS + (_target(job.names[:count]).directory or b"")
             if job.names[:count] == job.to[:count] and store.get(marker) is None:
                 await self._restore(marker, job.old.get(marker), None)
+        surplus: list[tuple[bytes, Record]] = []  # these markers guard their keys until those are deleted
         for space in (MARKERS, KEYS) if prefix is not None else ():
             if new_prefix is None:
                 raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a directory")
             old = rows_below(job.old, space + (prefix or b""), self._report, _PAGE_ROWS)
             new = rows_below(PresentRows(store), space + new_prefix, self._report, _PAGE_ROWS)
             async for rest, source, target in paired(old, new):
-                await self._restore(space + new_prefix + rest, source, target)
+                if space == MARKERS and job.deletes and source is None and target is not None:
+                    surplus.append((new_prefix + rest, target))
+                else:
+                    await self._restore(space + new_prefix + rest, source, target)
         if key is not None and new_key is not None:
             await self._restore(KEYS + new_key, job.old.get(KEYS + key), store.get(KEYS + new_key))
         elif key is not None and job.old.get(KEYS + key) is not None:
             raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a key")
         await self._commit()
+        for directory, row in surplus:
+            await self._remove_marker(directory, row)
+        await self._commit()
         await store.committed()
+
+    async def _remove_marker(self, prefix: bytes, marker: Record) -> None:
+        """Deletes a marker, or blanks it if its directory stays. Without one, the directory's history would
+        count as always open (`tree/rights.py`).
+        """
+        key, base, revision = MARKERS + prefix, KEYS + prefix, marker.mod_revision
+        if prefix and not self._store.range(base, prefix_end(base), limit=1, keys_only=True):
+            await self._add(_Change(DELETED, revision, delete(key)), 0)
+        elif not _is_blank(marker):
+            await self._add(_Change(DELETED, revision, put(key, b"", 0, new_mode(revision))), _ROW_BYTES)
 
     async def _exists(self, key: bytes | None, prefix: bytes | None) -> bool:
         if prefix == b"" or (key is not None and self._job.old.get(KEYS + key) is not None):
@@ -143,12 +175,14 @@ class KeysRestore:
             await self._report.note(SKIPPED, _path(key), reason=f"a key has at most {KEY_BYTES_MAX} bytes")
         else:
             self._report.bytes += len(source.value)
+            attributes = {**source.attributes, **(new_mode(revision) if key.startswith(MARKERS) else {})}
+            attributes.pop(MODE_SINCE, None)
             change = _Change(
                 RESTORED if target is None else OVERWRITTEN,
                 revision,
-                put(key, source.value, 0, dict(source.attributes)),
+                put(key, source.value, 0, attributes),
             )
-            await self._add(change, len(source.value) + len(msgpack.packb(source.attributes)))
+            await self._add(change, len(source.value) + len(msgpack.packb(attributes)))
 
     async def _add(self, change: _Change, size: int) -> None:
         size += 2 * len(change.operation[1]) + _ROW_BYTES

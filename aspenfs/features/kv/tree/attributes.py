@@ -10,6 +10,7 @@ time, it sends `stamp(now)` along with the value.
     origin            the mtime of the last replacement; valid only with a ctime, which a replacement removes
     opened            when a provisional file was opened, in ns; with the key it gives the inode number
     maker             the user of a client mount who has made it, if that is not the owner
+    mode_*            of a directory; see `mode_age.py`
     type              "symlink": the value is the target
     x.NAME            the extended attribute user.NAME, with NAME decoded as Latin-1, which maps every byte;
                       the value has a leading "=", because an empty attribute of a record counts as absent

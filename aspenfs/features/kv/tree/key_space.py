@@ -30,6 +30,7 @@ from aspenfs.features.kv.tree.attributes import (
 )
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
 from aspenfs.features.kv.tree.locks import KeyLocks
+from aspenfs.features.kv.tree.mode_age import same_mode
 from aspenfs.features.kv.tree.recent_edits import RecentEdits
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from aspenfs.seams import Clock
@@ -438,9 +439,10 @@ class KeySpace:
         """
         parent.changed_ns = now_ns
         key = MARKERS + parent.prefix
-        if self.store.get(key) is None:
+        if (marker := self.store.get(key)) is None:
             return TxnPart([], [])
-        return TxnPart([exists(key)], [merge(key, set_attributes(stamp(now_ns)))])
+        changes = stamp(now_ns) | same_mode(marker, self.store)
+        return TxnPart([exists(key)], [merge(key, set_attributes(changes))])
 
     def leaving(self, parent: DirectoryInode, start: bytes, end: bytes, now_ns: int) -> TxnPart:
         """Returns the transaction part for removing the user keys [start, end) from `parent`.

@@ -21,6 +21,7 @@ from aspenfs.features.kv.tree.key_space import (
     no_directory,
     together,
 )
+from aspenfs.features.kv.tree.mode_age import new_mode
 from aspenfs.features.kv.tree.namespace import Resolved, nothing_in, resolve
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.state_machine.keys import KEYS
@@ -229,9 +230,20 @@ def _moves(sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: i
                 attributes[MTIME] = times(record)[1]  # or a time that came from the revision would change
                 if not source.directory:
                     attributes[CTIME], attributes[ORIGIN] = now_ns, origin_of(record)
+            else:
+                attributes |= new_mode(record.mod_revision, now_ns)
             puts.append(put(target, record.value, record.lease, attributes))
             filled.add(target)
     gone = [key for source in sources for key, _ in source.items]
+    # In an exchange, keys that both sides have keep their creation. Without a marker above them, they would
+    # prove that their directory was always open (`rights.py`).
+    staying = filled.intersection(gone)
+    for key in gone:
+        if key.startswith(MARKERS) and key not in filled:
+            below = KEYS + key[len(MARKERS) :]
+            if any(one.startswith(below) for one in staying):
+                puts.append(put(key, b"", 0, {MTIME: now_ns, **new_mode(0, now_ns)}))
+                filled.add(key)
     if isinstance(replaced, DirectoryInode):
         gone.append(MARKERS + replaced.prefix)
     return [*(delete(key) for key in gone if key not in filled), *puts]

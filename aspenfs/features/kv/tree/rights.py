@@ -6,8 +6,9 @@ no ACLs. A disabled identity and a `deny` on keys/ come first.
 
 Markers have no history, so the node remembers the last 10,000 changes of directories' modes and owners. A
 version of a key is shown if its path was open then, and is open now. Before the remembered changes, a
-directory that already existed is judged by its oldest known mode; for any other the answer is `Compacted`.
-That answer is the same for each part of such a directory, or a search by halving would find its keys' names.
+directory is judged by its oldest known mode if the rows prove that it had that mode (`mode_age.py`).
+Otherwise the answer is `Compacted`. That answer is the same for each part of such a directory, or a search by
+halving would find its keys' names.
 """
 
 import os
@@ -23,6 +24,7 @@ from aspenfs.access.core.decision import Decision, Listed, Subject, SubjectOfUse
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.mode_age import mode_since
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, prefix_end
@@ -85,7 +87,7 @@ class KeyRights:
                 prefix = key[len(MARKERS) :]
                 if previous is not None:  # without its extended attributes, which may be large
                     kept = dict(zip(Ownership._fields, self.ownership(previous), strict=True))
-                    previous = previous._replace(attributes=kept)
+                    previous = previous._replace(attributes=kept, mod_revision=mode_since(previous))
                 self._former.setdefault(prefix, deque()).append((revision, previous))
                 self._order.append((revision, prefix))
                 if self.ownership(record) != self.ownership(previous):
@@ -115,12 +117,18 @@ class KeyRights:
         return self._known_from
 
     def is_known(self, prefix: bytes, revision: int) -> bool:
-        """Whether a directory cannot have been removed between `revision` and the known past."""
-        if revision >= self._known_from or not prefix:
+        """Whether a directory has kept its mode and owner between `revision` and the known past."""
+        if revision >= self._known_from:
             return True
         marker, base = self.marker_at(prefix, revision), KEYS + prefix
-        if marker is not None and marker.create_revision <= revision:
+        if marker is not None:
+            if (since := mode_since(marker)) <= revision:
+                return True
+            if since > marker.create_revision or self.ownership(marker) != self.ownership(None):
+                return False
+        if not prefix:
             return True
+        # A marker is deleted only with all keys below it, so an older key shows that there was none.
         keys = self.space.store.range(base, prefix_end(base), limit=_WITNESSES_MAX, keys_only=True)
         return any(record.create_revision <= revision for _, record in keys)
 
@@ -177,9 +185,13 @@ class UserAccess:
         """Whether the user could learn that the key exists, now and also at `revision` unless that is 0.
         Raises Compacted if that is no longer known.
         """
-        return self._enters(place_of(key)[0], revision) and (
-            self._allows(key + b"/", os.X_OK, revision)  # a key that is also a directory lies inside it
-        )
+        rights, own = self._rights, key + b"/"  # a key that is also a directory lies inside it
+        if not (self._enters(place_of(key)[0], revision) and self._allows(own, os.X_OK, revision)):
+            return False
+        is_old = 0 < revision < rights.known_from
+        if is_old and rights.marker_at(own, revision) and not rights.is_known(own, revision):
+            raise errors.Compacted(rights.known_from + 1)
+        return True
 
     def reads(self, key: bytes, attributes: Attributes, revision: int) -> bool:
         """Whether the user may see the version that a key had at `revision`. Raises as `finds`."""
@@ -233,8 +245,8 @@ class UserAccess:
             return
         start, end = self._keys
         above = {level.directory for bound in self._keys for level in levels(place_of(bound)[0])}
-        for prefix in sorted(above - {end}):
-            if prefix < start or b"" < end < prefix_end(prefix):
+        for prefix in sorted(above - {end} | {b""}):
+            if prefix < start or (end and KEYS + end < prefix_end(KEYS + prefix)):
                 try:
                     self._enters(prefix, max(revision, 1))
                 except errors.Compacted:

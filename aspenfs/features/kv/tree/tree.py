@@ -22,6 +22,7 @@ from aspenfs.features.kv.tree.invalidations import invalidations
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
 from aspenfs.features.kv.tree.listing import list_names
 from aspenfs.features.kv.tree.locks import KeyLocks
+from aspenfs.features.kv.tree.mode_age import new_mode, same_mode
 from aspenfs.features.kv.tree.open_file import KVFile, create_now, edit, truncate
 from aspenfs.features.kv.tree.rename import follow_renames, rename
 from aspenfs.features.kv.tree.rights import KeyRights
@@ -32,7 +33,16 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import Event, Operation, Record, cut, exists, merge, set_attributes
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Event,
+    Record,
+    compare_mod_revision,
+    cut,
+    exists,
+    merge,
+    set_attributes,
+)
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
@@ -205,22 +215,33 @@ class KVTree(Tree):
         directory = space.directory(ino)
         if wanted.size is not None:
             raise errors.IsADirectory(directory.prefix)
-        await self._edit_marker(directory, merge(MARKERS + directory.prefix, set_attributes(changes)))
+        await self._edit_marker(directory, changes)
         if wanted.mtime_ns is not None:
             directory.changed_ns = 0  # what was set is shown, until the next change
         return space.directory_attr(directory)
 
-    async def _edit_marker(self, directory: DirectoryInode, operation: Operation) -> None:
-        """Applies `operation` to a directory's marker row. An implicit directory gets a marker by this."""
+    async def _edit_marker(self, directory: DirectoryInode, changes: dict[str, int | bytes | str]) -> None:
+        """Changes attributes of a directory's marker row. An implicit directory gets a marker by this."""
         space = self.space
         key = MARKERS + directory.prefix
-        retry = Retry()
+        ownership = partial(attributes.directory_ownership, uid=space.uid, gid=space.gid)
+        retry, is_first = Retry(), True
         while retry.attempt():
             if directory.removed or not space.is_directory(directory.prefix):
                 raise errors.NotFound(directory.prefix)
-            marked = space.store.get(key) is not None
-            if await space.commit(TxnPart([exists(key)] if marked else [], [operation])) is not None:
+            marker = space.store.get(key)
+            compares, age = [exists(key)] if marker else [], same_mode(marker, space.store)
+            if changes.keys() & {attributes.MODE, attributes.UID, attributes.GID}:
+                # `install -d` sets the mode that is there. Only one attempt relies on that, since the
+                # compare could keep failing in a busy directory.
+                held = marker.attributes if marker else {}
+                if is_first and marker and ownership(held) == ownership({**held, **changes}):
+                    compares = [compare_mod_revision(key, EQUAL, marker.mod_revision)]
+                else:
+                    age = new_mode(space.store.revision, space.clock.time_ns())
+            if await space.commit(TxnPart(compares, [merge(key, set_attributes(changes | age))])) is not None:
                 return
+            is_first = False
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
@@ -375,7 +396,7 @@ class KVTree(Tree):
             await edit(space, found, request_of(caller), changes)
         else:
             directory = space.directory(ino)
-            await self._edit_marker(directory, merge(MARKERS + directory.prefix, set_attributes(changes)))
+            await self._edit_marker(directory, changes)
 
     # --- takeover ---
 

@@ -1,0 +1,25 @@
+"""A marker's record of the age of its mode counts only while no chmod can have followed."""
+
+from types import SimpleNamespace
+
+from aspenfs.features.kv.tree.mode_age import mode_since, new_mode, same_mode
+from aspenfs.state_machine import levels
+
+UPGRADED = SimpleNamespace(level=levels.MODE_AGES, is_only_member=False)
+
+
+def marker(*changes):
+    """Returns a marker that was made at revision 1, after one more revision for each change."""
+    attributes = {name: value for change in ({"mode": 0o755}, *changes) for name, value in change.items()}
+    return SimpleNamespace(attributes=attributes, create_revision=1, mod_revision=1 + len(changes))
+
+
+def test_a_record_that_two_chmods_have_overtaken_is_void():
+    late = same_mode(marker(), UPGRADED)
+    assert mode_since(marker({}, {}, late)) == 1
+    assert mode_since(marker({"mode": 0o700} | new_mode(1), {"mode": 0o755} | new_mode(2), late)) == 4
+
+
+def test_a_chmod_by_an_older_release_voids_the_record_and_none_is_made_beside_one():
+    assert mode_since(marker(same_mode(marker(), UPGRADED), {"mode": 0o777})) == 3
+    assert not same_mode(marker(), SimpleNamespace(level=levels.MODE_AGES - 1, is_only_member=False))
