@@ -6,6 +6,7 @@ everybody but root and then opened by policy (`aspen secrets guard`). Policies n
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors, limits
@@ -14,7 +15,7 @@ from aspenfs.access.core.listing import names_below, raw_names
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
+from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields, stamp_in
 from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
@@ -62,8 +63,11 @@ class PlainKeys:
         changes.update(mtime=self._clock.time_ns(), ctime=b"", atime=b"")  # as for a replacement in kv/
         return await self._change(update(key, value, 0, changes), unchanged)
 
-    async def delete(self, path: str) -> None:
-        await self._change(delete(_key(path)))
+    async def delete(self, path: str, seen: int | None = None) -> None:
+        """Keeps the key unless `seen` is None or its revision."""
+        key = _key(path)
+        with suppress(errors.Conflict):
+            await self._change(delete(key), [] if seen is None else [compare_mod_revision(key, EQUAL, seen)])
 
     async def _change(self, operation: tuple[object, ...], compares: Sequence[Compare] = ()) -> int:
         result = await self._store.txn([*compares], [operation])
@@ -92,11 +96,10 @@ class PlainKeys:
                     raise errors.NotFound
                 return SecretsResponse(data=SecretValue(RAW, record.value).fields())
             case SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                seen = request.data.cas if isinstance(request.data, StoredFields) else None
-                revision = await self.write(path, _value_in(request.data), seen)
-                return DONE if seen is None else SecretsResponse(version=revision)
+                revision = await self.write(path, _value_in(request.data), stamp_in(request.data))
+                return SecretsResponse(version=revision) if isinstance(request.data, StoredFields) else DONE
             case SecretsOperation.DELETE:
-                await self.delete(path)
+                await self.delete(path, stamp_in(request.data))
         return DONE
 
     async def exists(self, path: str) -> bool:

@@ -18,7 +18,7 @@ from aspenfs.access.core.request import NO_DATA, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.core.kv.engine import KvEngine
-from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
+from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, StoredFields
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
@@ -75,13 +75,12 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.NotFound(secret)
         return SecretValue.of_fields(found), response.version
 
-    async def write(self, who: Authorizer, secret: str, value: SecretValue, seen: int | None) -> int:
-        """Writes a new version and returns its number. Raises Conflict unless `seen` is None or the newest
-        version's number.
-        """
-        fields = value.fields()
-        fields.cas = seen
-        options = {} if seen is None else {"options": {"cas": seen}}
+    async def write(
+        self, who: Authorizer, secret: str, value: SecretValue, seen: int | None, *, sends_cas: bool = True
+    ) -> int:
+        """Writes a new version and returns its stamp. Raises Conflict unless `seen` is None or the newest."""
+        fields = value.fields().only_at(seen)
+        options = {"options": {"cas": await self._number(secret)}} if sends_cas and seen is not None else {}
         data = {"data": fields, **options} if self._is_versioned else fields
         try:
             response = await who.request(SecretsOperation.UPDATE, self._data(secret), data)
@@ -90,28 +89,39 @@ class KvSecretsView(EngineView, WrittenView):
                 raise
             raise errors.Conflict(f"{secret} has got another version since it was opened") from None
         self._directories.note_stored(secret)
-        return response.version
+        metadata = await self._versions.metadata(secret)
+        return metadata.stamp_of(response.version) if metadata is not None else 0
+
+    async def _read_stamped(self, who: Authorizer, secret: str) -> tuple[SecretValue, int]:
+        """Returns the newest value and its stamp, which matches nothing if the secret was just made anew."""
+        metadata = await self._versions.metadata(secret)
+        value, number = await self.read(who, secret)
+        return value, metadata.stamp_of(number) if metadata is not None else 0
 
     async def content(self, who: Authorizer, name: str) -> bytes:
         return (await self.read(who, name))[0].content
 
-    async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
-        return await self.write(who, name, SecretValue.of_file(content), seen)
+    async def store(
+        self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
+    ) -> int:
+        return await self.write(who, name, SecretValue.of_file(content), seen, sends_cas=sends_cas)
 
     def check_write(self, who: Authorizer, name: str) -> None:
         if not who.may(SecretsOperation.CREATE, self._data(name)):
             who.require(SecretsOperation.UPDATE, self._data(name))
 
     async def newest(self, secret: str) -> int:
+        metadata = await self._versions.metadata(secret)
+        return metadata.stamp if metadata is not None else 0
+
+    async def _number(self, secret: str) -> int:
         """Returns the number of the newest version, deleted or not; 0 if there is none."""
         metadata = await self._versions.metadata(secret)
         return metadata.current if metadata is not None else 0
 
-    async def exists(self, secret: str, created_ns: int = 0) -> bool:
+    async def exists(self, secret: str) -> bool:
         metadata = await self._versions.metadata(secret)
-        if metadata is None or created_ns not in (0, metadata.created_ns):
-            return False
-        newest = metadata.versions.get(metadata.current)
+        newest = metadata.versions.get(metadata.current) if metadata is not None else None
         return newest is not None and newest.is_readable(self._versions.clock.time_ns())
 
     def may_read(self, who: Authorizer, name: str) -> bool:
@@ -119,7 +129,7 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def if_older(self, secret: str, version: int) -> int:
         """Returns `version` for `read`, or 0 if it is the newest, since a policy may forbid the parameter."""
-        return version if self._is_versioned and version != await self.newest(secret) else 0
+        return version if self._is_versioned and version != await self._number(secret) else 0
 
     # --- looking ---
 
@@ -240,8 +250,7 @@ class KvSecretsView(EngineView, WrittenView):
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
             return await self._open_field(who, *field[:2])
         path, writes = self._data(secret), access != os.O_RDONLY
-        metadata = await self._versions.metadata(secret) if writes else None
-        newest, created_ns = (0, 0) if metadata is None else (metadata.current, metadata.created_ns)
+        newest = await self.newest(secret) if writes else 0
         own = self._writers.of(self._mount, secret, who) if writes else ()
         is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own)
         # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
@@ -252,13 +261,14 @@ class KvSecretsView(EngineView, WrittenView):
             who.require(SecretsOperation.UPDATE, path)
         if not reads or is_new:
             await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, path)
-        else:
+        elif not writes:
             value, number = await self.read(who, secret)
-            if not writes:
-                return VersionFile(value.content, number)
+            return VersionFile(value.content, number)
+        else:
+            value, stamp = await self._read_stamped(who, secret)
             if not flags & os.O_TRUNC:
-                writing = self._writing(who, secret, number)._replace(created_ns=created_ns)
-                return SecretWriter(self._writers, writing, value.content).join(flags, number)
+                writing = self._writing(who, secret, stamp)
+                return SecretWriter(self._writers, writing, value.content).join(flags, stamp)
         return SecretWriter(self._writers, self._writing(who, secret, None, newest, is_new)).join(
             flags, newest
         )
@@ -307,6 +317,11 @@ class KvSecretsView(EngineView, WrittenView):
         secret = await self._changeable(path)
         newest = await self.newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
+        if newest and await self.exists(secret):  # it was made since the lookup
+            if flags & os.O_EXCL:
+                raise errors.AlreadyExists(path)
+            if not flags & os.O_TRUNC:
+                return await self.open(who, path, flags)
         overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
         return SecretWriter(
             self._writers, self._writing(who, secret, None if overwrites else newest, newest, True)
@@ -314,7 +329,7 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         secret = secret_of(path)
-        newest = await self.newest(secret)
+        newest = await self._number(secret)
         stored_size = self._versions.size(secret, newest) if newest else None
         opening = partial(self.open, who, path, truncate_flags(who, self._data(secret), size))
         await truncate(self, who, self._writers.of(self._mount, secret, who), opening, size, stored_size)
@@ -355,8 +370,8 @@ class KvSecretsView(EngineView, WrittenView):
             await self._delete(who, secret)
             self._writers.removed(self._mount, secret)
 
-    async def _delete(self, who: Authorizer, secret: str) -> None:
-        await who.request(SecretsOperation.DELETE, self._data(secret))
+    async def _delete(self, who: Authorizer, secret: str, seen: int | None = None) -> None:
+        await who.request(SecretsOperation.DELETE, self._data(secret), StoredFields().only_at(seen))
         self._directories.note_deleted(secret, self._has_below)
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
@@ -374,11 +389,14 @@ class KvSecretsView(EngineView, WrittenView):
             return
         async with self._writers.changing(self._mount, secret, target):
             version, value = await self.newest(secret), SecretValue.of_file(b"")
-            if await self.exists(secret) or not self._writers.is_creating(self._mount, secret, who):
-                value, version = await self.read(who, secret)
+            is_new = not await self.exists(secret) and self._writers.is_creating(self._mount, secret, who)
+            if not is_new:
+                value, version = await self._read_stamped(who, secret)
             number = await self.write(who, target, value, None)
-            await self._writers.renamed(self._mount, (secret, version), (target, number))
-            await self._delete(who, secret)
+            await self._writers.renamed(
+                self._mount, (secret, version), (target, number), who if is_new else None
+            )
+            await self._delete(who, secret, version)
 
 
 def _files_of(value: SecretValue) -> Mapping[str, bytes]:

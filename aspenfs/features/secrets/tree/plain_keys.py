@@ -8,7 +8,7 @@ from typing import Final
 from aspenfs import errors, limits
 from aspenfs.access.core.request import ExactPath, SecretsOperation
 from aspenfs.access.core.router import Authorizer
-from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
+from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
@@ -137,6 +137,8 @@ class PlainKeysView(EngineView, WrittenView):
         if exists and flags & os.O_EXCL:
             who.require(SecretsOperation.CREATE, self._policy_path(key))
             raise errors.AlreadyExists(path)
+        if exists and not flags & os.O_TRUNC:  # it was made since the lookup
+            return await self.open(who, path, flags)
         is_deferred = flags & (os.O_TRUNC | os.O_EXCL) == os.O_TRUNC
         if not (exists or is_deferred) and who.may(SecretsOperation.UPDATE, self._policy_path(key), empty):
             try:
@@ -155,7 +157,7 @@ class PlainKeysView(EngineView, WrittenView):
         record = self.keys.get(key)
         return 0 if record is None else record.mod_revision
 
-    async def exists(self, key: str, created_ns: int = 0) -> bool:
+    async def exists(self, key: str) -> bool:
         return self.keys.get(key) is not None
 
     def may_read(self, who: Authorizer, name: str) -> bool:
@@ -165,12 +167,13 @@ class PlainKeysView(EngineView, WrittenView):
         found = await who.request(SecretsOperation.READ, self._policy_path(name))
         return SecretValue.of_fields(found.data or {}).content
 
-    async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
-        fields = SecretValue(RAW, content).fields()
-        fields.cas = seen
+    async def store(
+        self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
+    ) -> int:
+        fields = SecretValue(RAW, content).fields().only_at(seen)
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         self._directories.note_stored(name)
-        return response.version or await self.newest(name)
+        return response.version
 
     def check_write(self, who: Authorizer, name: str) -> None:
         if not who.may(SecretsOperation.CREATE, self._policy_path(name)):
@@ -181,8 +184,9 @@ class PlainKeysView(EngineView, WrittenView):
             await self._delete(who, path)
             self._writers.removed(self.mount, key_of(path))
 
-    async def _delete(self, who: Authorizer, path: str) -> None:
-        await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
+    async def _delete(self, who: Authorizer, path: str, seen: int | None = None) -> None:
+        condition = StoredFields().only_at(seen)
+        await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)), condition)
         self._directories.note_deleted(path, self._has_below)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
@@ -205,11 +209,12 @@ class PlainKeysView(EngineView, WrittenView):
             record, revision, value = self.keys.get(key), await self.newest(key), b""
             if record is not None and (record.lease or record.attributes.keys() - _TIMES):
                 raise errors.NotSupported("this key would lose its owner, mode or lease: rename it in kv/")
-            if record is not None or not self._writers.is_creating(self.mount, key, who):
+            creator = who if record is None and self._writers.is_creating(self.mount, key, who) else None
+            if creator is None:
                 value = await self.content(who, key)
             new_revision = await self.store(who, target, value, None)
-            await self._writers.renamed(self.mount, (key, revision), (target, new_revision))
-            await self._delete(who, path)
+            await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
+            await self._delete(who, path, revision)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         key = key_of(path)

@@ -381,7 +381,9 @@ class SecretsTree(Tree):
         # Use the opener's ids, not those of the lookup: root may have come through another user's inode.
         place = self._inodes.item(ino)._replace(uid=caller.uid, gid=caller.gid)
         area, who, below = await self._at(place, caller.pid)
-        file = await area.open(who, below, flags)
+        return await self._opened(await area.open(who, below, flags), area, place, caller)
+
+    async def _opened(self, file: OpenFile, area: EngineView, place: UserPath, caller: Caller) -> OpenFile:
         if not isinstance(file, FrozenFile):
             return self._attached(file, place, caller.pid)
         if area is self._system:
@@ -412,7 +414,7 @@ class SecretsTree(Tree):
     ) -> tuple[Attr, OpenFile]:
         place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
-        file = self._attached(await area.create(who, below, flags), place, caller.pid)
+        file = await self._opened(await area.create(who, below, flags), area, place, caller)
         return self._attr(place, await area.find(who, below)), file
 
     async def restore_draft(self, ino: int, copy: DraftCopy) -> OpenFile:
@@ -421,7 +423,7 @@ class SecretsTree(Tree):
         area, who, below = await self._at(place)
         if not isinstance(area, KvSecretsView):
             raise errors.AccessDenied(place.path)
-        file = await area.create(who, below, 0)
+        file = await area.create(who, below, os.O_TRUNC)
         assert isinstance(file, SecretWriter)
         file.restore(copy)
         return self._attached(file, place)

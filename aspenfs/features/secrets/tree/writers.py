@@ -29,11 +29,11 @@ class WrittenView(ABC):
 
     @abstractmethod
     async def newest(self, name: str, /) -> int:
-        """Returns a number that rises with each version of a value; 0 if it has none."""
+        """Returns a number that no other version under this name has had; 0 if there is no version."""
 
     @abstractmethod
-    async def exists(self, name: str, created_ns: int = 0, /) -> bool:
-        """Whether there is a newest version that is not deleted. `created_ns` is that of a `Writing`."""
+    async def exists(self, name: str, /) -> bool:
+        """Whether there is a newest version that is not deleted."""
 
     @abstractmethod
     def may_read(self, who: Authorizer, name: str) -> bool: ...
@@ -43,8 +43,13 @@ class WrittenView(ABC):
         """Reads the newest version. Raises NotFound or AccessDenied."""
 
     @abstractmethod
-    async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
-        """Stores a version, and returns its number. Raises Conflict unless `seen` is None or the newest."""
+    async def store(
+        self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
+    ) -> int:
+        """Stores a version, and returns its number. Raises Conflict unless `seen` is None or the newest.
+
+        Without `sends_cas`, neither policies nor `cas_required` see a check-and-set.
+        """
 
     @abstractmethod
     def check_write(self, who: Authorizer, name: str) -> None:
@@ -57,7 +62,6 @@ class Writing(NamedTuple):
     `seen` is the version from which its content was read: if another has been written since, storing raises
     Conflict. `emptied_at` is the version at its truncation, until something is stored. `is_new` means that
     the value does not exist yet. `name` is empty once the file is removed, and then nothing is stored.
-    `created_ns`, unless 0, tells an edited secret from a later one, whose versions begin at 1 again.
     """
 
     mount: str
@@ -68,7 +72,6 @@ class Writing(NamedTuple):
     seen: int | None = None
     emptied_at: int | None = None
     is_new: bool = False
-    created_ns: int = 0
 
 
 class DraftCopy(NamedTuple):
@@ -121,11 +124,18 @@ class OpenWriters(list["SecretWriter"]):
         for one in self.at(mount, name):
             one.writing = one.writing._replace(name="", is_new=False)
 
-    async def renamed(self, mount: str, old: tuple[str, int], new: tuple[str, int]) -> None:
-        """Makes the open files follow a value from one name and version to another."""
+    async def renamed(
+        self, mount: str, old: tuple[str, int], new: tuple[str, int], creator: Authorizer | None
+    ) -> None:
+        """Makes the open files follow a value from one name and version to another.
+
+        If its `creator` has renamed a value before it was stored, only that user's new files follow. Such a
+        rename needs no right to read what the others hold.
+        """
         self.removed(mount, new[0])
         for one in self.at(mount, old[0]):
-            await one.follow(new[0], old[1], new[1])
+            if creator is None or (one.writing.is_new and one.writing.uid == creator.identity.uid):
+                await one.follow(new[0], old[1], new[1])
 
 
 Opener = Callable[[], Awaitable[tuple[WrittenView, Authorizer]]]
@@ -222,9 +232,7 @@ class SecretWriter(DraftFile):
             view.check_write(who, name)
             if (seen := self.writing.seen) is not None:
                 seen = new_version if seen == version else 0  # an outdated edit still conflicts
-            self.writing = self.writing._replace(
-                name=name, seen=seen, emptied_at=None, is_new=False, created_ns=0
-            )
+            self.writing = self.writing._replace(name=name, seen=seen, emptied_at=None, is_new=False)
             self.version = new_version if self.version == version else -1
 
     async def store(self, content: bytes) -> None:
@@ -252,9 +260,14 @@ class SecretWriter(DraftFile):
 
     async def _replace(self, view: WrittenView, who: Authorizer, content: bytes) -> None:
         at = self.writing
-        if not content and at.seen is None and at.emptied_at not in (None, await view.newest(at.name)):
-            return  # the truncation came first
-        if at.seen and self.tail is None and not at.is_new and not await view.exists(at.name, at.created_ns):
+        if not content and at.seen is None and at.emptied_at is not None:
+            # If there is a later version, even one that is still being committed, the truncation came first.
+            if at.emptied_at == await view.newest(at.name):
+                with suppress(errors.Conflict):
+                    number = await view.store(who, at.name, self.tail or b"", at.emptied_at, sends_cas=False)
+                    self._note_stored(number)
+            return
+        if at.seen and self.tail is None and not at.is_new and not await view.exists(at.name):
             raise errors.Conflict("it has been deleted since it was opened")
         self._note_stored(await view.store(who, at.name, content + (self.tail or b""), at.seen))
 

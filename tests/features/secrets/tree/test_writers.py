@@ -1,6 +1,7 @@
 """Several writers of one secret lose no appended line, and bring back nothing that was removed."""
 
 import os
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -135,15 +136,123 @@ def test_the_file_of_another_user_follows_as_far_as_its_policies_allow(mount, ta
     as_root(main)
 
 
-def test_an_edit_does_not_replace_a_later_secret_of_the_same_name_and_version():
+def before_next_commit(root, change):
+    """Lets another host's `change` overtake the next transaction."""
+    txn = root.api.store.txn
+
+    async def overtaken(*arguments, **options):
+        root.api.store.txn = txn
+        await change()
+        return await txn(*arguments, **options)
+
+    root.api.store.txn = overtaken
+
+
+async def put(root, path, value):
+    data = {"data": {"value": value}} if path.startswith("secret/") else {"value": value}
+    await root.api("update", path.replace("secret/", "secret/data/"), data)
+
+
+@pytest.mark.parametrize("mount", ["secret", "old"])
+@pytest.mark.parametrize(
+    "event", ["none", "renamed before", "renamed after", "another member", "during the commit", "created"]
+)
+def test_an_edit_does_not_replace_a_later_secret_of_the_same_name_and_version(mount, event):
     async def main(root):
-        await root.write("secret/a", b"old")
-        editor = await begin(root, "secret/a", os.O_RDWR, b"O")
-        await root.api("delete", "secret/metadata/a")
-        root.api.clock.now_ns += 1
-        await root.write("secret/a", b"new")
+        async def make_anew():
+            await root.api("delete", path.replace("secret/", "secret/metadata/"))
+            root.api.clock.now_ns += 1000
+            await put(root, path, "new")
+
+        await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
+        path = f"{mount}/a"
+        editor = await begin(root, path, REPLACE | os.O_EXCL, b"old")
+        await editor.commit()
+        if event != "created":
+            await editor.release()
+            editor = await root.open(path, os.O_RDWR)
+        await editor.write(0, b"O")
+        if event == "renamed before":
+            await root.rename(path, path := f"{mount}/b")
+        if event == "during the commit":
+            before_next_commit(root, make_anew)
+        else:
+            await make_anew()
+        if event == "renamed after":
+            await root.rename(path, path := f"{mount}/b")
+        if event == "another member":
+            editor = await root.tree.restore_draft((await root.stat(path)).ino, editor.for_client())
         with pytest.raises(errors.Conflict):
             await editor.release()
-        assert await root.read("secret/a") == b"new"
+        assert await root.read(path) == b"new"
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "old", "keys"])
+def test_a_rename_deletes_only_the_value_that_it_has_moved(mount):
+    async def main(root):
+        await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
+        await root.write(f"{mount}/a", b"moved")
+        before_next_commit(root, lambda: put(root, f"{mount}/a", "later"))
+        await root.rename(f"{mount}/a", f"{mount}/b")
+        assert [await root.read(f"{mount}/{name}") for name in "ab"] == [b"later", b"moved"]
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "keys"])
+def test_a_rename_of_a_new_file_moves_nothing_that_its_user_may_not_read(mount):
+    async def main(root):
+        top = mount.replace("secret", "secret/data")
+        user = await root.other({f"{top}/a": "create update delete", f"{top}/b": "create update read"})
+        files = [await begin(one, f"{mount}/a", REPLACE, b"%d" % one.uid) for one in (user, root)]
+        await user.rename(f"{mount}/a", f"{mount}/b")
+        for file in files:
+            await file.release()
+        assert await user.read(f"{mount}/b") == b"%d" % user.uid
+        assert await root.read(f"{mount}/a") == b"0"
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "keys"])
+@pytest.mark.parametrize("flags", [APPEND, os.O_RDWR, os.O_RDONLY, APPEND | os.O_EXCL])
+def test_a_creation_keeps_a_value_that_was_made_since_the_lookup(mount, flags):
+    async def main(root):
+        await put(root, f"{mount}/a", "first")
+        with pytest.raises(errors.AlreadyExists) if flags & os.O_EXCL else nullcontext():
+            _, file = await root.tree.create((await root.stat(mount)).ino, b"a", 0o600, flags, root)
+            assert flags == APPEND or (await file.load()).content == b"first"
+            assert "first" not in repr(file.describe())
+            await file.release()
+        assert await root.read(f"{mount}/a") == b"first"
+
+    as_root(main)
+
+
+@both
+def test_touch_does_not_empty_a_value_that_another_host_is_making(path):
+    async def main(root):
+        before_next_commit(root, lambda: put(root, path, "first"))
+        await append(root, path, b"")
+        assert await root.read(path) == b"first"
+
+    as_root(main)
+
+
+def test_an_edit_that_follows_a_rename_does_not_undo_a_write_right_after_it():
+    async def main(root):
+        await root.write("keys/a", b"old")
+        editor, committed = await begin(root, "keys/a", os.O_RDWR, b"O"), root.api.store.committed
+
+        async def overtaken(revision):
+            root.api.store.committed = committed
+            await put(root, "keys/b", "later")
+
+        root.api.store.committed = overtaken
+        await root.rename("keys/a", "keys/b")
+        with pytest.raises(errors.Conflict):
+            await editor.release()
 
     as_root(main)

@@ -20,7 +20,13 @@ from aspenfs.access.core.request import (
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
-from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretMetadata, SecretValue, VersionMetadata
+from aspenfs.features.secrets.core.kv.rows import (
+    KvSettings,
+    SecretMetadata,
+    SecretValue,
+    VersionMetadata,
+    stamp_in,
+)
 from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
 from aspenfs.seams import Clock
 
@@ -83,12 +89,14 @@ class KvEngine:
             case "data", SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 written = _object(data, "data")
                 return _written(
-                    *await self.versions.write(path, lambda: SecretValue.of_fields(written), _cas(data))
+                    *await self.versions.write(
+                        path, lambda: SecretValue.of_fields(written), _cas(data), stamp_in(written)
+                    )
                 )
             case "data", SecretsOperation.PATCH:
                 return await self._patch(path, _object(data, "data"), _cas(data))
             case "data", SecretsOperation.DELETE:
-                await self.versions.delete(path)
+                await self.versions.delete(path, stamp=stamp_in(data))
             case "delete" | "undelete" | "destroy", SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 change = {
                     "delete": self.versions.delete,

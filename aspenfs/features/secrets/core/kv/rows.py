@@ -31,11 +31,20 @@ class StoredFields(dict[str, Any]):
     """The fields of a secret as a dict, which also carries the exact bytes in `value`.
 
     It lets files use the same requests as other clients, and policies see the fields, while a file's bytes
-    stay unchanged. `cas` passes a check-and-set to KV version 1, whose API has none.
+    stay unchanged. With `stamp`, a write or deletion applies only to that version: it is a
+    `SecretMetadata.stamp`, or a key's revision.
     """
 
     value: "SecretValue"
-    cas: int | None = None
+    stamp: int | None = None
+
+    def only_at(self, stamp: int | None) -> Self:
+        self.stamp = stamp
+        return self
+
+
+def stamp_in(data: Mapping[str, Any]) -> int | None:
+    return data.stamp if isinstance(data, StoredFields) else None
 
 
 class SecretValue(NamedTuple):
@@ -198,6 +207,16 @@ class SecretMetadata:
     @property
     def oldest(self) -> int:
         return min(self.versions, default=0)
+
+    @property
+    def stamp(self) -> int:
+        """Identifies the newest version in 63 bits; 0 if there is none. The number alone would not, since a
+        secret that is removed and made again begins at 1.
+        """
+        return self.stamp_of(self.current)
+
+    def stamp_of(self, number: int) -> int:
+        return (self.created_ns + number) % 2**63 if number else 0
 
     def packed(self) -> bytes:
         return json.dumps(self, ensure_ascii=False, default=_shallow).encode()

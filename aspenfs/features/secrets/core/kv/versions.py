@@ -135,13 +135,13 @@ class VersionStore:
         return SecretVersion(number, version, metadata, SecretValue(entry.value[0], entry.value[1:]))
 
     async def write(
-        self, path: str, make: Callable[[], SecretValue], cas: int | None = None
+        self, path: str, make: Callable[[], SecretValue], cas: int | None = None, stamp: int | None = None
     ) -> tuple[int, SecretMetadata]:
         """Adds a version with the value that `make` returns, and prunes old ones. Returns its number and the
         new metadata.
 
         Raises InvalidArgument if `cas` is given and is not the newest version's number (0 for none), or is
-        required and missing.
+        required and missing. Likewise if `stamp` is given and is not the secret's.
         """
         mount = await self.settings()
 
@@ -150,6 +150,8 @@ class VersionStore:
             if cas is None and holds.cas_required:
                 raise errors.InvalidArgument(CAS_REQUIRED)
             if cas is not None and cas != metadata.current:
+                raise errors.InvalidArgument(CAS_MISMATCH)
+            if stamp not in (None, metadata.stamp):
                 raise errors.InvalidArgument(CAS_MISMATCH)
             now_ns = self.clock.time_ns()
             number = metadata.current = metadata.current + 1
@@ -189,10 +191,14 @@ class VersionStore:
                 if str(refused) != CAS_MISMATCH:
                     raise
 
-    async def delete(self, path: str, numbers: Sequence[int] = ()) -> None:
-        """Marks versions as deleted (default: the newest); `undelete` brings them back."""
+    async def delete(self, path: str, numbers: Sequence[int] = (), stamp: int | None = None) -> None:
+        """Marks versions as deleted (default: the newest); `undelete` brings them back. With `stamp`, a
+        secret that has another one is kept.
+        """
 
         def change(metadata: SecretMetadata) -> Changes:
+            if stamp not in (None, metadata.stamp):
+                return {}
             now_ns = self.clock.time_ns()
             for number in numbers or [metadata.current]:
                 version = metadata.versions.get(number)
@@ -240,12 +246,12 @@ class VersionStore:
         if await self._change(path, changed, create=create) is None:
             raise errors.NotFound
 
-    async def remove(self, path: str) -> None:
-        """Permanently deletes a secret with its metadata and all its versions."""
+    async def remove(self, path: str, stamp: int | None = None) -> None:
+        """Permanently deletes a secret with its metadata and all its versions. `stamp` is as for `delete`."""
         retry = Retry(path)
         while retry.attempt():
             entry = await self.storage.get(METADATA + check_path(path))
-            if entry is None:
+            if entry is None or stamp not in (None, SecretMetadata.unpacked(entry.value).stamp):
                 return
             changes: Changes = {METADATA + path: None}
             for number, version in SecretMetadata.unpacked(entry.value).versions.items():
