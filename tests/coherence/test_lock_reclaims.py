@@ -1,5 +1,7 @@
 """The locks of a client mount outlast its member, and a reclaim never makes or steals one."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 import trio
 
@@ -120,6 +122,19 @@ def test_a_lock_that_its_client_does_not_reclaim_is_free_at_once():
         assert not await tries(c, INO, lock())
         await b.tree.locks.drop_unclaimed(TAG, trio.lowlevel.checkpoint)
         assert await tries(c, INO, lock())
+
+    with_holder(test)
+
+
+def test_only_a_clients_own_files_are_searched_and_its_reclaimed_locks_stay():
+    async def test(hosts, a, b, c):
+        others = [with_tag(lock(8), TAG ^ 1), with_tag(lock(9), OTHER_TAG), lock(10)]  # the first has its pid
+        for ino, held in enumerate([MINE, *others], INO + 1):
+            assert await tries(a, ino, held)
+        assert await reclaims(b)
+        await b.tree.locks.drop_unclaimed(TAG, pause := AsyncMock())
+        assert [ino for ino in range(INO, INO + 5) if await tries(c, ino, lock())] == [INO + 1]
+        assert pause.await_count == 2
 
     with_holder(test)
 

@@ -4,11 +4,14 @@ import os
 from unittest.mock import Mock, patch
 
 import pytest
+import trio
+import trio.testing
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage
+from aspenfs.features.topics.feature import FEATURE
 from aspenfs.features.topics.tree.tree import TopicsTree
 from tests.support.topics.lone_node import Node, alone
 from tests.support.vfs.successors import Successors
@@ -171,3 +174,25 @@ async def test_a_stream_that_a_crash_has_ended_is_replaced_not_empty(node: Node,
         await at.open("t/stream")
         at.restart_with_drafts()
     await at.fs.release(fh)
+
+
+@alone
+async def test_a_message_that_is_being_leased_at_a_restart_reaches_its_reader(
+    node: Node, topics: Topics
+) -> None:
+    async def slow(*request):
+        found = await Topics.receive(topics, *request)
+        reading.cancel()
+        await trio.testing.wait_all_tasks_blocked()
+        return found
+
+    at = await mounted(node)
+    await topics.create_group("t", "g")
+    await topics.publish("t", [TopicMessage(b"job")])
+    fh = await at.open("t/groups/g/next")
+    with patch.object(topics, "receive", slow), trio.CancelScope() as reading:
+        await at.fs.file(fh).wait_readable()
+    await FEATURE.drain(at.fs.inodes.trees[1], True)
+    at.restart_with_drafts()
+    assert await at.fs.file(fh).prepare_read()
+    assert (await at.read(fh)).endswith(b"\njob")
