@@ -24,6 +24,7 @@ from aspenfs.access.core.request import (
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.access.core.tokens.tokens import Tokens
+from aspenfs.host.strict_json import check_digits
 from aspenfs.seams import Clock
 
 _INVALID: Final = "wrapping token is not valid or does not exist"
@@ -99,8 +100,8 @@ class Wrapping:
         """Handles wrap, unwrap, lookup and rewrap. The last three need only the wrapping token, which may be
         the caller's own.
         """
-        if request.path == "wrap":
-            return SecretsResponse(data=request.data)  # `AccessCore` wraps it
+        if request.path == "wrap":  # `AccessCore` wraps the response
+            return SecretsResponse(data=request.data, warnings=check_digits(request.data))
         if request.path not in _OPEN:
             raise errors.NotFound(f"no handler for this path: sys/wrapping/{request.path}")
         if (

@@ -76,6 +76,13 @@ def _text(name: str, value: bytes) -> str:
     return text
 
 
+def check_digits(fields: Mapping[str, Any]) -> None:
+    """Checks the numbers of a write to KV version 1, since the daemon receives them already rounded."""
+    with failures():
+        for warning in strict_json.check_digits(fields):
+            click.echo(f"aspen: {warning}", err=True)
+
+
 def show(response: Mapping[str, Any], field: str | None, as_json: bool, raw: bool = False) -> None:
     """Prints a response: its raw body, the one `field`, or all fields as a table or as JSON."""
     if response["body"] is not None:
@@ -151,7 +158,12 @@ def write(
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
     showing what you type. @FILE or - alone reads fields from a JSON object.
     """
-    show(ask(settings, "update", path, read_fields(fields)), field, as_json, raw)
+    data = read_fields(fields)
+    if strict_json.rounded_numbers(data):
+        mount = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}")["data"]
+        if mount["type"] == "kv" and mount["options"]["version"] == "1":
+            check_digits(data)
+    show(ask(settings, "update", path, data), field, as_json, raw)
 
 
 @click.command("list")

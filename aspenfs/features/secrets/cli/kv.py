@@ -11,7 +11,7 @@ from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.secrets.cli.api import field_option, raw_option, read_fields, show
+from aspenfs.features.secrets.cli.api import check_digits, field_option, raw_option, read_fields, show
 from aspenfs.features.secrets.cli.completion import SecretPath
 
 
@@ -105,6 +105,8 @@ def put(settings: GlobalOptions, path: str, fields: Sequence[str], cas: int | No
     data = read_fields(fields)
     if secret.has_versions:
         data = {"data": data, "options": {} if cas is None else {"cas": cas}}
+    else:
+        check_digits(data)
     try:
         written = ask(settings, "update", secret.api_path("data"), data)["data"]
     except Failure as failure:

@@ -12,13 +12,13 @@ import click
 from aspenfs import errors
 from aspenfs.console.login_options import read_server_token
 from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.host.strict_json import RoundedNumber, parse_number
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
 from aspenfs.outgoing.source_address import parse_source
 from aspenfs.outgoing.tls import client_context
 
 CONNECTIONS_MAX: Final = 8
-_DOUBLE_DIGITS: Final = 17  # suffice to print any double
 
 
 class Refused(Exception):
@@ -87,10 +87,10 @@ class SourceVault:
 
 
 def _double(text: str) -> float:
-    """Parses a JSON number. Raises Refused if it has too many digits, which Vault's KV version 1 keeps."""
-    if len(text.lower().partition("e")[0].replace(".", "").strip("-0")) > _DOUBLE_DIGITS:
+    """Parses a JSON number. Raises Refused if it would lose digits, which Vault's KV version 1 keeps."""
+    if isinstance(number := parse_number(text), RoundedNumber):
         raise Refused(400, "a number in it would be rounded here: store that as a string")
-    return float(text)
+    return number
 
 
 def printable(text: str) -> str:

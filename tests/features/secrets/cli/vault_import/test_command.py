@@ -81,3 +81,5 @@ def test_a_number_that_would_lose_digits_is_refused(monkeypatch):
     assert read(b"[1e3, 0.10000000000000001, 1.50000000000000000000]") == [1000, 0.1, 1.5]
     with pytest.raises(Refused, match="rounded"):
         read(b"0.12345678901234567890123")
+    with pytest.raises(Refused, match="rounded"):
+        read(b"9007199254740993.0")
