@@ -24,6 +24,7 @@ from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import Name, PathTracker
+from aspenfs.vfs.permissions import kernel_access_of
 from aspenfs.vfs.quick_opens import QuickOpens
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import (
@@ -279,7 +280,7 @@ class FileSystem:
         if self.coherence.alone:
             return retry_refusal(self.coherence, operation)
         retrying = partial(retry_refusal, self.coherence, operation)
-        return self.paths.call(caller, retrying, inode=inode, names=names, moves=moves)
+        return self.paths.call(caller, retrying, inode=inode, access=os.W_OK, names=names, moves=moves)
 
     async def getattr(
         self, inode: int, caller: Caller | None = None, fh: int = 0
@@ -473,9 +474,10 @@ class FileSystem:
         self, tree: Tree, ino: int, inode: int, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool]:
         only_reads = not flags & (os.O_ACCMODE | os.O_TRUNC)
-        if self.paths.may_refuse(tree, caller):
+        if self.paths.may_refuse(tree, caller, inode):
             opening = partial(self._open, tree, ino, inode, flags, caller)
-            return await self.paths.call(caller, opening, inode=inode, only_reads=only_reads)
+            access = kernel_access_of(flags)
+            return await self.paths.call(caller, opening, inode=inode, access=access, only_reads=only_reads)
         if tree.shows_store:
             await (self.coherence.before_read if only_reads else self.coherence.before_write_open)(tree, ino)
         try:
@@ -847,6 +849,8 @@ class FileSystem:
                 if ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino)) or (tree, ino) in held:
                     for invalidation in tree.invalidations(event):
                         self.invalidate(tree, invalidation)
+                        if invalidation.ino is not None and tree.changes_permissions(event):
+                            self.paths.permissions_changed(tree, invalidation.ino)
                         if held:
                             self.fronts.invalidate(tree, invalidation)
 
@@ -884,6 +888,7 @@ class FileSystem:
         for tree in self.inodes.trees:
             tree.replaced()
         self.paths.all_changed()
+        self.paths.all_permissions_changed()
         self.invalidate_all()
 
     def invalidate_all(self) -> None:

@@ -19,8 +19,11 @@ Requests are checked as follows:
    path leads now. Two lookups pass. One is that of a thread which has looked up the directory's new name. The
    other is the last lookup of mkdir(2) and its like, which the kernel would not repeat: the request that
    follows it gets ESTALE instead. A daemon that is root recognises it in `/proc/PID/stack`.
+4. The kernel checks permissions against its cache too. If another host has just changed those of an inode of
+   step 1, and they seem to deny the request, it gets ESTALE as well. The kernel then decides anew.
 """
 
+import os
 import stat
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
@@ -31,6 +34,7 @@ from typing import Final, TypeVar
 from aspenfs import errors
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
+from aspenfs.vfs.permissions import seems_denied
 from aspenfs.vfs.processes import is_making_name
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 
@@ -41,6 +45,7 @@ NAME_TICKS: Final = 6  # a name is recorded for longer than a walk can wait for 
 _INHERITED_TICKS: Final = int(LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S)
 _SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
 _UNKNOWN: Final[Step] = (0, b"", 0)  # stands for all names that a crashed daemon has given
+_ANY_INODE: Final = 0
 
 # While a request runs on a remote tree: the cached names through which its call may have come, with the
 # kernel's inode numbers. The member checks them together with the request, which saves a round trip.
@@ -68,6 +73,9 @@ class _Thread:
     refused_at: int | None = None  # if it is repeating a call: the number of the last change before that
     renewed: dict[Name, int] = field(default_factory=dict)  # what it has looked up since; 0: absent
     absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
+    # After a refusal for permissions: what the request acted on. The repeated call mostly ends with EACCES in
+    # the kernel, so the next request may belong to another one.
+    target: frozenset[int | bytes] = frozenset()
 
 
 def _cached(period: _Names) -> Iterator[tuple[Name, int]]:
@@ -83,6 +91,7 @@ class PathTracker:
         self._inodes, self._coherence = inodes, coherence
         self._periods = [_Names(), _Names()]  # this one, the last, and perhaps that of `keep_inherited`
         self._outdated: dict[Step, tuple[int, int]] = {}  # -> the number of the change, and its tick
+        self._new_permissions: dict[int, tuple[int, int]] = {}  # the same, by inode
         self._bypassed: dict[Step, set[int]] = {}  # outdated name -> threads that have used the new one
         self._threads: dict[int, _Thread] = {}
         # Thread -> tick of its ESTALE, until the repeated call ends. A successor must not refuse that again.
@@ -218,6 +227,19 @@ class PathTracker:
             if directory in (None, name[0]):
                 self.changed(name)
 
+    def permissions_changed(self, tree: Tree, ino: int) -> None:
+        """Records that the mode, owner or ACL of a tree's inode has changed, and not through this kernel."""
+        if self.covers(tree) and self._inodes.knows(inode := self._inodes.inode_of(tree, ino)):
+            self._changes += 1
+            self._new_permissions[inode] = self._changes, self._ticks
+
+    def all_permissions_changed(self) -> None:
+        """Records that such changes may have been missed. Where mount options replace the owners, that would
+        refuse every call, so it is left to the invalidations.
+        """
+        if self._inodes.owners_shown and not self._coherence.alone:
+            self._new_permissions[_ANY_INODE] = 0, self._ticks  # 0: no repeated call is refused for it
+
     def keep_inherited(self) -> None:
         """Tracks the names of the period that begins now for the long timeout of a single node. For kernels
         that cannot expire the names which they cached before other nodes joined.
@@ -229,6 +251,7 @@ class PathTracker:
         """Ages the records of names and threads. Call it at intervals longer than SHARED_TIMEOUT_S."""
         self._ticks = now = self._ticks + 1
         self._outdated = {step: change for step, change in self._outdated.items() if change[1] >= now - 1}
+        self._new_permissions = {key: one for key, one in self._new_permissions.items() if one[1] >= now - 1}
         self._bypassed = {step: pids for step, pids in self._bypassed.items() if step in self._outdated}
         self._threads = {pid: state for pid, state in self._threads.items() if state.tick >= now - NAME_TICKS}
         for pid in [pid for pid, tick in self._refused.items() if tick < now - NAME_TICKS]:
@@ -260,6 +283,7 @@ class PathTracker:
         """
         if "names" not in self._inodes.table("paths"):
             self._outdated[_UNKNOWN] = 0, self._ticks
+        self.all_permissions_changed()
         names = self._inodes.table("paths").pop("names", {})
         self._changes, numbers, threads = self._inodes.table("paths").pop("calls", (0, {}, {}))
         self._threads = {pid: _Thread(self._ticks, *fields) for pid, fields in threads.items()}
@@ -286,10 +310,18 @@ class PathTracker:
         """Whether a thread's path is current, provided that this node's state is."""
         return not self._outdated and thread not in self._threads
 
-    def may_refuse(self, tree: Tree, caller: Caller) -> bool:
+    def doubts_permissions(self, inode: int, uid: int) -> bool:
+        """Whether the kernel may have admitted a user to an inode by outdated permissions."""
+        if not (uid and (changed := self._new_permissions)) or not self.covers(self._inodes.locate(inode)[0]):
+            return False
+        return not changed.keys().isdisjoint((_ANY_INODE, inode, *(step[0] for step in self._steps([inode]))))
+
+    def may_refuse(self, tree: Tree, caller: Caller, inode: int) -> bool:
         """Whether a request has to go through `call`. If not, its path is known to be current."""
         if not tree.checks_paths or self._coherence.alone:
             return False
+        if self._new_permissions and self.doubts_permissions(inode, caller.uid):
+            return True
         return bool(self._outdated) or caller.pid in self._threads or not tree.is_current()
 
     async def call(
@@ -298,6 +330,7 @@ class PathTracker:
         operation: Callable[[], Awaitable[Result]],
         *,
         inode: int | None = None,
+        access: int = os.R_OK,
         names: Sequence[Name] = (),
         moves: bool = False,
         only_reads: bool = False,
@@ -307,6 +340,7 @@ class PathTracker:
 
         The request acts on `inode` and on `names`. `moves` means that the kernel will move its entries for
         `names`, so these must be current too. A request that `only_reads` may be served during an outage.
+        `access` has the permission bits that it needs of `inode`.
         """
         reached = [parent for parent, _ in names] if inode is None else [inode, *(each[0] for each in names)]
         tree = self._inodes.locate(reached[0])[0]
@@ -317,10 +351,14 @@ class PathTracker:
         # Threads of a pid namespace that the daemon cannot see all have the number 0, and share one state.
         state = self._threads.pop(caller.pid, None) if caller.pid else self._threads.get(0)
         moved = [(*name, child) for name in names if (child := self.entry_of(name))] if moves else []
+        if state is not None and state.target and state.target.isdisjoint(self._target(inode, names)):
+            state.refused_at = None
         while True:
             outdated = await self._outdated_steps(reached, state, inode, moved, only_reads=only_reads)
             if _UNKNOWN in self._outdated and not self._has_whole_paths(tree, reached):
                 outdated.append(_UNKNOWN)
+            if self._new_permissions and caller.uid and not tree.is_remote:
+                await self._check_permissions(caller, state, inode, access, names)
             try:
                 if outdated and not self._is_renewed(state, outdated, names):
                     raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
@@ -336,6 +374,46 @@ class PathTracker:
             finally:
                 if caller.pid in self._refused and caller.pid not in self._threads:
                     del self._refused[caller.pid]
+
+    async def _check_permissions(
+        self, caller: Caller, state: _Thread | None, inode: int | None, access: int, names: Sequence[Name]
+    ) -> None:
+        """Raises Stale if recently changed permissions seem to deny a request. Only the kernel can tell: it
+        knows the caller's capabilities, and the directory at which the walk began.
+        """
+        repeated = state if self._is_renewed(state, (), names) else None
+        if repeated and repeated.target:
+            return
+        wanted = {parent: os.W_OK | os.X_OK for parent, _ in names}
+        if inode is not None:
+            wanted[inode] = access
+        steps = self._steps([*wanted, *(state.symlinks if state else ())])
+        denied = []
+        for one, bits in ({step[0]: os.X_OK for step in steps} | wanted).items():
+            if (change := self._new_permissions.get(one) or self._new_permissions.get(_ANY_INODE)) is None:
+                continue
+            if repeated and (change[0] <= (repeated.refused_at or 0) or one in repeated.renewed.values()):
+                continue
+            if not self._inodes.owners_shown or await seems_denied(*self._inodes.locate(one), bits, caller):
+                denied.append(one)
+        if not denied:
+            return
+        for one in denied:  # no LOOKUP renews the directory at which a walk begins
+            await self._coherence.wait_invalidated(one)
+            self._coherence.drop_old_attributes(one)
+        # A later call for the same target would pass for the repeated one, so it must look its path up too.
+        self._periods[0].contended.update(step[:2] for step in steps)
+        self.note_refused(caller)
+        if caller.pid:
+            self._threads[caller.pid].target = self._target(inode, names)
+        raise errors.Stale(f"another host has changed the permissions of inode {denied[0]}")
+
+    def _target(self, inode: int | None, names: Sequence[Name]) -> frozenset[int | bytes]:
+        """Returns the inode and the last names of a request. Its repetition has at least one of them."""
+        found: list[int | bytes] = [name for _, name in names]
+        if inode is not None:
+            found += (inode, *(name for each in self._periods for _, name in each.of_inode.get(inode, ())))
+        return frozenset(found)
 
     async def with_cached_path(
         self, reached: Sequence[int], operation: Callable[[], Awaitable[Result]], more: Sequence[Step] = ()

@@ -7,15 +7,18 @@ repeat the check with the stored ones, where the cached attributes may be older 
 import os
 import re
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
 from aspenfs import errors
 from aspenfs.host.local_user import LocalUser
-from aspenfs.vfs.tree import Attr, Caller, SetAttr
+from aspenfs.vfs import acl
+from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree
 
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 _NOW_NS: Final = 2_000_000_000  # between the kernel's request for "now" and our clock
+_O_EXEC: Final = 0o40  # __FMODE_EXEC, in the flags of the OPEN for execve(2)
 _OPEN_ACCESS: Final = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
 
 
@@ -31,6 +34,25 @@ class ProcessIds(Protocol):
 def access_of(flags: int) -> int:
     """Returns the permission bits that open(2) needs for these flags."""
     return _OPEN_ACCESS.get(flags & os.O_ACCMODE, os.R_OK | os.W_OK) | (os.W_OK if flags & os.O_TRUNC else 0)
+
+
+def kernel_access_of(flags: int) -> int:
+    """Returns the permission bits that the kernel has checked before an OPEN with these flags."""
+    return os.X_OK if flags & _O_EXEC else access_of(flags)
+
+
+async def seems_denied(tree: Tree, ino: int, wanted: int, caller: Caller) -> bool:
+    """Whether the stored mode or ACL of an inode denies the caller one of the `wanted` bits. The kernel may
+    still allow it, by a capability or by a group that /proc does not show.
+    """
+    try:
+        attr, entries = await tree.getattr(ino), acl.Acl()
+        with suppress(errors.NoAttribute, errors.NotSupported):
+            entries = acl.parse(await tree.getxattr(ino, acl.ACCESS))
+    except (errors.NotFound, errors.Stale):
+        return False  # the request reports it
+    user = LocalUser.of(caller.uid, caller.gid, *(() if caller.uid == attr.uid else groups_of(caller.pid)))
+    return not user.may(wanted, attr.mode, attr.uid, attr.gid, entries)
 
 
 def maker_of(caller: Caller) -> bytes:

@@ -78,7 +78,7 @@ class QuickOpens:
         # Each OPEN needs its own barrier: the state stands still during a burst, but a lease can expire.
         if mode != STALE and not try_barrier((ino,) if tree.read_gate else None):
             return False
-        if not self._paths.is_settled(thread):
+        if not self._paths.is_settled(thread) or self._paths.doubts_permissions(inode, uid):
             return False
         try:
             if (offer := self._offers.get(key) or self._new_offer(inode, flags, uid)) is None:

@@ -623,6 +623,10 @@ class Tree:
         """
         return None
 
+    def changes_permissions(self, event: Event) -> bool:
+        """Whether a change may have given the inodes of its `invalidations` another mode, owner or ACL."""
+        return False
+
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         """Returns what the kernel must drop from its cache after a change that did not come through this
         mount.

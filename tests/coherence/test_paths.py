@@ -5,10 +5,13 @@ import os
 import pytest
 
 from aspenfs import errors
+from aspenfs.host.local_user import GROUP_OBJ, MASK, OTHER, USER, USER_OBJ
+from aspenfs.vfs import acl
 from aspenfs.vfs.tree import SetAttr
 from tests.coherence.mounts import Mount, with_mounts
 from tests.support.coherence.hosts import Hosts
 from tests.support.files.volumes import CALLER
+from tests.support.trees.subject import User
 
 
 async def cached_file(a: Mount, b: Mount, directory: bytes = b"d") -> tuple[int, int]:
@@ -83,5 +86,41 @@ def test_names_from_the_time_alone_are_checked_on_a_kernel_that_cannot_expire_th
         await a.fs.rename(a.files, b"f", a.files, b"g", 0)
         with pytest.raises(errors.Stale):
             await b.fs.open(file, os.O_WRONLY, CALLER)
+
+    with_mounts(test)
+
+
+@pytest.mark.parametrize("closed", [0, 1], ids=["directory", "file"])
+@pytest.mark.parametrize("by_acl", [False, True])
+def test_new_permissions_refuse_once_and_only_the_users_whom_they_deny(closed: int, by_acl: bool) -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        inodes, user = await cached_file(a, b), User(7, 7)
+        await a.fs.setattr(inodes[closed], SetAttr(mode=0o755, gid=8), CALLER)
+        await b.fs.open(inodes[1], os.O_RDONLY, user)
+        for _ in range(2):
+            b.fs.paths.tick()
+        if by_acl:
+            entries = [(USER_OBJ, 7, 0), (USER, 0, 7), (GROUP_OBJ, 5, 0), (MASK, 5, 0), (OTHER, 5, 0)]
+            await a.fs.setxattr(inodes[closed], acl.ACCESS, acl.pack(entries), CALLER)
+        else:
+            await a.fs.setattr(inodes[closed], SetAttr(mode=0o750), CALLER)
+        for allowed in (CALLER, User(8, 8)):
+            await b.fs.open(inodes[1], os.O_RDONLY, allowed)
+        with pytest.raises(errors.Stale):
+            await b.fs.open(inodes[1], os.O_RDONLY, user)
+        await a.fs.setattr(inodes[closed], SetAttr(mode=0o700), CALLER)
+        await b.fs.open(inodes[1], os.O_RDONLY, user)  # the kernel repeats a call only once
+
+    with_mounts(test)
+
+
+def test_a_repeated_call_that_ended_in_eacces_does_not_admit_the_next_call() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        directory, file = await cached_file(a, b)
+        await a.fs.setattr(directory, SetAttr(mode=0o700), CALLER)
+        with pytest.raises(errors.Stale):
+            await b.fs.open(file, os.O_RDONLY, User(7, 7))
+        with pytest.raises(errors.Stale):
+            await b.fs.mkdir(directory, b"new", 0o755, User(7, 7))
 
     with_mounts(test)

@@ -7,15 +7,16 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.state_machine.types import put
+from aspenfs.state_machine.types import merge, put, set_attributes
 from aspenfs.vfs.coherence import STRICT
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
 from aspenfs.vfs.quick_opens import VALUE_BYTES_MAX
 from aspenfs.vfs.values.host import ValueHost
-from tests.support.trees.subject import ROOT, run
+from tests.support.trees.subject import ROOT, User, run
 
 HANDLE, OPEN_REQUEST = 77, 10
 
@@ -122,5 +123,28 @@ def test_a_successor_drops_an_open_that_was_not_answered():
         daemon.waiting.add(OPEN_REQUEST)
         daemon.crash()
         assert not daemon.fs.handles
+
+    run(test)
+
+
+@pytest.mark.parametrize("row", [b"k/key", b"d/", None], ids=["key", "directory", "takeover"])
+def test_an_open_that_the_kernel_may_have_allowed_by_an_old_mode_is_sent_back(row):
+    async def test(kv):
+        daemon = Daemon(kv)
+        fs = daemon.fs
+        fs.coherence.alone = False
+        await daemon.with_key()
+        assert fs.quick_opens.offer(0, daemon.inode, os.O_RDONLY, 1, 7)
+        fs.end_burst(0)
+        if row:
+            kv.store.observe(fs.observe)
+        await kv.store.txn([], [merge(row or b"k/key", set_attributes({"mode": 0o700}))])
+        if not row:
+            fs.paths.hand_over()
+            fs.paths.take_over()
+        assert daemon.offers()
+        assert not fs.quick_opens.offer(0, daemon.inode, os.O_RDONLY, 1, 7)
+        with pytest.raises(errors.Stale):
+            await fs.open(daemon.inode, os.O_RDONLY, User(7, 7))
 
     run(test)

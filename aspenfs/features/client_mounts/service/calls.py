@@ -426,6 +426,8 @@ class ClientCall:
             self._give(known, await retry_refusal(self._coherence, change))
         finally:
             self._announce(known.path.tree, ino, data=wanted.size is not None)
+            if (wanted.mode, wanted.uid, wanted.gid) != (None, None, None):
+                self._filesystem.paths.permissions_changed(tree, ino)
         await self._commit()
 
     def _has_open_for_writing(self, known: Known) -> bool:

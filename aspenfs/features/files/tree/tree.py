@@ -35,6 +35,7 @@ from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Event, Record
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs import acl
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_create_race, check_owner, check_setattr, in_group, maker_of
@@ -494,6 +495,12 @@ class FilesTree(Tree):
 
     def inode_of_key(self, key: bytes) -> int:
         return int.from_bytes(key[3:11], "big") & INODES_MAX  # other rows invalidate nothing anyway
+
+    def changes_permissions(self, event: Event) -> bool:
+        key, record, previous = event
+        if key.startswith(layout.INODE_PREFIX) and record and previous:
+            return record.value[layout.MODE : layout.RDEV] != previous.value[layout.MODE : layout.RDEV]
+        return key.startswith(layout.XATTR_PREFIX) and key[11:] == acl.ACCESS
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         key = event.key

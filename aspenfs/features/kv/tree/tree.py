@@ -11,7 +11,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
@@ -60,6 +60,8 @@ from aspenfs.vfs.tree import (
 )
 from aspenfs.vfs.values.files import O_DRAFT
 from aspenfs.vfs.values.paths import levels
+
+_PERMISSIONS: Final = frozenset((attributes.MODE, attributes.UID, attributes.GID))
 
 
 class KVTree(Tree):
@@ -231,7 +233,7 @@ class KVTree(Tree):
                 raise errors.NotFound(directory.prefix)
             marker = space.store.get(key)
             compares, age = [exists(key)] if marker else [], same_mode(marker, space.store)
-            if changes.keys() & {attributes.MODE, attributes.UID, attributes.GID}:
+            if changes.keys() & _PERMISSIONS:
                 # `install -d` sets the mode that is there. Only one attempt relies on that, since the
                 # compare could keep failing in a busy directory.
                 held = marker.attributes if marker else {}
@@ -441,6 +443,13 @@ class KVTree(Tree):
         self.space.find_new_directories(self.space.facts.get("markers"))
         if self.rights is not None:
             self.rights.forget()
+
+    def changes_permissions(self, event: Event) -> bool:
+        key, record, previous = event
+        if record is None or (previous is None and key.startswith(KEYS)):
+            return False
+        before, now = previous.attributes if previous else {}, record.attributes
+        return any(before.get(name) != now.get(name) for name in _PERMISSIONS)
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         return invalidations(self.space, event)

@@ -1,0 +1,112 @@
+"""A call that starts after another host's chmod has returned obeys it, although its kernel caches modes."""
+
+import ctypes
+import os
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from aspenfs.host.local_user import GROUP_OBJ, MASK, OTHER, USER, USER_OBJ
+from aspenfs.vfs import acl
+from tests.support.mount.clients import make_export
+from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.sizes import long_only
+
+pytestmark = pytest.mark.mount
+SMALL_LOG = True
+UID, ROUNDS, DENIED, LIBC = 4001, 20, "Permission denied", ctypes.CDLL(None)
+WITHOUT_USER = acl.pack([(USER_OBJ, 7, 0), (USER, 0, UID), (GROUP_OBJ, 7, 0), (MASK, 7, 0), (OTHER, 7, 0)])
+# What is closed, how, and what the user then opens.
+CASES = {
+    "chmod": ("d/f", lambda path: path.chmod(0), "d/f", os.O_RDONLY),
+    "read-only": ("d/f", lambda path: path.chmod(0o400), "d/f", os.O_WRONLY),
+    "chown": ("d/f", lambda path: os.chown(path, 0, 0), "d/f", os.O_RDONLY),
+    "listing": ("d", lambda path: path.chmod(0o711), "d", os.O_RDONLY),
+    "create": ("d", lambda path: path.chmod(0o755), "d/new", os.O_CREAT),
+    "above": ("d", lambda path: path.chmod(0o700), "d/f", os.O_RDONLY),
+    "above, at the start": (".", lambda path: path.chmod(0o700), "d/f", os.O_RDONLY),
+    "above, by ACL": ("d", lambda path: os.setxattr(path, acl.ACCESS, WITHOUT_USER), "d/f", os.O_RDONLY),
+}
+
+
+class TrustedFleet(Fleet):
+    def _make_export(self):
+        make_export(self.members[1], "trusted", "files", "kv", "--trust", "root")
+        return "trusted"
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    with exporting_cluster(3, options="acl") as cluster, TrustedFleet(cluster, "m1 m3 c3") as fleet:
+        yield fleet
+
+
+def prepare(top):
+    (top / "d").mkdir(parents=True)
+    (top / "d").chmod(0o777)
+    (top / "d/f").write_text("text")
+    (top / "d/f").chmod(0o600)
+    os.chown(top / "d/f", UID, 0)
+
+
+def opened(start, path, flags=os.O_RDONLY):
+    LIBC.setfsuid(UID)
+    try:
+        os.close(os.open(path, flags, dir_fd=start))
+    except OSError as error:
+        return error.strerror
+    finally:
+        LIBC.setfsuid(0)
+    return "opened"
+
+
+@long_only
+@pytest.mark.parametrize("tree", ["files", "kv"])
+@pytest.mark.parametrize(
+    ("changer", "user"), [(1, 2), (3, 2), (1, 3)], ids=["members", "by-client", "on-client"]
+)
+def test_an_open_right_after_a_change_of_permissions_is_denied(fleet, tree, changer, user):
+    fleet.extend()
+    wrong = Counter()
+    for case, (closed, close, path, flags) in CASES.items():
+        if "ACL" in case and (tree, changer) != ("files", 1):
+            continue
+        if user == 3 and case.startswith(("above", "chmod", "read-only")):
+            continue  # as in NFS, a member checks no path for its client, and no mode binds an owner
+        for number in range(ROUNDS):
+            top = f"{tree}/{changer}-{user}-{case}-{number}"
+            prepare(fleet[changer].mountpoint / top)
+            start = os.open(fleet[user].mountpoint / top, os.O_PATH)
+            assert opened(start, "d/f") == opened(start, "d/f") == "opened"
+            close(fleet[changer].mountpoint / top / closed)
+            if (result := opened(start, path, flags)) != DENIED:
+                wrong[case, result] += 1
+            os.close(start)
+    assert not wrong
+
+
+@long_only
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_modes_that_keep_changing_give_no_estale_and_spare_a_user_who_is_already_inside(fleet, tree):
+    fleet.extend()
+    prepare(top := fleet[1].mountpoint / tree / "busy")
+    outside, inside = (os.open(fleet[2].mountpoint / tree / one, os.O_PATH) for one in ("busy", "busy/d"))
+
+    def change():
+        for mode in (0o700, 0o755) * 200:
+            top.chmod(mode)
+
+    def results(start, path):
+        seen = {opened(start, path)}
+        while not changing.done():
+            seen.add(opened(start, path))
+        os.close(start)
+        return seen
+
+    with ThreadPoolExecutor() as pool:
+        changing = pool.submit(change)
+        through, below = pool.map(results, (outside, inside), ("d/f", "f"))
+        changing.result()
+    assert through <= {"opened", DENIED}
+    assert below == {"opened"}
