@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs.fuse.operations import ENTRIES_A_STEP
 from tests.support.fuse.toydaemon import ToyDaemon
 from tests.support.sizes import cases
 
@@ -43,7 +44,8 @@ def test_directories_are_the_same_however_they_are_opened(tmp_path: Path, option
     with MemoryDaemon(tmp_path / "mount", *options) as daemon:
         daemon.run_in_mount(USE)
         counts = daemon.ask("requests")
-    assert counts["read"] < 5 * 5, "most listings came from the kernel's own pages"
+    requests_per_listing = 700 // ENTRIES_A_STEP + 2
+    assert counts["read"] < 5 * requests_per_listing, "most listings came from the kernel's own pages"
     if "--asked" in options:
         assert counts["opened"] > 20
     else:

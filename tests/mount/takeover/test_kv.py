@@ -57,7 +57,7 @@ def test_what_programs_hold_stays(node, takeover, tmp_path):
 
         steps = [
             run_hook(node, takeover, tmp_path),
-            hold_status(node.mountpoint / "cluster", stack, opened, keeps_text=takeover == "restart"),
+            hold_status(node.mountpoint / "cluster", stack, opened, is_handed_over=takeover == "restart"),
             hold_keys(node, node.mountpoint / "kv" / takeover, stack, opened),
         ]
         for step in steps:

@@ -167,7 +167,7 @@ def holding(member, other, *clients):
         steps = [hold_forge(member, stack), hold_topic(member, opened), hold_snapshot(member, opened)]
         steps += [
             hold_keys(member, top / "kv/keys", stack, opened, keeps_unlinked=False),  # 0.3.0 leaves neither
-            hold_status(top / "cluster", stack, opened, keeps_text=False),
+            hold_status(top / "cluster", stack, opened, is_handed_over=False),
         ]
         for host in (member, *clients[:1]):  # a client that restarts after its member loses its open secrets
             secret = host.mountpoint / f"secrets/secret/{host.number}"

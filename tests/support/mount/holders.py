@@ -68,7 +68,7 @@ def hold_keys(node, here, stack, opened, *, keeps_unlinked=True):
         assert not is_locked(here / name, lock)
 
 
-def hold_status(cluster, stack, opened, *, keeps_text):
+def hold_status(cluster, stack, opened, *, is_handed_over):
     """Likewise for the documents, streams and hooks of cluster/."""
     status = opened(cluster / "status.json", os.O_RDONLY)
     document = os.pread(status, 1 << 20, 0)
@@ -83,16 +83,19 @@ def hold_status(cluster, stack, opened, *, keeps_text):
         waiting = select.poll()
         waiting.register(stream, select.POLLIN)
         while not polls or waiting.poll():
-            os.read(stream, 1 << 16)
+            if b"kv/after-takeover" in os.read(stream, 1 << 16):
+                return
 
     threads = ThreadPoolExecutor()
     stack.callback(threads.shutdown, wait=False)
     followers = [threads.submit(error, follow, polled, True), threads.submit(error, follow, read, False)]
     number = os.fstat(hook).st_ino
     yield
-    assert [follower.result(30) for follower in followers] == ["EIO", "EIO"]
+    lost, text = ("", HOOK + b"# half\n") if is_handed_over else ("EIO", HOOK)
+    if is_handed_over:
+        (cluster.parent / "kv/after-takeover").write_text("an event")
+    assert [follower.result(30) for follower in followers] == [lost, lost]
     assert os.pread(status, 1 << 20, 9) == document[9:]
-    lost, text = ("", HOOK + b"# half\n") if keeps_text else ("EIO", HOOK)
     assert [error(os.write, edit, b"\n"), error(os.close, edit), error(os.read, draft, 9)] == [
         lost,
         lost,
