@@ -149,7 +149,9 @@ def format_duration(seconds: int) -> str:
 def to_json(value: Any) -> str:
     import json  # imported late, to keep `aspen kv get` fast
 
-    return json.dumps(value, ensure_ascii=False, separators=(", ", ": "))
+    from aspenfs.host import exact_json
+
+    return exact_json.dumps(value, json.JSONEncoder(ensure_ascii=False))
 
 
 def print_json(value: Any) -> None:

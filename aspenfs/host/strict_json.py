@@ -2,20 +2,9 @@
 
 import json
 import math
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
-from aspenfs import errors
-
-_DOUBLE_DIGITS: Final = 17  # suffice to print any double
-
-
-class RoundedNumber(float):
-    """A parsed number whose text had other digits."""
-
-
-class _CutNumber(RoundedNumber):
-    """A parsed number whose text had too many digits for a double, or was too close to 0."""
+from aspenfs.host import exact_json
 
 
 def loads(text: str | bytes) -> Any:
@@ -26,9 +15,7 @@ def loads(text: str | bytes) -> Any:
     Python's stack holds (json.loads raises RecursionError).
     """
     try:
-        return json.loads(
-            text, object_pairs_hook=_object, parse_float=parse_number, parse_constant=parse_number
-        )
+        return json.loads(text, object_pairs_hook=_object, parse_float=_finite, parse_constant=_finite)
     except RecursionError:
         raise ValueError("arrays and objects nested too deeply") from None
 
@@ -42,39 +29,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def parse_number(text: str) -> float:
-    """Returns the nearest double, as a `RoundedNumber` if it loses digits. Raises ValueError if none."""
-    number = float(text)
+def _finite(text: str) -> float:
+    number = exact_json.parse_fraction(text)
     if not math.isfinite(number):
         raise ValueError(f"{text[:40]} is not a number that JSON has")
-    digits = _digits(text)
-    if digits == _digits(repr(number)) or digits == _digits(f"{number:.{_DOUBLE_DIGITS}g}"):
-        return number
-    return RoundedNumber(number) if number and len(digits) <= _DOUBLE_DIGITS else _CutNumber(number)
-
-
-def _digits(text: str) -> str:
-    return text.lower().partition("e")[0].replace(".", "").strip("-0")
-
-
-def rounded_numbers(value: Any) -> list[RoundedNumber]:
-    """Returns the numbers in a parsed document that have lost digits."""
-    found, pending = [], [value]
-    while pending:
-        item = pending.pop()
-        if isinstance(item, RoundedNumber):
-            found.append(item)
-        elif isinstance(item, Mapping | list):
-            pending += item.values() if isinstance(item, Mapping) else item
-    return found
-
-
-def check_digits(value: Any) -> tuple[str, ...]:
-    """Raises InvalidArgument if a number in a parsed document is beyond a double's precision.
-
-    If only its last digits differ, it returns a warning: the sender may have printed a double that way.
-    """
-    rounded = rounded_numbers(value)
-    if any(isinstance(number, _CutNumber) for number in rounded):
-        raise errors.InvalidArgument("a number would be rounded: store it as a string")
-    return ("a number is rounded to the nearest double: a string keeps all digits",) if rounded else ()
+    return number

@@ -1,7 +1,6 @@
 """Sends requests to Vault's API of a cluster, with the token of `aspen login`, and renews that token."""
 
 import hashlib
-import json
 import os
 import re
 import ssl
@@ -15,7 +14,7 @@ from aspenfs import errors
 from aspenfs.access.cli import saved_logins
 from aspenfs.access.cli.saved_logins import SavedLogin
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes
-from aspenfs.host import identity
+from aspenfs.host import exact_json, identity
 from aspenfs.host.paths import logins_file
 from aspenfs.outgoing.command_client import Answer, HttpClient, RequestLimits
 from aspenfs.outgoing.tls import client_context
@@ -49,7 +48,7 @@ def send(
     """Sends one request, and returns the fields of its `SecretsResponse`. Raises Failure."""
     target, body = f"{prefix}/{quote(path.strip('/'))}", None
     if operation == "update":
-        body = json.dumps(data or {}).encode()
+        body = exact_json.dumps(data or {}).encode()
     elif data:
         target += f"?{urlencode(data, doseq=True)}"
     headers = {"Content-Type": "application/json"} | ({"X-Vault-Token": login.token} if login.token else {})
@@ -109,7 +108,7 @@ def _response(login: SavedLogin, answer: Answer) -> dict[str, Any]:
     value = None
     if answer.headers.get_content_type() == "application/json":
         with suppress(ValueError, RecursionError):
-            value = json.loads(answer.body)
+            value = exact_json.loads(answer.body)
     if not isinstance(value, dict):
         if not 200 <= answer.status < 300:
             raise Failure(f"{login.address} answers with status {answer.status}, and not as Vault's API does")

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -12,6 +12,7 @@ from click.core import ParameterSource
 from aspenfs import errors
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
+from aspenfs.host import exact_json
 from aspenfs.host.paths import ADDRESS_VARIABLE, logins_file
 
 _OF_THIS_HOST: Final = ("init", "unseal", "seal", "rekey", "replace-root", "status", "guard")
@@ -70,9 +71,21 @@ def _send(settings: GlobalOptions, operation: str, path: str, data: dict[str, An
                 raise
     with settings.client() as client:
         call = client.call_once if operation == "update" and _ADDS_ONE.search(path) else client.call
-        response: Mapping[str, Any] = call(
-            "secrets.request", operation=operation, path=path, data=data
-        ).result
+        return request_by_socket(call, operation, path, data)
+
+
+def request_by_socket(
+    call: Callable[..., Any], operation: str, path: str, data: dict[str, Any]
+) -> Mapping[str, Any]:
+    """Sends a request through a method of the control client. Long numbers travel as JSON in both ways."""
+    params: dict[str, Any] = {"operation": operation, "path": path, "data": data}
+    if numbers := exact_json.long_numbers(data):
+        # A daemon of release 0.3.0 ignores `json`. It rounds the fractions, or refuses for lack of a path.
+        is_packable = all(isinstance(number, float) for number in numbers)
+        params = (params if is_packable else {}) | {"json": exact_json.dumps(params)}
+    response: dict[str, Any] = call("secrets.request", **params, accepts_json=True).result
+    if isinstance(response.get("data"), str):
+        response["data"] = exact_json.loads(response["data"])
     return response
 
 

@@ -11,6 +11,8 @@ from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.control.command import Call, Command, Handler
+from aspenfs.host import exact_json
+from aspenfs.web import json_body
 
 
 def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
@@ -18,8 +20,13 @@ def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
         """Executes the request given by `operation`, `path`, `data` and `wrap_ttl_s`.
 
         The caller is authenticated by `token` if there is one, otherwise by its uid and gid.
+
+        msgpack has no numbers beyond 64 bits. So the text `json` may hold these parameters, and with
+        `accepts_json` an answer's `data` is JSON text if it has such a number.
         """
         params = call.params
+        if isinstance(text := params.get("json"), str):
+            params = {**params, **json_body.parse(text.encode())}
         token = params.get("token")
         caller = CallerCredentials(token or None, call.uid, call.gid, call.pid)
         try:
@@ -33,8 +40,10 @@ def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
             params.get("data") or {},
             wrap_ttl_s=params.get("wrap_ttl_s", 0),
         )
+        is_text = params.get("accepts_json") and exact_json.long_numbers(response.data)
+        data = exact_json.dumps(response.data) if is_text else response.data
         # `asdict` copies each element, and `data` may be a long list.
-        return asdict(replace(response, data=None)) | {"data": response.data}
+        return asdict(replace(response, data=None)) | {"data": data}
 
     return {"secrets.request": Command(request)}
 

@@ -12,6 +12,7 @@ from starlette.responses import Response as HTTPResponse
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation, SecretsResponse
 from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
+from aspenfs.host import exact_json
 
 _HEADERS: Final = {"cache-control": "no-store"}
 _JSON: Final = "application/json"
@@ -100,4 +101,4 @@ def _envelope(response: SecretsResponse) -> Mapping[str, Any]:
 
 
 def _json(status: int, value: Mapping[str, Any]) -> HTTPResponse:
-    return HTTPResponse(_ENCODER.encode(value).encode() + b"\n", status, _HEADERS, _JSON)
+    return HTTPResponse(exact_json.dumps(value, _ENCODER).encode() + b"\n", status, _HEADERS, _JSON)

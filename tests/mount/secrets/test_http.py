@@ -20,7 +20,7 @@ from urllib3.connection import HTTPConnection
 from urllib3.connectionpool import HTTPConnectionPool
 
 from tests.mount.secrets.vault_api import Api
-from tests.support.control.calling import REFUSED, Aspen
+from tests.support.control.calling import Aspen
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
@@ -387,22 +387,29 @@ def test_https_with_files_and_a_missing_one_is_named(tmp_path: Path) -> None:
         mount.close()
 
 
-def test_no_number_loses_digits_silently_where_vault_keeps_them(api: Api) -> None:
-    def post(path, number, **headers):
-        headers["X-Vault-Token"] = api.token
-        return requests.post(f"{api.url}/v1/{path}", body % number, headers=headers, timeout=60)
+def test_numbers_keep_all_digits_between_files_commands_and_the_api(api: Api) -> None:
+    def send(method, path, body=None, headers=()):
+        headers = {"X-Vault-Token": api.token, **dict(headers)}
+        answer = requests.request(method, f"{api.url}/v1/{path}", data=body, headers=headers, timeout=60)
+        assert answer.ok, answer.text
+        return answer
 
     api.client.sys.enable_secrets_engine("kv-v1", "numbers")
-    aspen, body, long = Aspen(api.mount.state), '{"data": {"n": [%s]}}', "0.12345678901234567890123"
-    assert (
-        post("numbers/a", "1e3, -0.0, 5e-324, 0.10000000000000001, 1.50000000000000000000").status_code == 204
-    )
-    assert [post("numbers/b", number).status_code for number in (long, "1E-400")] == [400, 400]
-    assert "rounded" in post("numbers/a", "9007199254740993.0").json()["warnings"][0]
-    assert post("sys/wrapping/wrap", long, **{"X-Vault-Wrap-TTL": "60"}).status_code == 400
-    assert post("secret/data/numbers", long).status_code == 200
-    for command, versioned in (("put", "secret/numbers"), ("write", "secret/data/numbers")):
-        assert "rounded" in aspen(f"secrets {command} numbers/b -", REFUSED, stdin=body % long)
-        aspen(f"secrets {command} {versioned} -", stdin=body % long)
-    assert api.client.read("numbers/b") is None
+    aspen, top = Aspen(api.mount.state), api.mount.mountpoint / "secrets"
+    for numbers in (f"[0.12345678901234567890123, {0.1:.30f}, 1E-400, 9007199254740993.0]", f"[{2**70}]"):
+        body, compact = f'{{"n": {numbers}}}', numbers.replace(" ", "")
+        send("POST", "numbers/api", body)
+        aspen("secrets put numbers/command -", stdin=body)
+        (top / "secret/digits").write_text(body)
+        merges = {"Content-Type": "application/merge-patch+json"}
+        send("PATCH", "secret/data/digits", '{"data": {"more": 1}}', merges)
+        for name in ("numbers/api", "numbers/command", "secret/digits.d/n", ".env/secret/digits"):
+            assert numbers in (top / name).read_text()
+        assert compact in send("GET", "secret/data/digits").text
+        for option in ("--json", "--field n"):
+            assert numbers in aspen(f"secrets get secret/digits {option}")
+        token = send("POST", "sys/wrapping/wrap", body, {"X-Vault-Wrap-TTL": "60"}).json()["wrap_info"][
+            "token"
+        ]
+        assert compact in send("POST", "sys/wrapping/unwrap", headers={"X-Vault-Token": token}).text
     api.client.sys.disable_secrets_engine("numbers")

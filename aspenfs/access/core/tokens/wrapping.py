@@ -4,7 +4,6 @@ So an intermediary can pass on a secret without seeing it, and the recipient not
 unwrapped it first. The response is stored as a sealed row, named by the token's accessor.
 """
 
-import json
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -24,7 +23,7 @@ from aspenfs.access.core.request import (
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.access.core.tokens.tokens import Tokens
-from aspenfs.host.strict_json import check_digits
+from aspenfs.host import exact_json
 from aspenfs.seams import Clock
 
 _INVALID: Final = "wrapping token is not valid or does not exist"
@@ -100,8 +99,8 @@ class Wrapping:
         """Handles wrap, unwrap, lookup and rewrap. The last three need only the wrapping token, which may be
         the caller's own.
         """
-        if request.path == "wrap":  # `AccessCore` wraps the response
-            return SecretsResponse(data=request.data, warnings=check_digits(request.data))
+        if request.path == "wrap":
+            return SecretsResponse(data=request.data)  # `AccessCore` wraps it
         if request.path not in _OPEN:
             raise errors.NotFound(f"no handler for this path: sys/wrapping/{request.path}")
         if (
@@ -153,13 +152,15 @@ def _packed(response: SecretsResponse) -> bytes:
     del values["version"], values["mount_type"], values["accessor"]  # release 0.2.0 could not unwrap them
     body = values.pop("body")
     try:
-        return json.dumps({**values, "body": b64encode(body).decode() if body is not None else None}).encode()
+        return exact_json.dumps(
+            {**values, "body": b64encode(body).decode() if body is not None else None}
+        ).encode()
     except (TypeError, ValueError):
         raise errors.NotSupported("this answer can not be wrapped") from None
 
 
 def _unpacked(row: bytes) -> SecretsResponse:
-    values = json.loads(row)
+    values = exact_json.loads(row)
     body, lease = values.pop("body"), values.pop("lease")
     return SecretsResponse(
         **values,

@@ -2,7 +2,6 @@
 names.
 """
 
-import json
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -13,7 +12,7 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
-from aspenfs.host import strict_json, user_files
+from aspenfs.host import exact_json, strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
 _NAMES_A_SECRET = "KV version 2 has secrets at data/"  # in the refusal of a path such as secret/app
@@ -76,13 +75,6 @@ def _text(name: str, value: bytes) -> str:
     return text
 
 
-def check_digits(fields: Mapping[str, Any]) -> None:
-    """Checks the numbers of a write to KV version 1, since the daemon receives them already rounded."""
-    with failures():
-        for warning in strict_json.check_digits(fields):
-            click.echo(f"aspen: {warning}", err=True)
-
-
 def show(response: Mapping[str, Any], field: str | None, as_json: bool, raw: bool = False) -> None:
     """Prints a response: its raw body, the one `field`, or all fields as a table or as JSON."""
     if response["body"] is not None:
@@ -98,13 +90,13 @@ def show(response: Mapping[str, Any], field: str | None, as_json: bool, raw: boo
             raise Failure(f"there is no field {field!r}; there are {', '.join(data) or 'none'}")
         value = data[field]
         # Without `color`, click would remove escape sequences from what goes into a pipe.
-        click.echo(value if isinstance(value, str) else json.dumps(value), nl=not raw, color=True)
+        click.echo(value if isinstance(value, str) else exact_json.dumps(value), nl=not raw, color=True)
     elif as_json:
         print_json(data)
     else:
         width = max(map(len, data), default=0)
         for name, value in data.items():
-            click.echo(f"{name:<{width}}  {value if isinstance(value, str) else json.dumps(value)}")
+            click.echo(f"{name:<{width}}  {value if isinstance(value, str) else exact_json.dumps(value)}")
 
 
 def _check_raw(context: click.Context, _: click.Parameter, raw: bool) -> bool:
@@ -158,12 +150,7 @@ def write(
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
     showing what you type. @FILE or - alone reads fields from a JSON object.
     """
-    data = read_fields(fields)
-    if strict_json.rounded_numbers(data):
-        mount = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}")["data"]
-        if mount["type"] == "kv" and mount["options"]["version"] == "1":
-            check_digits(data)
-    show(ask(settings, "update", path, data), field, as_json, raw)
+    show(ask(settings, "update", path, read_fields(fields)), field, as_json, raw)
 
 
 @click.command("list")

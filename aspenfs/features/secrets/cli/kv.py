@@ -11,8 +11,9 @@ from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.secrets.cli.api import check_digits, field_option, raw_option, read_fields, show
+from aspenfs.features.secrets.cli.api import field_option, raw_option, read_fields, show
 from aspenfs.features.secrets.cli.completion import SecretPath
+from aspenfs.host import exact_json
 
 
 class Secret(NamedTuple):
@@ -105,8 +106,6 @@ def put(settings: GlobalOptions, path: str, fields: Sequence[str], cas: int | No
     data = read_fields(fields)
     if secret.has_versions:
         data = {"data": data, "options": {} if cas is None else {"cas": cas}}
-    else:
-        check_digits(data)
     try:
         written = ask(settings, "update", secret.api_path("data"), data)["data"]
     except Failure as failure:
@@ -124,7 +123,7 @@ def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any])
     path = secret.api_path("data")
     try:
         newest = ask(settings, "read", path)["data"]
-        if secret.has_versions and newest["data"] == request["data"]:
+        if secret.has_versions and exact_json.is_same(newest["data"], request["data"]):
             return newest["metadata"]
     except Failure as failure:
         if failure.name != "NotFound":

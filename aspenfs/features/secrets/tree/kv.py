@@ -4,7 +4,6 @@ Values are read, written and deleted through `AccessCore`, which authorizes and 
 requests. Names and attributes come directly from the engine's rows, filtered by the policies.
 """
 
-import json
 import os
 import re
 import stat
@@ -33,6 +32,7 @@ from aspenfs.features.secrets.tree.engine_view import (
 )
 from aspenfs.features.secrets.tree.readers import VersionFile
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
+from aspenfs.host import exact_json
 from aspenfs.vfs.tree import OpenFile
 
 _DELETED_MAX: Final = 1_000  # secrets below a directory that rmdir(2) hides; each lookup of it checks them
@@ -405,7 +405,9 @@ def _files_of(value: SecretValue) -> Mapping[str, bytes]:
 
 def _content(value: object) -> bytes:
     """Returns the content of a field's file: a string as it is, any other value as JSON."""
-    return value.encode(errors="surrogatepass") if isinstance(value, str) else json.dumps(value).encode()
+    return (
+        value.encode(errors="surrogatepass") if isinstance(value, str) else exact_json.dumps(value).encode()
+    )
 
 
 def _is_name(field: str) -> bool:

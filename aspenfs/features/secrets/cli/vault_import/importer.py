@@ -4,7 +4,6 @@ Every decision depends only on the current state of both sides, so an import can
 restarted.
 """
 
-import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +12,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.cli.requests import request_by_socket
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import JSON
 from aspenfs.client.connection import ControlClient
@@ -21,6 +21,7 @@ from aspenfs.features.secrets.core.kv.rows import check_path
 from aspenfs.features.secrets.core.transit.backup import write_backup
 from aspenfs.features.secrets.core.transit.keys import KeyVersion, TransitKey
 from aspenfs.features.secrets.core.transit.vault_export import export_kind, read_export
+from aspenfs.host import exact_json
 
 PART_BYTES_MAX: Final = 512 * 1024  # of values in one request here; a larger one comes alone
 PART_VERSIONS_MAX: Final = 50
@@ -101,9 +102,7 @@ class LocalSecrets:
         except IndexError:
             client = self._connect()
         try:
-            response = client.call(
-                "secrets.request", operation=operation, path=path, data=dict(data or {})
-            ).result
+            response = request_by_socket(client.call, operation, path, dict(data or {}))
         finally:
             self._idle.append(client)
         if response["errors"]:
@@ -324,7 +323,7 @@ class Importer:
             if not version.get("destroyed") and str(number) not in deleted:
                 theirs = self._source.object(f"{mount.there}/data/{path}", version=number)
                 ours = self._destination("read", f"{mount.here}/data/{path}", {"version": number})
-                if _differ(ours["data"], theirs["data"]):
+                if not exact_json.is_same(ours["data"], theirs["data"]):
                     return str(number)
         return ""
 
@@ -338,7 +337,7 @@ class Importer:
             data = self._source.object(f"{mount}/data/{path}", version=number)["data"]
             if data is None:
                 raise Refused(404, f"version {number} was deleted there meanwhile: import it again")
-            more = len(json.dumps(data))
+            more = len(exact_json.dumps(data))
             if part and (size + more > PART_BYTES_MAX or len(part) == PART_VERSIONS_MAX):
                 yield part
                 part, size = {}, 0
@@ -351,7 +350,11 @@ class Importer:
         """Imports a KV version 1 secret."""
         data, target = self._source.object(f"{mount.there}/{check_path(path)}"), f"{mount.here}/{path}"
         found = None if self._is_new(mount) else self._destination.find(target)
-        differs = "its value is another one here" if found is not None and _differ(found, data) else ""
+        differs = (
+            "its value is another one here"
+            if found is not None and not exact_json.is_same(found, data)
+            else ""
+        )
         return self.decide(differs, lambda: self._destination("update", target, data), absent=found is None)
 
     # --- policies and keys ---
@@ -389,11 +392,6 @@ class Importer:
             self._destination("update", f"{mount.here}/restore/{name}", data)
 
         return self.decide(differs, restore, absent=ours is None or is_older)._replace(left_behind=lost)
-
-
-def _differ(ours: object, theirs: object) -> bool:
-    """Whether two values differ as JSON, in which `true` is not 1."""
-    return json.dumps(ours, sort_keys=True) != json.dumps(theirs, sort_keys=True)
 
 
 def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:

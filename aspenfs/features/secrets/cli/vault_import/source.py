@@ -1,6 +1,5 @@
 """A read-only client for the Vault or OpenBao from which `aspen secrets import` copies."""
 
-import json
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,7 +11,7 @@ import click
 from aspenfs import errors
 from aspenfs.console.login_options import read_server_token
 from aspenfs.console.output import Failure, escape_bytes
-from aspenfs.host.strict_json import RoundedNumber, parse_number
+from aspenfs.host import exact_json
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
 from aspenfs.outgoing.source_address import parse_source
@@ -59,7 +58,7 @@ class SourceVault:
             where = quoted(answer.headers.get("Location", ""))
             raise Failure(f"{self.address} sends its clients elsewhere", advice=f"give that address: {where}")
         try:
-            body = json.loads(answer.body, parse_float=_double)
+            body = exact_json.loads(answer.body)
         except (ValueError, RecursionError):
             body = None
         if not isinstance(body, dict):
@@ -84,13 +83,6 @@ class SourceVault:
         data = self.read(path, list="true")
         keys = data.get("keys") if isinstance(data, dict) else None
         return [key for key in keys if isinstance(key, str)] if isinstance(keys, list) else []
-
-
-def _double(text: str) -> float:
-    """Parses a JSON number. Raises Refused if it would lose digits, which Vault's KV version 1 keeps."""
-    if isinstance(number := parse_number(text), RoundedNumber):
-        raise Refused(400, "a number in it would be rounded here: store that as a string")
-    return number
 
 
 def printable(text: str) -> str:

@@ -4,13 +4,13 @@ Values are in single quotes, and a single quote is in double quotes. No backslas
 reads '\\'' differently, and in a locale such as GBK a shell may take a backslash for half of a character.
 """
 
-import json
 import re
 import shlex
 from collections.abc import Mapping
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.host import exact_json
 
 VARIABLE_BYTES_MAX: Final = 128 * 1024 - 1  # of KEY=value in execve(2): MAX_ARG_STRLEN
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -32,7 +32,7 @@ def environment_file(fields: Mapping[str, object]) -> bytes:
     """
     lines = []
     for position, (name, value) in enumerate(fields.items(), 1):
-        text = value if isinstance(value, str) else json.dumps(value)
+        text = value if isinstance(value, str) else exact_json.dumps(value)
         if reason := _refusal(name, text):
             raise errors.InvalidArgument(f"field {position} of {len(fields)} {reason}")
         lines.append(f"{name}={shlex.quote(text)}\n")

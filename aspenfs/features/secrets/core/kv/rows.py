@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
 from aspenfs import errors
+from aspenfs.host import exact_json
 
 CONFIG: Final = "config"
 METADATA: Final = "m/"
@@ -67,7 +68,7 @@ class SecretValue(NamedTuple):
             if decoded is not None:
                 return cls(RAW, decoded)
         try:
-            text = json.dumps(data, ensure_ascii=not _is_text(data))
+            text = exact_json.dumps(data, json.JSONEncoder(ensure_ascii=not _is_text(data)))
         except TypeError:
             raise errors.InvalidArgument("the fields of a secret must be JSON") from None
         return cls(FIELDS, text.encode() + b"\n")
@@ -89,7 +90,7 @@ class SecretValue(NamedTuple):
 
     def _parsed(self) -> dict[str, Any]:
         if self.kind == FIELDS:
-            data: dict[str, Any] = json.loads(self.content)
+            data: dict[str, Any] = exact_json.loads(self.content)
             return data
         try:
             return {"value": self.content.decode()}

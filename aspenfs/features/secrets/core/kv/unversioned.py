@@ -22,7 +22,6 @@ from aspenfs.access.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretValue, StoredFields, stamp_in
 from aspenfs.features.secrets.core.kv.versions import VersionStore
-from aspenfs.host.strict_json import check_digits
 from aspenfs.seams import Clock
 
 _LIST: Final = Fields("after limit", read_snapshot_id="")
@@ -62,9 +61,8 @@ class UnversionedEngine:
                 return DONE
         if not data and not isinstance(data, StoredFields):  # a file may hold `{}`
             raise errors.InvalidArgument("missing data fields")
-        warnings = check_digits(data)  # Vault rounds only in version 2
         number, _ = await self.versions.write(path, lambda: SecretValue.of_fields(data), stamp=stamp_in(data))
-        return SecretsResponse(version=number, warnings=warnings)
+        return SecretsResponse(version=number)
 
     def _ttl_s(self, secret: JSON) -> int:
         """Returns the `lease_duration`, a hint for when clients should reread the secret. As in Vault,

@@ -19,6 +19,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     MountPaths,
 )
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
+from aspenfs.host import exact_json
 from aspenfs.outgoing.command_client import HttpClient
 from tests.features.secrets.core.transit.api import Api
 
@@ -72,14 +73,10 @@ def test_a_key_that_cannot_be_compared_is_reported_and_kept() -> None:
     here.assert_called_once_with("read", "sys/mounts")
 
 
-def test_a_number_that_would_lose_digits_is_refused(monkeypatch):
-    def read(text):
-        answer = Mock(status=200, body=b'{"data": %b}' % text)
-        monkeypatch.setattr(HttpClient, "request", Mock(return_value=answer))
-        return SourceVault("http://127.0.0.1", "token", None).read("old/app")
-
-    assert read(b"[1e3, 0.10000000000000001, 1.50000000000000000000]") == [1000, 0.1, 1.5]
-    with pytest.raises(Refused, match="rounded"):
-        read(b"0.12345678901234567890123")
-    with pytest.raises(Refused, match="rounded"):
-        read(b"9007199254740993.0")
+def test_the_numbers_of_the_source_keep_their_digits(monkeypatch):
+    text = "[0.12345678901234567890123, 9007199254740993.0, 123456789012345678901234567890]"
+    answer = Mock(status=200, body=b'{"data": %b}' % text.encode())
+    monkeypatch.setattr(HttpClient, "request", Mock(return_value=answer))
+    found = SourceVault("http://127.0.0.1", "token", None).read("old/app")
+    assert exact_json.dumps(found) == text
+    assert not exact_json.is_same(found[0], float(found[0]))
