@@ -270,6 +270,35 @@ def test_a_restart_opens_no_private_history_and_closes_no_public_one(mount):
     assert not exposed
 
 
+def test_a_restart_does_not_open_the_own_key_of_a_removed_private_directory(mount):
+    top, private = mount.mountpoint / "kv" / "own", ("removed", "moved", "replaced", "restored", "swapped/in")
+    with connect(mount, 0) as root:
+        for name in (b"restored", b"implicit/key", b"swapped/key", b"other/key"):
+            put(root, b"own/" + name)
+        mount.aspen("snapshot", "create", "own")
+        delete(root, b"own/restored")
+        for name in (*private, "public"):
+            (top / name).mkdir(0o700 if name in private else 0o755)
+        # An older release records no removal. Then only the keys below show that there was a directory.
+        for name in (*private, "public", "plain", "unrecorded", "unrecorded/key"):
+            old = put(root, b"own/" + name.encode(), b"then")
+        for name in (b"removed", b"replaced", b"public", b"plain", b"unrecorded", b"unrecorded/key"):
+            delete(root, b"own/" + name)
+    (top / "removed").rmdir()
+    (top / "public").rmdir()
+    (top / "moved").rename(top / "away")
+    (top / "implicit").rename(top / "replaced")
+    assert not ctypes.CDLL(None).renameat2(0, bytes(top / "swapped"), 0, bytes(top / "other"), 2)
+    mount.aspen("snapshot", "restore", "own", "kv/own/restored", "--overwrite", "--delete")
+    mount.restart()
+    shown = []
+    for name in (*private, "unrecorded", "public", "plain"):
+        key = b"own/" + name.encode()
+        with connect(mount, NOBODY) as user, suppress(errors.Compacted):
+            shown += [name for _ in user.range(key, key + b"\0", revision=old)]
+    assert shown == ["public", "plain"]
+
+
 def test_a_restart_does_not_open_the_history_of_a_closed_top_directory(mount):
     (mount.mountpoint / "kv").chmod(0o700)
     with connect(mount, 0) as root:

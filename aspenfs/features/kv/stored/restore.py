@@ -10,19 +10,11 @@ from aspenfs import errors
 from aspenfs.features.kv.stored.reader import KIND
 from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME, OPENED
 from aspenfs.features.kv.tree.key_space import MARKERS
-from aspenfs.features.kv.tree.mode_age import MODE_ID, MODE_SINCE, new_mode
+from aspenfs.features.kv.tree.mode_age import MODE_ID, MODE_SINCE, new_mode, record_removal
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import (
-    EQUAL,
-    Operation,
-    Record,
-    compare_mod_revision,
-    delete,
-    prefix_end,
-    put,
-)
+from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
 from aspenfs.stored.actions import (
     ADDED,
     DELETED,
@@ -65,17 +57,12 @@ def _is_same(key: bytes, one: Record, other: Record) -> bool:
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
 
 
-def _is_blank(marker: Record | None) -> bool:
-    """Whether a row is a marker that a restore has left in place of none."""
-    return marker is not None and marker.attributes.keys() == {MODE_ID}
-
-
 async def diff(job: Diff) -> None:
     key, prefix = _target(job.names)
 
     async def compare(key: bytes, old: Record | None, new: Record | None) -> None:
         if old is None or new is None:
-            if old is not new and not _is_blank(new):
+            if old is not new:
                 await job.report.note(ADDED if old is None else REMOVED, _path(key))
         elif not _is_same(key, old, new):
             await job.report.note(MODIFIED, _path(key))
@@ -134,19 +121,10 @@ class KeysRestore:
             raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a key")
         await self._commit()
         for directory, row in surplus:
-            await self._remove_marker(directory, row)
+            change = _Change(DELETED, row.mod_revision, delete(MARKERS + directory))
+            await self._add(change, _ROW_BYTES, TXN_OPS_MAX // 2)  # each records its removal too
         await self._commit()
         await store.committed()
-
-    async def _remove_marker(self, prefix: bytes, marker: Record) -> None:
-        """Deletes a marker, or blanks it if its directory stays. Without one, the directory's history would
-        count as always open (`tree/rights.py`).
-        """
-        key, base, revision = MARKERS + prefix, KEYS + prefix, marker.mod_revision
-        if prefix and not self._store.range(base, prefix_end(base), limit=1, keys_only=True):
-            await self._add(_Change(DELETED, revision, delete(key)), 0)
-        elif not _is_blank(marker):
-            await self._add(_Change(DELETED, revision, put(key, b"", 0, new_mode(revision))), _ROW_BYTES)
 
     async def _exists(self, key: bytes | None, prefix: bytes | None) -> bool:
         if prefix == b"" or (key is not None and self._job.old.get(KEYS + key) is not None):
@@ -184,9 +162,9 @@ class KeysRestore:
             )
             await self._add(change, len(source.value) + len(msgpack.packb(attributes)))
 
-    async def _add(self, change: _Change, size: int) -> None:
+    async def _add(self, change: _Change, size: int, count_max: int = TXN_OPS_MAX) -> None:
         size += 2 * len(change.operation[1]) + _ROW_BYTES
-        if len(self._batch) == TXN_OPS_MAX or self._batch_bytes + size > VALUE_BYTES_MAX:
+        if len(self._batch) == count_max or self._batch_bytes + size > VALUE_BYTES_MAX:
             await self._commit()
         self._batch.append(change)
         self._batch_bytes += size
@@ -198,11 +176,10 @@ class KeysRestore:
     async def _apply(self, batch: Sequence[_Change]) -> None:
         """Runs changes whose rows are still as they were read, and skips the others."""
         compares = [compare_mod_revision(one.operation[1], EQUAL, one.revision) for one in batch]
-        if (
-            self._job.is_dry_run
-            or not batch
-            or (await self._store.txn(compares, [one.operation for one in batch])).succeeded
-        ):
+        operations = [one.operation for one in batch]
+        deleted = [one.operation[1] for one in batch if one.action == DELETED]
+        operations += [record_removal(key[len(MARKERS) :]) for key in deleted if key.startswith(MARKERS)]
+        if self._job.is_dry_run or not batch or (await self._store.txn(compares, operations)).succeeded:
             for one in batch:
                 await self._report.note(one.action, _path(one.operation[1]))
         elif len(batch) == 1:

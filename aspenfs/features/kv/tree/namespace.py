@@ -15,6 +15,7 @@ from aspenfs.features.kv.tree.key_space import (
     no_directory,
     together,
 )
+from aspenfs.features.kv.tree.mode_age import record_removal, was_always_public
 from aspenfs.limits import SYMLINK_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.merge import changed_attributes
@@ -179,7 +180,7 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
         prefix = found.prefix
         if not space.is_removable(prefix):
             raise errors.DirectoryNotEmpty(name)
-        change = TxnPart(nothing_in(prefix), [delete(MARKERS + prefix)])
+        change = together(removing(space, prefix), TxnPart([], [delete(MARKERS + prefix)]))
         end = prefix_end(KEYS + prefix)[len(KEYS) :]
         stays = space.leaving(directory, prefix, end, space.clock.time_ns())
         with space.inodes.changing((), (prefix,)):
@@ -187,6 +188,15 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
                 if space.inodes.directories.get(prefix) is found:
                     space.inodes.remove_directory(prefix)
                 return
+
+
+def removing(space: KeySpace, prefix: bytes) -> TxnPart:
+    """Returns the transaction part that goes with deleting or replacing the marker of an empty directory."""
+    marker = space.marker(prefix)
+    if marker is None or not was_always_public(marker):
+        return TxnPart(nothing_in(prefix), [record_removal(prefix)])
+    unchanged = compare_mod_revision(MARKERS + prefix, EQUAL, marker.mod_revision)
+    return TxnPart([*nothing_in(prefix), unchanged], [])
 
 
 def nothing_in(prefix: bytes) -> list[Compare]:

@@ -21,8 +21,8 @@ from aspenfs.features.kv.tree.key_space import (
     no_directory,
     together,
 )
-from aspenfs.features.kv.tree.mode_age import new_mode
-from aspenfs.features.kv.tree.namespace import Resolved, nothing_in, resolve
+from aspenfs.features.kv.tree.mode_age import new_mode, record_removal, was_always_public
+from aspenfs.features.kv.tree.namespace import Resolved, removing, resolve
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
@@ -202,7 +202,7 @@ def _replacing(
             raise errors.NotADirectory(victim[0].key)
         if not space.is_removable(victim.prefix):
             raise errors.DirectoryNotEmpty(victim.prefix)
-        return TxnPart(nothing_in(victim.prefix), [])
+        return removing(space, victim.prefix)
     if victim is None:
         return TxnPart([absent(KEYS + new), *no_directory(prefix)], [])
     if isinstance(victim, DirectoryInode):
@@ -234,16 +234,9 @@ def _moves(sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: i
                 attributes |= new_mode(record.mod_revision, now_ns)
             puts.append(put(target, record.value, record.lease, attributes))
             filled.add(target)
+        if not all(was_always_public(record) for key, record in source.items if key.startswith(MARKERS)):
+            puts.append(record_removal(source.old))
     gone = [key for source in sources for key, _ in source.items]
-    # In an exchange, keys that both sides have keep their creation. Without a marker above them, they would
-    # prove that their directory was always open (`rights.py`).
-    staying = filled.intersection(gone)
-    for key in gone:
-        if key.startswith(MARKERS) and key not in filled:
-            below = KEYS + key[len(MARKERS) :]
-            if any(one.startswith(below) for one in staying):
-                puts.append(put(key, b"", 0, {MTIME: now_ns, **new_mode(0, now_ns)}))
-                filled.add(key)
     if isinstance(replaced, DirectoryInode):
         gone.append(MARKERS + replaced.prefix)
     return [*(delete(key) for key in gone if key not in filled), *puts]

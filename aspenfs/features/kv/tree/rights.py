@@ -24,7 +24,7 @@ from aspenfs.access.core.decision import Decision, Listed, Subject, SubjectOfUse
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
-from aspenfs.features.kv.tree.mode_age import mode_since
+from aspenfs.features.kv.tree.mode_age import mode_since, removed_at
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, prefix_end
@@ -120,6 +120,8 @@ class KeyRights:
         """Whether a directory has kept its mode and owner between `revision` and the known past."""
         if revision >= self._known_from:
             return True
+        if removed_at(prefix, self.space.store) > revision:
+            return False
         marker, base = self.marker_at(prefix, revision), KEYS + prefix
         if marker is not None:
             if (since := mode_since(marker)) <= revision:
@@ -128,9 +130,19 @@ class KeyRights:
                 return False
         if not prefix:
             return True
-        # A marker is deleted only with all keys below it, so an older key shows that there was none.
+        # Older releases record no removal. But rmdir needs an empty directory, so an older key rules it out.
         keys = self.space.store.range(base, prefix_end(base), limit=_WITNESSES_MAX, keys_only=True)
         return any(record.create_revision <= revision for _, record in keys)
+
+    def may_have_been_directory(self, prefix: bytes, revision: int) -> bool:
+        """Whether there is a trace of a directory at a revision before the known past."""
+        store, base = self.space.store, KEYS + prefix
+        if self.marker_at(prefix, revision) or removed_at(prefix, store) > revision:
+            return True
+        try:
+            return bool(store.page(base, prefix_end(base), 1, revision=revision, keys_only=True).rows)
+        except errors.Compacted:
+            return True
 
 
 class UserAccess:
@@ -189,7 +201,7 @@ class UserAccess:
         if not (self._enters(place_of(key)[0], revision) and self._allows(own, os.X_OK, revision)):
             return False
         is_old = 0 < revision < rights.known_from
-        if is_old and rights.marker_at(own, revision) and not rights.is_known(own, revision):
+        if is_old and rights.may_have_been_directory(own, revision) and not rights.is_known(own, revision):
             raise errors.Compacted(rights.known_from + 1)
         return True
 

@@ -232,7 +232,7 @@ class KVTree(Tree):
             if directory.removed or not space.is_directory(directory.prefix):
                 raise errors.NotFound(directory.prefix)
             marker = space.store.get(key)
-            compares, age = [exists(key)] if marker else [], same_mode(marker, space.store)
+            compares, age = [exists(key)] if marker else [], same_mode(marker, changes, space.store)
             if changes.keys() & _PERMISSIONS:
                 # `install -d` sets the mode that is there. Only one attempt relies on that, since the
                 # compare could keep failing in a busy directory.
