@@ -269,6 +269,7 @@ class FileSystem:
         *names: Name,
         inode: int | None = None,
         moves: bool = False,
+        removes: bool = False,
     ) -> Awaitable[Result]:
         """Runs a change for a system call that takes a path, with the checks and arguments of
         `PathTracker.call`.
@@ -280,7 +281,9 @@ class FileSystem:
         if self.coherence.alone:
             return retry_refusal(self.coherence, operation)
         retrying = partial(retry_refusal, self.coherence, operation)
-        return self.paths.call(caller, retrying, inode=inode, access=os.W_OK, names=names, moves=moves)
+        return self.paths.call(
+            caller, retrying, inode=inode, access=os.W_OK, names=names, moves=moves, removes=removes
+        )
 
     async def getattr(
         self, inode: int, caller: Caller | None = None, fh: int = 0
@@ -390,12 +393,12 @@ class FileSystem:
 
     async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
-        await self._changing(caller, partial(tree.unlink_by, ino, name, caller), (parent, name))
+        await self._changing(caller, partial(tree.unlink_by, ino, name, caller), (parent, name), removes=True)
         self.paths.removed((parent, name))
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
-        await self._changing(caller, partial(tree.rmdir_by, ino, name, caller), (parent, name))
+        await self._changing(caller, partial(tree.rmdir_by, ino, name, caller), (parent, name), removes=True)
         self.paths.removed((parent, name))
 
     async def rename(
@@ -419,7 +422,7 @@ class FileSystem:
         moved, replaced = self.paths.entry_of(source), self.paths.entry_of(target)
         source_cached, target_cached = self.paths.is_cached(source), self.paths.is_cached(target)
         rename = partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
-        await self._changing(caller, rename, source, target, moves=True)
+        await self._changing(caller, rename, source, target, moves=True, removes=True)
         if self.coherence.alone:
             self.coherence.made(new_parent, new_name)
         elif self.paths.covers(tree):
@@ -848,20 +851,22 @@ class FileSystem:
                 ino = tree.inode_of_key(event[0])
                 if ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino)) or (tree, ino) in held:
                     for invalidation in tree.invalidations(event):
-                        self.invalidate(tree, invalidation)
                         if invalidation.ino is not None and tree.changes_permissions(event):
-                            self.paths.permissions_changed(tree, invalidation.ino)
+                            invalidation = invalidation._replace(permissions=True)
+                        self.invalidate(tree, invalidation)
                         if held:
                             self.fronts.invalidate(tree, invalidation)
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
         """Drops an item from the kernel's cache, if the kernel may have it."""
-        ino, data, parent, name, child = invalidation
+        ino, data, parent, name, child, permissions = invalidation
         coherence = self.coherence
         if ino is not None:
             inode = self.inodes.inode_of(tree, ino)
             if self.inodes.knows(inode):
                 coherence.inode_changed(inode, data)
+                if permissions and self.paths.covers(tree):
+                    self.paths.permissions_changed(inode)
         if parent is not None:
             above = self.inodes.inode_of(tree, parent)
             if self.inodes.knows(above):  # else the kernel caches none of its names

@@ -21,6 +21,7 @@ Requests are checked as follows:
    follows it gets ESTALE instead. A daemon that is root recognises it in `/proc/PID/stack`.
 4. The kernel checks permissions against its cache too. If another host has just changed those of an inode of
    step 1, and they seem to deny the request, it gets ESTALE as well. The kernel then decides anew.
+   The same holds for a removal or a rename that the sticky bit seems to forbid.
 """
 
 import os
@@ -32,6 +33,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from aspenfs import errors
+from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.permissions import seems_denied
@@ -76,6 +78,13 @@ class _Thread:
     # After a refusal for permissions: what the request acted on. The repeated call mostly ends with EACCES in
     # the kernel, so the next request may belong to another one.
     target: frozenset[int | bytes] = frozenset()
+    removed: frozenset[Name] = frozenset()  # by that request; its repetition looks these names up last
+
+    def has_ended_before(self, name: Name) -> bool:
+        """Whether the walk of the repeated call is complete, so that this lookup belongs to another call."""
+        if self.removed and name not in self.removed and self.removed <= self.renewed.keys():
+            return True
+        return self.absent not in (None, name)
 
 
 def _cached(period: _Names) -> Iterator[tuple[Name, int]]:
@@ -129,7 +138,7 @@ class PathTracker:
                     self._bypassed.setdefault(step, set()).add(thread)
         state = None if thread is None else self._threads.get(thread)
         if state is not None and state.refused_at is not None:
-            if state.absent not in (None, name):  # that walk has ended, so this is another call
+            if state.has_ended_before(name):
                 state.refused_at = None
             elif state.renewed.get(name) != inode:
                 state.renewed[name] = inode
@@ -227,11 +236,10 @@ class PathTracker:
             if directory in (None, name[0]):
                 self.changed(name)
 
-    def permissions_changed(self, tree: Tree, ino: int) -> None:
-        """Records that the mode, owner or ACL of a tree's inode has changed, and not through this kernel."""
-        if self.covers(tree) and self._inodes.knows(inode := self._inodes.inode_of(tree, ino)):
-            self._changes += 1
-            self._new_permissions[inode] = self._changes, self._ticks
+    def permissions_changed(self, inode: int) -> None:
+        """Records that the mode, owner or ACL of an inode has changed, and not through this kernel."""
+        self._changes += 1
+        self._new_permissions[inode] = self._changes, self._ticks
 
     def all_permissions_changed(self) -> None:
         """Records that such changes may have been missed. Where mount options replace the owners, that would
@@ -333,6 +341,7 @@ class PathTracker:
         access: int = os.R_OK,
         names: Sequence[Name] = (),
         moves: bool = False,
+        removes: bool = False,
         only_reads: bool = False,
     ) -> Result:
         """Runs the final request of a system call that takes a path, after a barrier for that path and
@@ -340,7 +349,8 @@ class PathTracker:
 
         The request acts on `inode` and on `names`. `moves` means that the kernel will move its entries for
         `names`, so these must be current too. A request that `only_reads` may be served during an outage.
-        `access` has the permission bits that it needs of `inode`.
+        `access` has the permission bits that it needs of `inode`. `removes` means that it takes `names`
+        from their files.
         """
         reached = [parent for parent, _ in names] if inode is None else [inode, *(each[0] for each in names)]
         tree = self._inodes.locate(reached[0])[0]
@@ -357,8 +367,8 @@ class PathTracker:
             outdated = await self._outdated_steps(reached, state, inode, moved, only_reads=only_reads)
             if _UNKNOWN in self._outdated and not self._has_whole_paths(tree, reached):
                 outdated.append(_UNKNOWN)
-            if self._new_permissions and caller.uid and not tree.is_remote:
-                await self._check_permissions(caller, state, inode, access, names)
+            if (self._new_permissions or removes) and caller.uid and not tree.is_remote:
+                await self._check_permissions(caller, state, inode, access, names, removes=removes)
             try:
                 if outdated and not self._is_renewed(state, outdated, names):
                     raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
@@ -376,7 +386,14 @@ class PathTracker:
                     del self._refused[caller.pid]
 
     async def _check_permissions(
-        self, caller: Caller, state: _Thread | None, inode: int | None, access: int, names: Sequence[Name]
+        self,
+        caller: Caller,
+        state: _Thread | None,
+        inode: int | None,
+        access: int,
+        names: Sequence[Name],
+        *,
+        removes: bool,
     ) -> None:
         """Raises Stale if recently changed permissions seem to deny a request. Only the kernel can tell: it
         knows the caller's capabilities, and the directory at which the walk began.
@@ -396,6 +413,10 @@ class PathTracker:
                 continue
             if not self._inodes.owners_shown or await seems_denied(*self._inodes.locate(one), bits, caller):
                 denied.append(one)
+        if removes and not repeated and self._inodes.owners_shown:
+            for name in names:
+                if (child := await self._sticky_child(name, caller)) is not None:
+                    denied += name[0], child
         if not denied:
             return
         for one in denied:  # no LOOKUP renews the directory at which a walk begins
@@ -406,7 +427,23 @@ class PathTracker:
         self.note_refused(caller)
         if caller.pid:
             self._threads[caller.pid].target = self._target(inode, names)
+            self._threads[caller.pid].removed = frozenset(names if removes else ())
         raise errors.Stale(f"another host has changed the permissions of inode {denied[0]}")
+
+    async def _sticky_child(self, name: Name, caller: Caller) -> int | None:
+        """Returns the inode of a name if the sticky bit protects it from the caller. It does not rely on the
+        recorded changes, because the name may lead to another file than the kernel has checked.
+        """
+        tree, ino = self._inodes.locate(name[0])
+        try:
+            directory = await tree.getattr(ino)
+        except (errors.NotFound, errors.Stale):
+            return None  # the request reports it
+        if not directory.mode & stat.S_ISVTX or (child := await self._look_up(*name)) is None:
+            return None
+        if LocalUser.of(caller.uid, caller.gid).passes_sticky_bit(directory.mode, directory.uid, child.uid):
+            return None
+        return self._inodes.inode_of(tree, child.ino)
 
     def _target(self, inode: int | None, names: Sequence[Name]) -> frozenset[int | bytes]:
         """Returns the inode and the last names of a request. Its repetition has at least one of them."""

@@ -7,7 +7,6 @@ repeat the check with the stored ones, where the cached attributes may be older 
 import os
 import re
 import stat
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -41,14 +40,20 @@ def kernel_access_of(flags: int) -> int:
     return os.X_OK if flags & _O_EXEC else access_of(flags)
 
 
+async def access_acl(tree: Tree, ino: int) -> acl.Acl:
+    """Returns the entries of an inode's access ACL; none if it has no ACL, or is gone."""
+    try:
+        return acl.parse(await tree.getxattr(ino, acl.ACCESS))
+    except (errors.NoAttribute, errors.NotSupported, errors.Stale):
+        return []
+
+
 async def seems_denied(tree: Tree, ino: int, wanted: int, caller: Caller) -> bool:
     """Whether the stored mode or ACL of an inode denies the caller one of the `wanted` bits. The kernel may
     still allow it, by a capability or by a group that /proc does not show.
     """
     try:
-        attr, entries = await tree.getattr(ino), acl.Acl()
-        with suppress(errors.NoAttribute, errors.NotSupported):
-            entries = acl.parse(await tree.getxattr(ino, acl.ACCESS))
+        attr, entries = await tree.getattr(ino), await access_acl(tree, ino)
     except (errors.NotFound, errors.Stale):
         return False  # the request reports it
     user = LocalUser.of(caller.uid, caller.gid, *(() if caller.uid == attr.uid else groups_of(caller.pid)))

@@ -105,6 +105,7 @@ class Invalidation(NamedTuple):
     parent: int | None = None
     name: bytes = b""
     child: int | None = None  # the inode that the name led to, 0 if there was none; None: not known
+    permissions: bool = False  # the mode, owner or ACL of `ino` may have changed
 
 
 class NeverThere(errors.NotFound):

@@ -124,3 +124,30 @@ def test_a_repeated_call_that_ended_in_eacces_does_not_admit_the_next_call() -> 
             await b.fs.mkdir(directory, b"new", 0o755, User(7, 7))
 
     with_mounts(test)
+
+
+@pytest.mark.parametrize("change", ["chmod", "chown", "chown of the directory", "replace"])
+@pytest.mark.parametrize("renames", [False, True])
+def test_a_removal_that_the_sticky_bit_now_forbids_is_refused_once(change: str, renames: bool) -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        (directory, file), user = await cached_file(a, b), User(7, 7)
+        await a.fs.setattr(directory, SetAttr(mode=0o777 if change == "chmod" else 0o1777), CALLER)
+        owned = directory if "directory" in change else file
+        await a.fs.setattr(owned, SetAttr(uid=8 if change == "chmod" else 7), CALLER)
+        await b.fs.mkdir(directory, b"own", 0o755, user)
+        for _ in range(2):
+            b.fs.paths.tick()
+        if change == "chmod":
+            await a.fs.setattr(directory, SetAttr(mode=0o1777), CALLER)
+        elif change == "replace":
+            await a.fs.unlink(directory, b"f", CALLER)
+            await a.fs.symlink(directory, b"f", b"target", CALLER)
+        else:
+            await a.fs.setattr(owned, SetAttr(uid=8), CALLER)
+        remove, more = (b.fs.rename, (directory, b"g", 0)) if renames else (b.fs.unlink, ())
+        with pytest.raises(errors.Stale):
+            await remove(directory, b"f", *more, user)
+        await remove(directory, b"f", *more, user)  # the kernel has let it pass, as for CAP_FOWNER
+        await b.fs.rmdir(directory, b"own", user)
+
+    with_mounts(test)

@@ -4,6 +4,7 @@ import ctypes
 import os
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -110,3 +111,30 @@ def test_modes_that_keep_changing_give_no_estale_and_spare_a_user_who_is_already
         changing.result()
     assert through <= {"opened", DENIED}
     assert below == {"opened"}
+
+
+@long_only
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_a_removal_right_after_a_change_obeys_the_sticky_bit(fleet, tree):
+    fleet.extend()
+    results = Counter()
+    for number in range(4 * ROUNDS):
+        by_chmod, renames = number & 1, number & 2
+        prepare(top := fleet[1].mountpoint / tree / f"sticky-{number}")
+        changes = [partial((top / "d").chmod, 0o1777), partial(os.chown, top / "d/f", 0, 0)]
+        changes.pop(by_chmod)()
+        start = os.open(fleet[2].mountpoint / tree / top.name / "d", os.O_PATH)
+        opened(start, "f")
+        changes[0]()
+        LIBC.setfsuid(UID)
+        try:
+            if renames:
+                os.rename("f", "g", src_dir_fd=start, dst_dir_fd=start)
+            else:
+                os.unlink("f", dir_fd=start)
+        except OSError as error:
+            results[error.strerror] += 1
+        finally:
+            LIBC.setfsuid(0)
+            os.close(start)
+    assert results == {"Operation not permitted": 4 * ROUNDS}

@@ -277,9 +277,10 @@ class ClientCall:
         change = partial(self._filesystem.change_names, tree, changed, operation, self._cache)
         return await retry_refusal(self._coherence, change)
 
-    def _announce(self, tree: int, ino: int, *, data: bool) -> None:
+    def _announce(self, tree: int, ino: int, *, data: bool, permissions: bool = False) -> None:
         if tree != SECRETS:
-            self._filesystem.announce(self._session.scopes[tree].tree, Invalidation(ino, data), self._cache)
+            invalidation = Invalidation(ino, data, permissions=permissions)
+            self._filesystem.announce(self._session.scopes[tree].tree, invalidation, self._cache)
         if tree == KV:
             self._cache.weigh(KV << protocol.TREE_SHIFT | ino)
 
@@ -425,9 +426,8 @@ class ClientCall:
         try:
             self._give(known, await retry_refusal(self._coherence, change))
         finally:
-            self._announce(known.path.tree, ino, data=wanted.size is not None)
-            if (wanted.mode, wanted.uid, wanted.gid) != (None, None, None):
-                self._filesystem.paths.permissions_changed(tree, ino)
+            permissions = (wanted.mode, wanted.uid, wanted.gid) != (None, None, None)
+            self._announce(known.path.tree, ino, data=wanted.size is not None, permissions=permissions)
         await self._commit()
 
     def _has_open_for_writing(self, known: Known) -> bool:

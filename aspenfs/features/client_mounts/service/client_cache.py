@@ -189,7 +189,7 @@ class ClientCache:
             self._notify((Notice.INODE, known.number, data))
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
-        ino, data, parent, name, child = invalidation
+        ino, data, parent, name, child, _ = invalidation
         base = self._bases[tree]
         if ino is not None:
             self.changed(self.known[base | ino], data)

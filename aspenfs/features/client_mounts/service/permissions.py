@@ -12,7 +12,6 @@ user that the client may name.
 
 import os
 import stat
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -20,7 +19,7 @@ from aspenfs.features.client_mounts.core.export import TRUST_NONE, TRUST_ROOT, E
 from aspenfs.features.client_mounts.core.protocol import WireCall
 from aspenfs.host.local_user import GROUP, USER, LocalUser
 from aspenfs.vfs import acl
-from aspenfs.vfs.permissions import SET_IDS, check_setattr
+from aspenfs.vfs.permissions import SET_IDS, access_acl, check_setattr
 from aspenfs.vfs.permissions import access_of as access_of
 from aspenfs.vfs.tree import Attr, SetAttr, Tree
 
@@ -64,8 +63,7 @@ class ExportUser(NamedTuple):
         """Raises AccessDenied unless the mode or the ACL of an inode grants all `wanted` bits (acl(5))."""
         entries: acl.Acl = []
         if not self.owns(attr):
-            with suppress(errors.NoAttribute, errors.NotSupported, errors.Stale):
-                entries = acl.parse(await tree.getxattr(attr.ino, acl.ACCESS))
+            entries = await access_acl(tree, attr.ino)
         elif not binds_owner:
             return
         users = [LocalUser.of(self.uid, self.gid, *self.groups)]

@@ -151,8 +151,7 @@ class FileChanges:
     async def set_attributes(self, source: int, directory: int) -> None:
         if not self._is_dry_run:
             await self._copy_attributes(source, directory)
-            self._filesystem.paths.permissions_changed(self._tree, directory)
-            self._filesystem.announce(self._tree, Invalidation(directory), self._front)
+            self._filesystem.announce(self._tree, Invalidation(directory, permissions=True), self._front)
 
     async def set_times(self, source: int, directory: int) -> None:
         """Gives a directory its former times, if it has as many entries as it had."""
