@@ -6,7 +6,6 @@ everybody but root and then opened by policy (`aspen secrets guard`). Policies n
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors, limits
@@ -15,7 +14,7 @@ from aspenfs.access.core.listing import names_below, raw_names
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields, stamp_in
+from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source, StoredFields
 from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
@@ -51,8 +50,13 @@ class PlainKeys:
         """Yields what follows `prefix` in the keys, up to and with the next '/', from `first` on."""
         return raw_names(self._store, KEYS + prefix, KEYS + prefix + first)
 
-    async def write(self, path: str, value: bytes, seen: int | None = None) -> int:
-        """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent."""
+    async def write(
+        self, path: str, value: bytes, seen: int | None = None, source: Source | None = None
+    ) -> int:
+        """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent.
+
+        `source` is as in `StoredFields`.
+        """
         if not path:
             raise errors.InvalidArgument("a key needs a name")
         if len(value) > limits.VALUE_BYTES_MAX:
@@ -61,16 +65,19 @@ class PlainKeys:
         unchanged = [] if seen is None else [compare_mod_revision(key, EQUAL, seen)]
         changes = as_regular_file(self._store, key)
         changes.update(mtime=self._clock.time_ns(), ctime=b"", atime=b"")  # as for a replacement in kv/
-        return await self._change(update(key, value, 0, changes), unchanged)
+        operations = [update(key, value, 0, changes)]
+        if source is not None:
+            unchanged.append(compare_mod_revision(_key(source[0]), EQUAL, source[1]))
+            operations.append(delete(_key(source[0])))
+        return await self._change(operations, unchanged)
 
-    async def delete(self, path: str, seen: int | None = None) -> None:
-        """Keeps the key unless `seen` is None or its revision."""
-        key = _key(path)
-        with suppress(errors.Conflict):
-            await self._change(delete(key), [] if seen is None else [compare_mod_revision(key, EQUAL, seen)])
+    async def delete(self, path: str) -> None:
+        await self._change([delete(_key(path))])
 
-    async def _change(self, operation: tuple[object, ...], compares: Sequence[Compare] = ()) -> int:
-        result = await self._store.txn([*compares], [operation])
+    async def _change(
+        self, operations: Sequence[tuple[object, ...]], compares: Sequence[Compare] = ()
+    ) -> int:
+        result = await self._store.txn([*compares], [*operations])
         if not result.succeeded:
             await self._store.barrier()
             raise errors.Conflict("the key has changed since it was opened")
@@ -96,10 +103,12 @@ class PlainKeys:
                     raise errors.NotFound
                 return SecretsResponse(data=SecretValue(RAW, record.value).fields())
             case SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                revision = await self.write(path, _value_in(request.data), stamp_in(request.data))
-                return SecretsResponse(version=revision) if isinstance(request.data, StoredFields) else DONE
+                if isinstance(data := request.data, StoredFields):
+                    revision = await self.write(path, data.value.content, data.stamp, data.source)
+                    return SecretsResponse(version=revision)
+                await self.write(path, _value_in(data))
             case SecretsOperation.DELETE:
-                await self.delete(path, stamp_in(request.data))
+                await self.delete(path)
         return DONE
 
     async def exists(self, path: str) -> bool:
@@ -117,8 +126,6 @@ def _value_in(data: JSON) -> bytes:
     """Returns the value that a write request carries. Binary values come in base64, marked by the field
     `encoding`.
     """
-    if isinstance(data, StoredFields):
-        return data.value.content
     encoding = fields.text(data, "encoding", "")
     if encoding not in ("", "base64"):
         raise errors.InvalidArgument("encoding: can only be base64")

@@ -17,7 +17,7 @@ from aspenfs.access.core.request import NO_DATA, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.core.kv.engine import KvEngine
-from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, StoredFields
+from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, Source
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
@@ -76,21 +76,27 @@ class KvSecretsView(EngineView, WrittenView):
         return SecretValue.of_fields(found), response.version
 
     async def write(
-        self, who: Authorizer, secret: str, value: SecretValue, seen: int | None, *, sends_cas: bool = True
+        self,
+        who: Authorizer,
+        secret: str,
+        value: SecretValue,
+        seen: int | None,
+        *,
+        sends_cas: bool = True,
+        source: Source | None = None,
     ) -> int:
         """Writes a new version and returns its stamp. Raises Conflict unless `seen` is None or the newest."""
-        fields = value.fields().only_at(seen)
+        fields = value.fields().only_at(seen, source)
         options = {"options": {"cas": await self._number(secret)}} if sends_cas and seen is not None else {}
         data = {"data": fields, **options} if self._is_versioned else fields
         try:
-            response = await who.request(SecretsOperation.UPDATE, self._data(secret), data)
+            await who.request(SecretsOperation.UPDATE, self._data(secret), data)
         except (errors.InvalidArgument, errors.AccessDenied):  # the latter if it may only be created
             if seen in (None, await self.newest(secret)):
                 raise
             raise errors.Conflict(f"{secret} has got another version since it was opened") from None
         self._directories.note_stored(secret)
-        metadata = await self._versions.metadata(secret)
-        return metadata.stamp_of(response.version) if metadata is not None else 0
+        return fields.new_stamp
 
     async def _read_stamped(self, who: Authorizer, secret: str) -> tuple[SecretValue, int]:
         """Returns the newest value and its stamp, which matches nothing if the secret was just made anew."""
@@ -367,16 +373,13 @@ class KvSecretsView(EngineView, WrittenView):
     async def remove(self, who: Authorizer, path: str) -> None:
         secret = await self._changeable(path)
         async with self._writers.changing(self._mount, secret):
-            await self._delete(who, secret)
+            await who.request(SecretsOperation.DELETE, self._data(secret))
+            self._directories.note_deleted(secret, self._has_below)
             self._writers.removed(self._mount, secret)
 
-    async def _delete(self, who: Authorizer, secret: str, seen: int | None = None) -> None:
-        await who.request(SecretsOperation.DELETE, self._data(secret), StoredFields().only_at(seen))
-        self._directories.note_deleted(secret, self._has_below)
-
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
-        """Writes the secret's value as a new version of the target, then deletes the source. Editors save
-        files this way.
+        """Writes the secret's value as a new version of the target and deletes the source, in one
+        transaction. Editors save files this way.
         """
         if flags:
             raise errors.InvalidArgument("flags of renameat2(2)")
@@ -392,11 +395,13 @@ class KvSecretsView(EngineView, WrittenView):
             is_new = not await self.exists(secret) and self._writers.is_creating(self._mount, secret, who)
             if not is_new:
                 value, version = await self._read_stamped(who, secret)
-            number = await self.write(who, target, value, None)
+            source = None if is_new else (secret, version)
+            with who.record(SecretsOperation.DELETE, self._data(secret)):
+                number = await self.write(who, target, value, None, source=source)
+            self._directories.note_deleted(secret, self._has_below)
             await self._writers.renamed(
                 self._mount, (secret, version), (target, number), who if is_new else None
             )
-            await self._delete(who, secret, version)
 
 
 def _files_of(value: SecretValue) -> Mapping[str, bytes]:

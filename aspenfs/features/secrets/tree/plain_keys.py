@@ -8,7 +8,7 @@ from typing import Final
 from aspenfs import errors, limits
 from aspenfs.access.core.request import ExactPath, SecretsOperation
 from aspenfs.access.core.router import Authorizer
-from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
+from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
@@ -168,9 +168,16 @@ class PlainKeysView(EngineView, WrittenView):
         return SecretValue.of_fields(found.data or {}).content
 
     async def store(
-        self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
+        self,
+        who: Authorizer,
+        name: str,
+        content: bytes,
+        seen: int | None,
+        *,
+        sends_cas: bool = True,
+        source: Source | None = None,
     ) -> int:
-        fields = SecretValue(RAW, content).fields().only_at(seen)
+        fields = SecretValue(RAW, content).fields().only_at(seen, source)
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         self._directories.note_stored(name)
         return response.version
@@ -181,13 +188,9 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def remove(self, who: Authorizer, path: str) -> None:
         async with self._writers.changing(self.mount, key_of(path)):
-            await self._delete(who, path)
+            await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
+            self._directories.note_deleted(path, self._has_below)
             self._writers.removed(self.mount, key_of(path))
-
-    async def _delete(self, who: Authorizer, path: str, seen: int | None = None) -> None:
-        condition = StoredFields().only_at(seen)
-        await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)), condition)
-        self._directories.note_deleted(path, self._has_below)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
         who.require(SecretsOperation.DELETE, self._listing_path(target_of(path).directory or b""))
@@ -196,7 +199,7 @@ class PlainKeysView(EngineView, WrittenView):
         self._directories.shown.pop(path, None)
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
-        """Writes the value to the target, which keeps its owner and mode, and then deletes the source."""
+        """Moves the value in one transaction. The target keeps its owner and mode."""
         if flags:
             raise errors.InvalidArgument("flags of renameat2(2)")
         if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
@@ -212,9 +215,10 @@ class PlainKeysView(EngineView, WrittenView):
             creator = who if record is None and self._writers.is_creating(self.mount, key, who) else None
             if creator is None:
                 value = await self.content(who, key)
-            new_revision = await self.store(who, target, value, None)
+            with who.record(SecretsOperation.DELETE, self._policy_path(key)):
+                new_revision = await self.store(who, target, value, None, source=(key, revision))
+            self._directories.note_deleted(path, self._has_below)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
-            await self._delete(who, path, revision)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         key = key_of(path)

@@ -49,6 +49,7 @@ from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, Reade
 from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_request
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
+from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.bytes_file import FrozenFile
@@ -478,7 +479,10 @@ class SecretsTree(Tree):
         target, new_below = await self._area(new.path)
         if target is not area:
             raise errors.CrossTree("a rename cannot cross mounts of engines")
-        await area.rename(who, below, new_below, flags)
+        retry = Retry()
+        while retry.attempt():
+            with suppress(errors.Conflict):  # another host has changed the source
+                return await area.rename(who, below, new_below, flags)
 
     # --- takeover ---
 

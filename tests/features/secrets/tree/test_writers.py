@@ -190,13 +190,31 @@ def test_an_edit_does_not_replace_a_later_secret_of_the_same_name_and_version(mo
 
 
 @pytest.mark.parametrize("mount", ["secret", "old", "keys"])
-def test_a_rename_deletes_only_the_value_that_it_has_moved(mount):
+def test_a_rename_moves_the_newest_value_in_one_transaction(mount):
     async def main(root):
         await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
         await root.write(f"{mount}/a", b"moved")
         before_next_commit(root, lambda: put(root, f"{mount}/a", "later"))
         await root.rename(f"{mount}/a", f"{mount}/b")
-        assert [await root.read(f"{mount}/{name}") for name in "ab"] == [b"later", b"moved"]
+        before = root.api.store.revision
+        await root.rename(f"{mount}/b", f"{mount}/c")
+        assert (root.api.store.revision - before, await root.read(f"{mount}/c")) == (1, b"later")
+        for name in "ab":
+            with pytest.raises(errors.NotFound):
+                await root.read(f"{mount}/{name}")
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "old", "keys"])
+def test_a_rename_fails_if_another_host_has_taken_the_source(mount):
+    async def main(root):
+        await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
+        await root.write(f"{mount}/a")
+        before_next_commit(root, lambda: root.api("delete", mount.replace("secret", "secret/data") + "/a"))
+        with pytest.raises(errors.NotFound):
+            await root.rename(f"{mount}/a", f"{mount}/b")
+        assert "b" not in await root.names(mount)
 
     as_root(main)
 

@@ -25,7 +25,6 @@ from aspenfs.features.secrets.core.kv.rows import (
     SecretMetadata,
     SecretValue,
     VersionMetadata,
-    stamp_in,
 )
 from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
 from aspenfs.seams import Clock
@@ -87,16 +86,11 @@ class KvEngine:
             case "data", SecretsOperation.READ:
                 return await self._read(path, fields.integer(data, "version"))
             case "data", SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                written = _object(data, "data")
-                return _written(
-                    *await self.versions.write(
-                        path, lambda: SecretValue.of_fields(written), _cas(data), stamp_in(written)
-                    )
-                )
+                return _written(*await self.versions.write_fields(path, _object(data, "data"), _cas(data)))
             case "data", SecretsOperation.PATCH:
                 return await self._patch(path, _object(data, "data"), _cas(data))
             case "data", SecretsOperation.DELETE:
-                await self.versions.delete(path, stamp=stamp_in(data))
+                await self.versions.delete(path)
             case "delete" | "undelete" | "destroy", SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 change = {
                     "delete": self.versions.delete,

@@ -26,26 +26,29 @@ VALUES: Final = "d/"
 EXPIRIES: Final = "x/"
 VERSIONS_DEFAULT: Final = 10
 RAW, FIELDS = 0, 1
+Source = tuple[str, int]  # of a rename: its name and its stamp
 
 
 class StoredFields(dict[str, Any]):
     """The fields of a secret as a dict, which also carries the exact bytes in `value`.
 
     It lets files use the same requests as other clients, and policies see the fields, while a file's bytes
-    stay unchanged. With `stamp`, a write or deletion applies only to that version: it is a
+    stay unchanged. With `stamp`, a write applies only to that version: it is a
     `SecretMetadata.stamp`, or a key's revision.
+
+    A write with a `source`, a name and its stamp, is a rename: it deletes that value in the same transaction,
+    or raises Conflict if it has changed. The sender must check and audit that deletion. A KV engine reports
+    the written version in `new_stamp`.
     """
 
     value: "SecretValue"
     stamp: int | None = None
+    source: Source | None = None
+    new_stamp = 0
 
-    def only_at(self, stamp: int | None) -> Self:
-        self.stamp = stamp
+    def only_at(self, stamp: int | None, source: Source | None = None) -> Self:
+        self.stamp, self.source = stamp, source
         return self
-
-
-def stamp_in(data: Mapping[str, Any]) -> int | None:
-    return data.stamp if isinstance(data, StoredFields) else None
 
 
 class SecretValue(NamedTuple):

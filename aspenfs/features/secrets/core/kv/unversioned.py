@@ -20,7 +20,7 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
-from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretValue, StoredFields, stamp_in
+from aspenfs.features.secrets.core.kv.rows import KvSettings, StoredFields
 from aspenfs.features.secrets.core.kv.versions import VersionStore
 from aspenfs.seams import Clock
 
@@ -57,11 +57,11 @@ class UnversionedEngine:
                     data=secret, version=found.number, lease=SecretLease(duration_s=self._ttl_s(secret))
                 )
             case SecretsOperation.DELETE:
-                await self.versions.remove(path, stamp_in(data))
+                await self.versions.remove(path)
                 return DONE
         if not data and not isinstance(data, StoredFields):  # a file may hold `{}`
             raise errors.InvalidArgument("missing data fields")
-        number, _ = await self.versions.write(path, lambda: SecretValue.of_fields(data), stamp=stamp_in(data))
+        number, _ = await self.versions.write_fields(path, data, keeps_history=False)
         return SecretsResponse(version=number)
 
     def _ttl_s(self, secret: JSON) -> int:

@@ -4,13 +4,14 @@ Each change is one commit, which fails if the secret has changed since it was re
 check-and-set is correct across all nodes.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors, limits
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import JSON, SecretsResponse
-from aspenfs.access.core.storage import EngineStorage, StorageEntry
+from aspenfs.access.core.storage import EngineStorage, GuardedChanges, StorageEntry
 from aspenfs.features.secrets.core.kv.rows import (
     CONFIG,
     EXPIRIES,
@@ -18,6 +19,8 @@ from aspenfs.features.secrets.core.kv.rows import (
     KvSettings,
     SecretMetadata,
     SecretValue,
+    Source,
+    StoredFields,
     VersionMetadata,
     check_path,
     expiry_row,
@@ -43,6 +46,7 @@ class SecretVersion(NamedTuple):
 
 
 Changes = dict[str, bytes | None]
+Plan = Callable[[], Awaitable[GuardedChanges]]  # returns further changes for each attempt at a commit
 
 
 class VersionStore:
@@ -134,8 +138,40 @@ class VersionStore:
             return SecretVersion(number, version, metadata, None)
         return SecretVersion(number, version, metadata, SecretValue(entry.value[0], entry.value[1:]))
 
+    async def write_fields(
+        self, path: str, data: JSON, cas: int | None = None, *, keeps_history: bool = True
+    ) -> tuple[int, SecretMetadata]:
+        """Writes the fields of a request like `write`. Without `keeps_history`, a rename removes its source
+        permanently.
+        """
+        make = partial(SecretValue.of_fields, data)
+        if not isinstance(data, StoredFields):
+            return await self.write(path, make, cas)
+        also = partial(self._without_source, data.source, keeps_history) if data.source else None
+        number, metadata = await self.write(path, make, cas, data.stamp, also)
+        data.new_stamp = metadata.stamp
+        return number, metadata
+
+    async def _without_source(self, source: Source, keeps_history: bool) -> GuardedChanges:
+        path, stamp = source
+        row = METADATA + check_path(path)
+        if (entry := await self.storage.get(row)) is not None:
+            metadata, now_ns = SecretMetadata.unpacked(entry.value), self.clock.time_ns()
+            newest = metadata.versions.get(metadata.current)
+            if metadata.stamp == stamp and newest is not None and newest.is_readable(now_ns):
+                if not keeps_history:
+                    return _without_secret(path, metadata), {row: entry.revision}
+                newest.deletion_ns = metadata.updated_ns = now_ns
+                return {row: metadata.packed()}, {row: entry.revision}
+        raise errors.Conflict("the secret has changed during its rename")
+
     async def write(
-        self, path: str, make: Callable[[], SecretValue], cas: int | None = None, stamp: int | None = None
+        self,
+        path: str,
+        make: Callable[[], SecretValue],
+        cas: int | None = None,
+        stamp: int | None = None,
+        also: Plan | None = None,
     ) -> tuple[int, SecretMetadata]:
         """Adds a version with the value that `make` returns, and prunes old ones. Returns its number and the
         new metadata.
@@ -165,7 +201,7 @@ class VersionStore:
                 changes |= without_value(path, old, metadata.versions.pop(old))
             return changes
 
-        metadata = await self._change(path, change, create=True)
+        metadata = await self._change(path, change, create=True, also=also)
         assert metadata is not None
         return metadata.current, metadata
 
@@ -191,14 +227,10 @@ class VersionStore:
                 if str(refused) != CAS_MISMATCH:
                     raise
 
-    async def delete(self, path: str, numbers: Sequence[int] = (), stamp: int | None = None) -> None:
-        """Marks versions as deleted (default: the newest); `undelete` brings them back. With `stamp`, a
-        secret that has another one is kept.
-        """
+    async def delete(self, path: str, numbers: Sequence[int] = ()) -> None:
+        """Marks versions as deleted (default: the newest); `undelete` brings them back."""
 
         def change(metadata: SecretMetadata) -> Changes:
-            if stamp not in (None, metadata.stamp):
-                return {}
             now_ns = self.clock.time_ns()
             for number in numbers or [metadata.current]:
                 version = metadata.versions.get(number)
@@ -246,16 +278,14 @@ class VersionStore:
         if await self._change(path, changed, create=create) is None:
             raise errors.NotFound
 
-    async def remove(self, path: str, stamp: int | None = None) -> None:
-        """Permanently deletes a secret with its metadata and all its versions. `stamp` is as for `delete`."""
+    async def remove(self, path: str) -> None:
+        """Permanently deletes a secret with its metadata and all its versions."""
         retry = Retry(path)
         while retry.attempt():
             entry = await self.storage.get(METADATA + check_path(path))
-            if entry is None or stamp not in (None, SecretMetadata.unpacked(entry.value).stamp):
+            if entry is None:
                 return
-            changes: Changes = {METADATA + path: None}
-            for number, version in SecretMetadata.unpacked(entry.value).versions.items():
-                changes |= without_value(path, number, version)
+            changes = _without_secret(path, SecretMetadata.unpacked(entry.value))
             try:
                 await self.storage.commit(changes, {METADATA + path: entry.revision})
                 return
@@ -268,6 +298,7 @@ class VersionStore:
         change: Callable[[SecretMetadata], Mapping[str, bytes | None]],
         *,
         create: bool = False,
+        also: Plan | None = None,
     ) -> SecretMetadata | None:
         """Commits the metadata as `change` modifies it, with the other rows that `change` returns. Retries on
         conflicts.
@@ -286,9 +317,11 @@ class VersionStore:
             others = change(metadata)
             metadata.updated_ns = now_ns
             packed = metadata.packed()
+            more, expected = await also() if also else ({}, {})
             try:
                 revision = await self.storage.commit(
-                    {row: packed, **others}, {row: entry.revision if entry is not None else 0}
+                    {row: packed, **others, **more},
+                    {row: entry.revision if entry is not None else 0, **expected},
                 )
             except errors.Conflict:
                 continue
@@ -319,6 +352,13 @@ class VersionStore:
 
             if await self._change(path, change) is None:
                 await self.storage.commit({row: None})
+
+
+def _without_secret(path: str, metadata: SecretMetadata) -> Changes:
+    changes: Changes = {METADATA + path: None}
+    for number, version in metadata.versions.items():
+        changes |= without_value(path, number, version)
+    return changes
 
 
 def without_value(path: str, number: int, version: VersionMetadata) -> Changes:
