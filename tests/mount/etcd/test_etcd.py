@@ -167,6 +167,16 @@ def test_one_of_many_transactions_finds_a_range_empty(etcd):
         assert sum("succeeded" in one for one in done) == 1
 
 
+def test_only_a_later_nested_transaction_may_delete_what_a_nested_one_puts(etcd):
+    delete = {"request_delete_range": {"key": "brief"}}
+    puts, deletes = ({"request_txn": {"success": [one]}} for one in (put("brief"), delete))
+    for refused in ([deletes, puts], [puts, delete], [put("brief"), deletes]):
+        assert "duplicate key" in etcd("kv/txn", success=refused)["message"]
+    last = etcd("kv/txn", success=[puts, deletes])["responses"][1]["response_txn"]["responses"][0]
+    assert last["response_delete_range"]["deleted"] == "1"
+    assert "kvs" not in etcd("kv/range", key="brief")
+
+
 def test_errors_have_the_codes_and_texts_of_etcd(etcd):
     old, revision = etcd.put("e"), etcd.put("e")
     etcd("kv/compaction", revision=revision)

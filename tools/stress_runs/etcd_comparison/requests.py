@@ -45,10 +45,12 @@ EDGES: Sequence[Request] = (
     ("election/leader", {"name": b"a"}),
 )
 
-# Branches that change a key twice, which etcd allows only with a deletion up to the end. The key b exists.
+# Branches that change a key twice, which etcd allows with a deletion up to the end, or in nested
+# transactions. The key b exists.
 _DELETE = {"request_delete_range": {"key": b"b", "range_end": b"\0"}}
 _PUTS = [{"request_put": {"key": key, "value": b"new"}} for key in (b"a", b"b", b"c")]
-CHANGED_TWICE = ([*_PUTS, _DELETE], [_DELETE, *_PUTS])
+_NESTED = [{"request_txn": {"success": some}} for some in (_PUTS, [{"request_delete_range": {"key": b"b"}}])]
+CHANGED_TWICE = ([*_PUTS, _DELETE], [_DELETE, *_PUTS], _NESTED)
 
 
 class Requests:

@@ -16,6 +16,7 @@ Row = Sequence[Any]
 KEY, VALUE, CREATE, MOD, VERSION, LEASE = 0, 1, 3, 4, 5, 6  # places in a row
 _ABSENT: Final = (b"", b"", 0, 0, 0, 0, 0)
 _SORT_PLACES: Final = (KEY, VERSION, CREATE, MOD, VALUE)  # by SortTarget
+_CHECK_ORDER: Final = ("request_range", "request_delete_range", "request_txn", "request_put")
 # By CompareTarget: the request's field, the place in a row, and the name on the control socket.
 _TARGETS: Final = (
     ("version", VERSION, "version"),
@@ -94,11 +95,12 @@ def _check_parts(request: Any, count_max: int) -> None:
 
 def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]]:
     """Returns the keys that a branch may put and the ranges that it may delete. Raises EtcdError if it may
-    put a key and also put or delete it in another operation.
+    put a key and also put or delete it in another operation. As in etcd, a nested transaction may delete
+    what an earlier nested one puts.
     """
     puts: set[bytes] = set()
     deletes: list[dict[str, Any]] = []
-    for operation in operations:
+    for operation in sorted(operations, key=lambda one: _CHECK_ORDER.index(one.WhichOneof("choice"))):
         new_puts: set[bytes] = set()
         new_deletes = []
         match operation.WhichOneof("choice"):
@@ -111,7 +113,7 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
             case "request_txn":
                 then, else_ = _writes(operation.request_txn.success), _writes(operation.request_txn.failure)
                 new_puts, new_deletes = then[0] | else_[0], then[1] + else_[1]
-        if puts & new_puts or _overlap(puts, new_deletes) or _overlap(new_puts, deletes):
+        if puts & new_puts or _overlap(new_puts, deletes):
             raise invalid("duplicate key given in txn request")
         puts |= new_puts
         deletes += new_deletes
