@@ -80,9 +80,10 @@ def request_by_socket(
     """Sends a request through a method of the control client. Long numbers travel as JSON in both ways."""
     params: dict[str, Any] = {"operation": operation, "path": path, "data": data}
     if numbers := exact_json.long_numbers(data):
-        # A daemon of release 0.3.0 ignores `json`. It rounds the fractions, or refuses for lack of a path.
+        # A daemon of release 0.3.0 ignores `json`. It rounds the fractions, or refuses this operation.
         is_packable = all(isinstance(number, float) for number in numbers)
-        params = (params if is_packable else {}) | {"json": exact_json.dumps(params)}
+        plain = params if is_packable else {"operation": f"{operation} with an integer beyond 64 bits"}
+        params = plain | {"json": exact_json.dumps(params)}
     response: dict[str, Any] = call("secrets.request", **params, accepts_json=True).result
     if isinstance(response.get("data"), str):
         response["data"] = exact_json.loads(response["data"])
