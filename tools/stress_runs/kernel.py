@@ -48,6 +48,7 @@ PACKAGES = [  # as in tools/lib.sh
 ]
 DISK_BYTES = 32 << 30  # a sparse file
 GRACE_S = 30  # after the deadline: for pytest's report, and as long again for the kernel to end
+NICENESS = -15
 TIMED_OUT, KERNEL_FAILED = 124, 125  # as in timeout(1)
 
 # The kernel's first process. The root becomes an overlay, so that programs can write wherever they usually
@@ -190,6 +191,10 @@ def boot(base: Path, memory_mib: int, *, on_terminal: bool) -> subprocess.Popen[
             start_new_session=True,  # it signals its whole process group when it ends
         )
     CLEANUP.callback(kill, kernel)
+    # Linux shares a processor equally among sessions. Each daemon beside this kernel has one, and would get
+    # as much time as a whole cluster inside it.
+    with suppress(OSError):
+        Path(f"/proc/{kernel.pid}/autogroup").write_text(str(NICENESS))
     return kernel
 
 
