@@ -49,6 +49,7 @@ OWN_CLUSTER = "."  # as NAME, means the cluster that the state directory holds
 NAME_DEFAULT = "aspen"  # of a cluster that -o create makes for OWN_CLUSTER
 ADDRESS_S = 60.0  # how long a systemd unit waits for its listen addresses to appear
 FOREGROUND_S = 10.0  # for which a mount with `bg` waits
+FIRST_ANSWER_S = 30.0  # time for a new mount to respond, also on a host that is busy with its boot
 DYING_S = 0.7  # time for a killed daemon to exit, or for its mount to respond
 ABORTED_S = 5.0  # time for it to exit after its FUSE connection was aborted
 LOG_TAIL_LINES = 10
@@ -710,7 +711,7 @@ def _check_mounted(path: str, log: Path) -> None:
     """Verifies the daemon's ready report against the mount table and a probe of the mount. Raises Refused on
     a mismatch.
     """
-    state = mounts.probe(path)
+    state = mounts.probe(path, timeout_s=FIRST_ANSWER_S)
     if state is not mounts.MountState.SERVED:
         raise Refused(
             ExitCode.MOUNT_FAILED, f"{path}: the daemon was ready, but now: {state.value}; see {log}"

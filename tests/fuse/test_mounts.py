@@ -5,12 +5,14 @@ import os
 import signal
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from aspenfs.cli.mount import _check_mounted
 from aspenfs.fuse import mounts
 from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
 from tests.support.waiting import wait_for
@@ -92,6 +94,15 @@ def test_find_mount_sees_through_a_linked_parent_but_not_inside_the_mount(
         assert found.mountpoint == str(mountpoint)
         assert (found.fs_type, found.source) == ("fuse", "toyfs")
         assert mounts.find_mount(mountpoint / "d") is None
+
+
+@on_mount
+def test_a_new_mount_that_is_slow_to_respond_has_not_failed(mountpoint: Path) -> None:
+    with ToyDaemon(mountpoint) as toy:
+        toy.send_signal(signal.SIGSTOP)
+        threading.Timer(mounts.PROBE_S + 0.3, toy.send_signal, [signal.SIGCONT]).start()
+        _check_mounted(str(mountpoint), Path("log"))
+        assert mounts.probe(mountpoint) is mounts.MountState.SERVED
 
 
 @on_mount
