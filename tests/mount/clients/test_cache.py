@@ -69,6 +69,15 @@ def wait_calls(client: ClientHost, work: Callable[[], object], count: int) -> No
     assert wait_for(is_reached, WAIT_S), counts[-20:]
 
 
+def wait_refreshed(client: ClientHost) -> None:
+    changed_s = time.monotonic()
+
+    def is_refreshed() -> bool:
+        return time.monotonic() - (3600 - client.figure("outage_reads_left_seconds")) > changed_s
+
+    assert wait_for(is_refreshed, WAIT_S)
+
+
 def write_all(member: Node, text: str) -> None:
     for path in READ:
         (member.mountpoint / path).write_text(text)
@@ -150,12 +159,7 @@ def test_an_outage_shows_the_newest_state_of_what_was_read(member: Node, client:
     client.sh(script)
     member.sh("cd files/ro; mkdir next; touch next/f next/g; mv d last; mv next d")
     write_all(member, "hunter2")
-    changed_s = time.monotonic()
-
-    def is_refreshed() -> bool:
-        return time.monotonic() - (3600 - client.figure("outage_reads_left_seconds")) > changed_s
-
-    assert wait_for(is_refreshed, WAIT_S)
+    wait_refreshed(client)
     with ThreadPoolExecutor(1) as pool, paused(member):
         unread = pool.submit((client.mountpoint / "files/rw/unread").read_text)
         assert client.sh(script) == "hunter2" * 4 + "f\ng\n30000\n"  # its last open waits for the outage
@@ -189,6 +193,26 @@ def test_an_outage_shows_nothing_that_the_client_has_overwritten(cluster, member
                 assert wait_for(lambda: host.figure("outage_reads_active"), WAIT_S)
                 wait([reading := pool.submit(read)], 2)
         assert reading.result() == "new"
+
+
+@long_only
+@pytest.mark.parametrize("change", ["""printf '{"A": "new"}' > db""", "rm db"], ids=["write", "remove"])
+def test_an_outage_shows_no_field_of_a_secret_that_the_client_has_changed(cluster, member, change) -> None:
+    def views(name: str) -> list[str]:
+        return [f"cat secrets/secret/views/{name}.d/A", f". secrets/.env/secret/views/{name}; printf $A"]
+
+    for name in ("db", "db2"):
+        member.aspen("secrets", "put", f"secret/views/{name}", "A=old")
+    with ThreadPoolExecutor(2) as pool, closing(ClientHost(3, cluster.network)) as host:
+        host.attach(make_export(member, change.split()[0], "secrets/secret/views", "--outage-reads", "1h"))
+        assert host.sh("; ".join(views("db") + views("db2"))) == "old" * 4
+        member.aspen("secrets", "put", "secret/views/db2", "A=two")
+        wait_refreshed(host)
+        host.sh(f"cd secrets/secret/views; {change}")
+        with paused(member):
+            assert host.sh("; ".join(views("db2"))) == "twotwo"
+            wait(reads := [pool.submit(host.sh, view, check=False) for view in views("db")], 2)
+        assert [read.result() for read in reads] == ["new" if "new" in change else ""] * 2
 
 
 @pytest.mark.parametrize("cause", ["revoked", "sealed", "expired", "not allowed"][: sized(1, long=4)])

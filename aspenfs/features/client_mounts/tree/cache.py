@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.export import FILES, SECRETS, SNAPSHOTS, Export
-from aspenfs.features.client_mounts.core.protocol import PATH_ID_BYTES, WireUser
+from aspenfs.features.client_mounts.core.export import ENVIRONMENT, FILES, SECRETS, SNAPSHOTS, Export
+from aspenfs.features.client_mounts.core.protocol import DESCRIPTION_AT, PATH_ID_BYTES, WireUser
 from aspenfs.features.client_mounts.tree.inodes import Listing, RemoteInode
 from aspenfs.limits import KIB, MIB
 from aspenfs.lru import Lru
@@ -111,6 +111,7 @@ class ReadCache:
     def connected(self, export: Export) -> None:
         paths = [path for path in export.reachable if path.tree != SNAPSHOTS]
         self._read_only_paths = {path.id for path in paths if not path.is_writable}
+        self._tops = {path.id: b"/".join(path.names) for path in paths}
         self._allows_stale = export.cached_reads and not self._is_strict
         self._outage_paths = {path.id for path in paths if export.outage_s}
         self.confirm(-math.inf, True)
@@ -134,12 +135,29 @@ class ReadCache:
         for question, answer in self._by_inode.get(directory, {}).items():
             if question.call == "listing" or question.name == name:
                 self._void(answer, None)
+        if directory.table.tree == SECRETS:
+            self._secret_changed(self._path_of(directory, name))
 
     def content_changed(self, inode: RemoteInode) -> None:
         """As `name_changed`, for a write that a program may now expect to read."""
         for question, answer in self._by_inode.get(inode, {}).items():
             if question.call == "open":
                 self._void(answer, None)
+        if inode.table.tree == SECRETS:
+            self._secret_changed(self._path_of(inode))
+
+    def _secret_changed(self, path: bytes) -> None:
+        """Drops the files that are derived from a secret: its fields and its environment file."""
+        views = path + b".d/", b"%b/%b/" % (ENVIRONMENT.partition(b"/")[2], path)
+        for answer in [one for one in self.answers if one.inode.table.tree == SECRETS]:
+            asked = self._path_of(answer.inode, answer.question.name) + b"/"
+            if asked.startswith(views) and answer.question != GETATTR:
+                self._void(answer, None)
+
+    def _path_of(self, secret: RemoteInode, name: bytes = b"") -> bytes:
+        """Returns the path below secrets/ of an inode, or of a name in it."""
+        path = self._tops.get(secret.ticket, secret.ticket[DESCRIPTION_AT:])
+        return path + b"/" + name if name else path
 
     # --- the rules ---
 
