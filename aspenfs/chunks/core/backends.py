@@ -27,8 +27,12 @@ class ObjectTier(Protocol):
         """Whether a file counts as written only when its chunks are in the object store."""
 
     @property
+    def reserve_bytes(self) -> int:
+        """The room that a full cache has for the writes that clients have sent already."""
+
+    @property
     def has_reserve(self) -> bool:
-        """Whether the cache, even if it is full, can take the writes that clients have sent already."""
+        """Whether some of that room is left."""
 
     def must_wait(self) -> bool:
         """Whether `wait_for_room` would wait."""

@@ -14,7 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.chunks.objects.catalog import ObjectCatalog
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.limits import CHUNK_SEGMENT_BYTES, MIB, OBJECT_CHUNKS_MAX
+from aspenfs.limits import CHUNK_SEGMENT_BYTES, FILE_BYTES_MAX, MIB, OBJECT_CHUNKS_MAX
 
 IDLE_S: Final = 0.25
 BUSY_S: Final = 0.05
@@ -56,9 +56,13 @@ class DiskCache:
         return self._chunks.total_bytes > self._ceiling_bytes and bool(self._catalog.target)
 
     @property
+    def reserve_bytes(self) -> int:
+        """Half of the way from `is_full` to `is_overfull`. Without a target the cache has no limit."""
+        return (self.limit_bytes - self._low_bytes) // 4 if self._catalog.target else FILE_BYTES_MAX
+
+    @property
     def has_reserve(self) -> bool:
-        """Whether the cache is less than halfway from `is_full` to `is_overfull`."""
-        return self._chunks.total_bytes <= self._ceiling_bytes + (self.limit_bytes - self._low_bytes) // 4
+        return self._chunks.total_bytes <= self._ceiling_bytes + self.reserve_bytes
 
     @property
     def is_overfull(self) -> bool:

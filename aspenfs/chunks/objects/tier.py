@@ -177,6 +177,10 @@ class BucketTier:
         self._admits_all = True
 
     @property
+    def reserve_bytes(self) -> int:
+        return self.cache.reserve_bytes
+
+    @property
     def has_reserve(self) -> bool:
         return self.cache.has_reserve
 

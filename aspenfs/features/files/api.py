@@ -88,10 +88,10 @@ def has_lost_change(file: OpenFile) -> bool:
     return isinstance(file, OpenInode) and file.gate.find_error(file.ino, file.errors_seen) is not None
 
 
-def allow_reserve(file: OpenFile) -> None:
-    """Lets the writes through a file pass a full cache, as long as that `has_reserve`."""
+def allow_reserve(file: OpenFile, is_allowed: bool) -> None:
+    """Sets whether the next write through a file passes a full cache."""
     if isinstance(file, OpenInode):
-        file.uses_reserve = True
+        file.uses_reserve = is_allowed
 
 
 def written_state(file: OpenFile) -> tuple[int, int] | None:

@@ -127,8 +127,7 @@ def test_a_full_cache_holds_up_only_the_writer_on_a_client_also_through_restarts
     client, block = scene.client, MIB // 16
     scene.proxy.always = silent
     appender = scene.caller(client, "f = open('log', O_WRONLY | O_CREAT | O_APPEND)")
-    # Each statfs is a round trip, since so small a cache has a reserve for only few writes on their way.
-    appender.begin(f"sum(fstatvfs(f) and write(f, urandom({block})) for _ in range({40 * MIB // block}))")
+    appender.begin(f"sum(write(f, urandom({block})) for _ in range({40 * MIB // block}))")
     assert wait_for(lambda: scene.member.figure("objects_cache_waits_total"), WAIT_S)
     for node in (client, scene.member):
         assert client.sh("echo on | tee kv/a > files/a; cat kv/a files/a", timeout_s=20) == "on\non\n"
@@ -137,6 +136,22 @@ def test_a_full_cache_holds_up_only_the_writer_on_a_client_also_through_restarts
     scene.mend()
     assert (appender.result(), appender("close(f)")) == (40 * MIB, "ok")
     assert int(scene.member.sh("stat -c %s files/log")) == 40 * MIB
+
+
+@long_only
+def test_a_full_cache_takes_the_writes_that_are_on_their_way_and_only_those(scene: Scene) -> None:
+    client, member = scene.client, scene.member
+    member.restart("-o", "cache_bytes=16M")
+    scene.proxy.always = silent
+    lines = "f = open(str(getpid()), O_WRONLY | O_CREAT | O_APPEND)", f"data = urandom({8 * MIB})"
+    writers = [scene.caller(client, *lines) for _ in range(8)]
+    for writer in writers:
+        writer.begin("write(f, data)")
+    assert wait_for(lambda: member.figure("objects_cache_waits_total"), WAIT_S)
+    assert client.sh("echo on | tee kv/a > files/a; cat kv/a files/a", timeout_s=20) == "on\non\n"
+    assert member.figure("objects_cache_bytes") < 19 * MIB
+    scene.mend()
+    assert [(writer.result(), writer("close(f)")) for writer in writers] == [(8 * MIB, "ok")] * 8
 
 
 @long_only

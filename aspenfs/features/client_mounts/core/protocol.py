@@ -51,7 +51,7 @@ ABILITIES: Final = (
     "users",  # a call may end in its user; an entry's negative uid or gid is an inverted one of the client
     "confirmations",  # a ping has the client's clock and its closed files; the notice CONFIRMED
     "values",  # O_DRAFT and the calls for whole values
-    "recovery",  # the calls recover, settle, reclaim, reclaimed, commit and wait_for_room; the notice FULL
+    "recovery",  # the calls recover, settle, reclaim, reclaimed, commit and wait_for_room; FULL and SHARE
     "inotify",  # the calls watch, unwatch and writers
     "drafts",  # open, create and fsync return a secret's draft; the calls restore_draft and resize_draft
 )
@@ -79,6 +79,7 @@ class Notice(IntEnum):
     CONFIRMED = 20  # time on the client's clock, whether all is committed, revision of secrets, access times
     SEALED = 21  # the client must drop the secrets that it keeps
     FULL = 22  # the cache of chunks is full, so the client calls `wait_for_room` before it writes more
+    SHARE = 23  # 0, the bytes of writes that the client may have on their way
 
 
 class Watched(IntEnum):

@@ -715,8 +715,8 @@ class ClientCall:
                 opened.target.buffer.refuse(error)
                 raise
         opened.target.appends = appends
-        if self._session.tag:
-            allow_reserve(opened.target)
+        if self._session.tag and opened.path.tree == FILES:
+            allow_reserve(opened.target, self._member.reserve.take(self._session.key, offset, len(data)))
         return await self._change_data(opened, opened.target.write(offset, data, False, True))
 
     async def resize_draft(self, handle: int, size: int) -> None:
@@ -743,8 +743,7 @@ class ClientCall:
 
     async def wait_for_room(self) -> None:
         """Waits for the object store in place of `write_behind`, which would hold up all later calls."""
-        if (objects := self._member.files.tree.volume.chunks.replicas.objects) is not None:
-            await objects.wait_for_room()
+        await self._member.reserve.wait_for_room(self._session.key)
 
     async def load(self, handle: int) -> Value:
         return await _key(self._readable(handle)).load()

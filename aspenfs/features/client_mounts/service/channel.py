@@ -250,9 +250,8 @@ class ClientChannel(PeerChannel):
             outcome = errors.Lost("the member has failed at this call; its log has the cause")
         if written:
             self._marks.end(written)
-            objects = self.session.member.files.tree.volume.chunks.replicas.objects
-            if objects is not None and objects.must_wait():
-                self.notify((Notice.FULL,))
+        if self.session.writes_files and self.session.tag:
+            self.session.member.reserve.report(self.session.key, self.notify)
         if is_change(wire.name, wire.arguments) and not isinstance(outcome, ChangedSteps):
             self._note_outcome(
                 wire, call, errors.OutcomeUnknown() if scope.cancelled_caught else outcome, result
@@ -332,6 +331,8 @@ class ClientChannel(PeerChannel):
                 await self.session.commit(self.session.handles, synced, uploads=not returns)
             if not (returns or self.session.may_reclaim):  # before the client can ask another member
                 await self.session.leave_locks(self.session.handles.values())
+            elif not returns:
+                await self.cache.park_removed()
         await self._say(Goodbye(cause, returns, tuple(self._running), tuple(synced) if syncs else None))
 
     async def _say(self, goodbye: Goodbye) -> None:

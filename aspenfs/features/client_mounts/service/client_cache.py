@@ -16,11 +16,14 @@ from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPSHOTS, ExportPath
 from aspenfs.features.client_mounts.core.protocol import (
     DESCRIPTION_AT,
+    ID_BYTES,
     PATH_ID_BYTES,
+    SESSION_S,
     TREE_SHIFT,
     Notice,
     Reference,
 )
+from aspenfs.features.client_mounts.service import receipts
 from aspenfs.features.client_mounts.service.session import HANDLES_MAX, Session
 from aspenfs.limits import MIB
 from aspenfs.vfs.scopes import Scope
@@ -114,6 +117,8 @@ class ClientCache:
         scope = self._session.scopes[path.tree]
         known = self.keep(present or path, await scope.root(path) if is_root else scope.resolve(description))
         self._notify((Notice.BOUND, known.number, ticket))
+        if path.tree == KV:
+            self.weigh(known.number)
         return known
 
     async def _is_top(self, number: int, path_id: bytes) -> bool:
@@ -174,6 +179,15 @@ class ClientCache:
                 if number not in self._session.open_counts and self._removed_bytes > REMOVED_BYTES_MAX // 2:
                     self._unbind(number)
         return self._removed_bytes <= REMOVED_BYTES_MAX
+
+    async def park_removed(self) -> None:
+        """Gives the open ones tickets for the client's next member. Call it after the last call."""
+        member, opened = self._session.member, filter(None, map(self.known.get, self._session.open_counts))
+        for known in [one for one in opened if one.path.tree == KV and not one.has_left]:
+            row = receipts.PREFIX + member.secrets.core.entropy.random_bytes(ID_BYTES)
+            with suppress(errors.AspenError):  # its client then gets ESTALE
+                if description := await member.kv.park(known.ino, row, int(SESSION_S * 1000)):
+                    self._notify((Notice.TICKET, known.number, self._ticket(known.path, description)))
 
     # --- notices ---
 

@@ -1,6 +1,7 @@
 """Stores the receipts of ended sessions, so that a client learns at any member what became of its calls.
 
     f/a DIGEST    msgpack `Receipt`
+    f/a RANDOM    an unlinked open key with a short lease, while its client changes members (`KvScope.park`)
 
 DIGEST is that of the session's name, which only its client knows. A receipt has nothing of a secret. Older
 releases store these rows without reading them.

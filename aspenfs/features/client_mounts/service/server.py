@@ -34,6 +34,7 @@ from aspenfs.features.client_mounts.core.protocol import (
     Receipt,
     Recovered,
 )
+from aspenfs.features.client_mounts.service.cache_reserve import CacheReserve
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.channel import ClientChannel
 from aspenfs.features.client_mounts.service.confirmations import PERIOD_S, Confirmations
@@ -85,6 +86,7 @@ class ClientServer:
             filesystem.inodes.table("exports.handles"),
             resources.has_network,
             ChangeFeed(resources.store, filesystem.fronts, trees, resources.writers),
+            CacheReserve(scopes[0]),
             self._recover,
         )
         self._records = filesystem.inodes.table("exports.sessions")  # by key: the salt and the revision
@@ -417,6 +419,7 @@ class ClientServer:
     def _ended(self, channel: ClientChannel) -> None:
         key = channel.session.key
         del self._channels[key]
+        self.member.reserve.forget(key)
         self.directories.remove(channel.notify)
         if not self._channels:
             self._access.sessions.discard(self._connected)

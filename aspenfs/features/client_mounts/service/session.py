@@ -16,8 +16,9 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors, limits
 from aspenfs.access.core.router import CallerCredentials
-from aspenfs.features.client_mounts.core.export import SECRETS, ExportPath
+from aspenfs.features.client_mounts.core.export import FILES, SECRETS, ExportPath
 from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, SMALL_SECRET_BYTES, Recovered, ino_of
+from aspenfs.features.client_mounts.service.cache_reserve import CacheReserve
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
@@ -56,6 +57,7 @@ class Member(NamedTuple):
     records: dict[tuple[bytes, int], Any]
     has_locks: bool  # otherwise the member's kernel keeps its locks to itself
     changes: ChangeFeed
+    reserve: CacheReserve
     recover: Callable[["Session", bytes, int, bytes], Awaitable[Recovered]]
 
 
@@ -92,6 +94,7 @@ class Session:
     grant: Grant
     user: ExportUser
     names_users = keeps_drafts = False  # whether its client has these abilities
+    writes_files = False  # whether it has ever had one of files/ open for writing
     scopes: tuple[Scope, ...]
     paths: dict[bytes, tuple[ExportPath, ExportPath]]  # by id: that of a ticket, and the one that has it now
     _secrets: SecretsScope
@@ -238,6 +241,7 @@ class Session:
 
     def _keep(self, handle: int, opened: Opened) -> None:
         self.handles[handle] = opened
+        self.writes_files |= opened.path.tree == FILES and bool(opened.flags & os.O_ACCMODE)
         self.open_counts[opened.number] += 1
 
     def _remove(self, handle: int) -> Opened | None:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
 from aspenfs.features.client_mounts.core.protocol import (
+    CALL_BYTES_MAX,
     CLOSED_MAX,
     CONTENT_BYTES_MAX,
     DATA_BYTES_MAX,
@@ -258,6 +259,7 @@ class RemoteFiles:
         open or release the handles `queued` will be repeated.
         """
         recovers, self.is_clustered = self.link.knows("recovery"), False
+        self.uploads.share_bytes = CALL_BYTES_MAX
         self.closed.clear()
         self.reopens.clear()
         if not (may_reclaim and self.link.knows("drafts")):
@@ -710,11 +712,12 @@ class RemoteFile(OpenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        if self.key[0] == FILES and offset + len(data) >= INLINE_WRITE_BYTES_MAX:  # else it makes no chunk
-            await self._files.room.wait()
-        written = 0
+        makes_chunk, written = self.key[0] == FILES and offset + len(data) >= INLINE_WRITE_BYTES_MAX, 0
         while True:
             await self._files.wait_for_room()
+            if makes_chunk and self._files.room.must_wait:
+                await self._files.room.wait()
+                continue
             is_whole = self.appends or self.key[0] != FILES  # no other host's write may come in between
             piece = data[
                 written : written + (DATA_BYTES_MAX if is_whole else self._files.uploads.piece_bytes)

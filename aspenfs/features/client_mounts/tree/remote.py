@@ -177,6 +177,8 @@ class RemoteExport:
             self.cache.withdraw(SECRETS)
         if kind == Notice.FULL:
             self.files.room.is_lacking = True
+        if kind == Notice.SHARE:
+            self.files.uploads.share_bytes = value
         if kind == Notice.EVERYTHING:
             self.drop_caches()
         if (found := self.tables.get(number >> TREE_SHIFT)) is None:

@@ -17,19 +17,24 @@ class UploadWindow:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s, self._limit_bytes, self._bytes = now_s, _FIRST_BYTES, 0
         self._round_trip_s = float("inf")  # the shortest
+        self.share_bytes = CALL_BYTES_MAX  # of the reserve in the member's cache
         # By order: the end of the call, its bytes, all bytes on their way with it, and its start.
         self._writes: dict[int, tuple[Signal, int, int, float]] = {}
 
     @property
+    def _window_bytes(self) -> int:
+        return max(_BYTES_MIN, min(self._limit_bytes, self.share_bytes))
+
+    @property
     def piece_bytes(self) -> int:
         """The largest write to send. It is a power of two, since the member makes a chunk of each."""
-        return min(DATA_BYTES_MAX, 1 << self._limit_bytes.bit_length() - 1)
+        return min(DATA_BYTES_MAX, 1 << self._window_bytes.bit_length() - 1)
 
     def connected(self, round_trip_s: float) -> None:
         self._round_trip_s, self._limit_bytes = round_trip_s, _FIRST_BYTES
 
     async def wait_for_room(self) -> None:
-        while self._bytes >= self._limit_bytes:
+        while self._bytes >= self._window_bytes:
             await next(iter(self._writes.values()))[0].wait()
 
     def started(self, order: int, size: int, over: Signal) -> None:
@@ -58,10 +63,12 @@ class MemberRoom:
         self._asked: tuple[RemoteCall, Signal] | None = None
         self.is_lacking = self._admits_all = False
 
+    @property
+    def must_wait(self) -> bool:
+        return self.is_lacking and not self._admits_all and self._link.knows("recovery")
+
     async def wait(self) -> None:
         """Raises NoSpace if the object store has made no room in time."""
-        if not self.is_lacking or self._admits_all or not self._link.knows("recovery"):
-            return
         if (asked := self._asked) is None:
             call = RemoteCall("wait_for_room", (), check=self._check, done=self._answered)
             asked = self._asked = call, self._link.event()

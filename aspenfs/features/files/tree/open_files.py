@@ -309,7 +309,7 @@ class OpenInode(ErrorReportingFile):
             unprivileged = self.unprivileged
         objects = files.volume.chunks.replicas.objects
         makes_chunk = offset + len(data) >= INLINE_WRITE_BYTES_MAX
-        if objects is not None and makes_chunk and not (self.uses_reserve and objects.has_reserve):
+        if objects is not None and makes_chunk and not self.uses_reserve:
             await objects.wait_for_room()
         if (self.direct_io or unprivileged) and not mapped:
             await files.before_write(ino, unprivileged, is_member)

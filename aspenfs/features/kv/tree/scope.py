@@ -11,7 +11,7 @@ from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
 from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.types import absent, put
+from aspenfs.state_machine.types import Record, absent, put
 from aspenfs.vfs.fronts import Fronts
 from aspenfs.vfs.scopes import ExportedPath
 from aspenfs.vfs.tree import Attr, Invalidation, Step, Tree
@@ -19,7 +19,8 @@ from aspenfs.vfs.tree import Attr, Invalidation, Step, Tree
 
 class KvScope:
     """A directory of kv/ is described by its prefix, a file by its key and the creation of that key. A
-    provisional file is described by its plan and its owner, so that another member can create the key.
+    provisional file is described by its plan and its owner, so that another member can create the key. An
+    unlinked file has no description, unless it is *parked*: then a row with a short lease has its content.
 
     It is also a `Front` that holds the directories above the exported ones, since the tree finds the
     invalidations of a key by a walk from its root.
@@ -28,6 +29,7 @@ class KvScope:
     def __init__(self, tree: KVTree, fronts: Fronts) -> None:
         self.tree, self._space, self._fronts = tree, tree.space, fronts
         self._prefixes: dict[bytes, bytes] = {}  # by exported path
+        self._unparked: dict[int, tuple[bytes, Record]] = {}  # by inode: its description, and that content
 
     async def root(self, path: ExportedPath) -> int:
         """A prefix without keys counts as an empty directory, unless a key has one of its names."""
@@ -107,7 +109,32 @@ class KvScope:
             plan, attributes = inode.plan, inode.orphan.attributes.items()
             kept = {name: value for name, value in attributes if isinstance(value, int) or name == MAKER}
             return b"p" + bytes(msgpack.packb((plan[1:], kept)))  # its place gives the key
-        return b""
+        description, record = self._unparked.get(ino, (b"", None))
+        return description if isinstance(inode, FileInode) and inode.orphan is record else b""
+
+    async def park(self, ino: int, row: bytes, ttl_ms: int) -> bytes:
+        """Keeps an unlinked file for `ttl_ms` under the new key `row`, so that another member can open it.
+        Returns its description, or nothing for any other inode.
+        """
+        inode, store = self._space.inodes.by_ino.get(ino), self._space.store
+        if not isinstance(inode, FileInode) or inode.key or inode.plan or inode.orphan is None:
+            return b""
+        record, lease = inode.orphan, await store.lease_grant(ttl_ms)
+        await store.txn([], [put(row, record.value, lease, dict(record.attributes))])
+        return b"u" + row
+
+    def _unpark(self, description: bytes) -> int:
+        """Returns the same inode to all open files, until its content changes."""
+        for ino in list(self._unparked):
+            if not (found := self.describe(ino)):
+                del self._unparked[ino]
+            elif found == description:
+                return ino
+        if (record := self._space.store.get(description[1:])) is None:
+            raise errors.Stale("this unlinked key is no longer kept")
+        ino = self._space.inodes.vanished(record).ino
+        self._unparked[ino] = description, record
+        return ino
 
     def resolve(self, description: bytes) -> int:
         if description.startswith(b"d"):
@@ -115,6 +142,8 @@ class KvScope:
         if description.startswith(b"p"):
             fields, attributes = msgpack.unpackb(description[1:])
             return provisional.plan_again(self._space, Plan(b"", *fields), attributes).ino
+        if description.startswith(b"u"):
+            return self._unpark(description)
         key = description[17:]
         if (record := self._space.store.get(key)) is not None:
             is_new = key not in self._space.inodes.files
