@@ -19,6 +19,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.protocol import SESSION_S
 from aspenfs.features.client_mounts.service import credentials_file
+from tests.support.faults.chaos_faults import SmallDisk
 from tests.support.mount import losses, residents
 from tests.support.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
@@ -171,7 +172,7 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
             for name in ("flocked", "ranged")
         },
     }
-    keeps_unlinked = has_session or (tree, column) == ("files", STOP)
+    keeps_unlinked = has_session or column == STOP
     if tree == "files" and not keeps_unlinked:  # the client may be faster than the file's deletion
         keeps_unlinked = found["unlinked"] == "old ok"
     assert found == {
@@ -348,6 +349,38 @@ def test_pages_that_a_member_has_lost_are_written_again_when_it_admits_the_clien
         open_secrets(scene.cluster)
     assert caller("get(f)", "pread(f, 999, 0).count(b'new')") == "newnewne 30"
     assert scene.is_locked("files/b")
+
+
+@long_only
+@pytest.mark.parametrize("loses_power", [False, True], ids=["crash", "power"])
+def test_the_only_member_loses_no_change_that_has_returned(loses_power: bool) -> None:
+    changes = {
+        "put(f)": "cat files/a",
+        "put(g) or close(g)": "cat files/b",
+        "put(open('files/c', O_WRONLY | O_CREAT))": "cat files/c",
+        "mkdir('files/d/new')": "ls files/d",
+        "put(key)": "cat kv/a",
+        "put(h := open('kv/b', O_WRONLY | O_CREAT | O_TRUNC)) or close(h)": "cat kv/b",
+        "put(h := open('secrets/secret/s', O_WRONLY | O_CREAT)) or close(h)": "cat secrets/secret/s",
+    }
+    with Cluster(1, network=usable_network(4)) as cluster, contextlib.ExitStack() as stack:
+        disk, found = SmallDisk(member := cluster[1]), {}
+        scene = Scene(cluster.start(), stack).attach()
+        caller = scene.caller(scene.host).prepare("f, g, key = map(new, ['files/a', 'files/b', 'kv/a'])")
+        caller.prepare("mkdir('files/d')", "fsync(f)")
+        for change, shown in changes.items():
+            cluster.extend()
+            scene.host.extend()
+            with losses.reconnecting(scene.host):
+                caller.prepare(change, "fstatvfs(f)")  # its answer follows that to a write
+                if loses_power:
+                    disk.lose_power(member)
+                    member.start()
+                else:
+                    member.crash()
+                open_secrets(cluster)
+            found[change] = caller("fsync(f)"), member.sh(shown, check=False).strip()
+        assert found == dict.fromkeys(changes, ("ok", "new"))
 
 
 @long_only

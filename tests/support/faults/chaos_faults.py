@@ -5,6 +5,7 @@ faults, and which comes when. Not here: the load, what must hold afterwards (`ch
 """
 
 import contextlib
+import fcntl
 import os
 import random
 import subprocess
@@ -21,6 +22,7 @@ from tests.support.waiting import wait_for
 # chunk (docs/dev/design/chunks.md), so under these faults the load leaves some 1 MiB/s of garbage.
 DISK_BYTES: Final = 8 << 30
 _SLOW_ON_S, _SLOW_OFF_S = 0.08, 0.15
+_EXT4_IOC_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, (2).to_bytes(4, "little")
 
 
 class SmallDisk:
@@ -57,6 +59,19 @@ class SmallDisk:
 
     def empty(self) -> None:
         self._filler.unlink(missing_ok=True)
+
+    def lose_power(self, node: Node) -> None:
+        """Kills the node, and drops all that it has not synced."""
+        node.pause()
+        directory = os.open(self._path, os.O_RDONLY)
+        fcntl.ioctl(directory, _EXT4_IOC_SHUTDOWN, _NO_LOG_FLUSH)
+        os.close(directory)
+        node.kill()
+        self.release()
+        # Another mount namespace may still hold the dead file system, and mount(8) would reuse its device.
+        subprocess.run(["cp", self._image, copy := self._image.with_suffix(".new")], check=True, timeout=60)
+        copy.replace(self._image)
+        subprocess.run(["mount", "-o", "loop", str(self._image), str(self._path)], check=True, timeout=30)
 
     def release(self) -> None:
         # A sync that the killed daemon left with the kernel may hold a file for a moment.

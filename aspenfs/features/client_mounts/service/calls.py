@@ -285,12 +285,17 @@ class ClientCall:
             self._cache.weigh(KV << protocol.TREE_SHIFT | ino)
 
     async def _commit(self) -> None:
-        """Waits for the commit that a member with `nowsync` has not waited for. A client is not told of its
-        member's later losses.
+        """Waits for the commit that a lone member, or one with `nowsync`, has not waited for. A client's
+        programs outlive their member, and are not told of its later losses.
         """
         files = self._member.files.tree
-        if files.volume.delegations.nowsync and not files.store.alone:
+        if files.volume.delegations.nowsync or files.store.alone:
             await files.gate.sync()
+
+    async def _commit_alone(self) -> None:
+        """Waits for the disk of a lone member, after a change that a cluster would have committed by now."""
+        if (store := self._member.files.tree.store).alone:
+            await store.committed()
 
     async def _made(self, parent: Known, attr: Attr) -> None:
         self._give(parent, attr)
@@ -612,11 +617,14 @@ class ClientCall:
         elif is_changed and self._session.tag and known.path.tree == FILES:
             try:  # a client can replay its writes, but not a creation or truncation before them
                 await self._member.files.tree.volume.delegations.wait_committed(known.ino)
+                await self._commit_alone()
                 if has_lost_change(target):
                     raise errors.Lost("the file was not created or truncated")
             except errors.AspenError:
                 await self._session.release(handle, stores=False)
                 raise
+        elif is_changed and known.path.tree == KV and not flags & O_DRAFT:
+            await self._commit_alone()
 
     async def reopen(self, reference: Reference, handle: int, flags: int) -> tuple[int, bytes] | None:
         """Goes on with a file that was opened in an earlier connection, which may have been to another
@@ -694,9 +702,12 @@ class ClientCall:
 
     async def _change_data(self, opened: Opened, change: Awaitable[T]) -> T:
         try:
-            return await change
+            result = await change
         finally:
             self._announce(opened.path.tree, opened.ino, data=True)
+        if opened.path.tree == KV:
+            await self._commit_alone()
+        return result
 
     async def read(self, handle: int, offset: int, size: int) -> bytes:
         opened = self._readable(handle)

@@ -74,7 +74,6 @@ class RemoteFiles:
         self.moved: dict[int, None] = table("client.moved")  # the handles that a recovery has yet to restore
         self.reopens: list[RemoteCall] = []  # of this connection, until its recovery has checked them
         self.lock_waits: set[RemoteCall] = set()  # without an answer, even if they were interrupted
-        self.is_clustered = False  # then the member has committed a creation or truncation by its answer
         self.kept: dict[RemoteInode, KeptWrites] = {}
         self.kept_bytes, self.uploads = 0, UploadWindow(link.now_s)
         self.room = MemberRoom(link, self.check_recovery)
@@ -258,7 +257,7 @@ class RemoteFiles:
         """Opens all files at a new connection's member, which still has the handles `kept`. The calls that
         open or release the handles `queued` will be repeated.
         """
-        recovers, self.is_clustered = self.link.knows("recovery"), False
+        recovers = self.link.knows("recovery")
         self.uploads.share_bytes = CALL_BYTES_MAX
         self.closed.clear()
         self.reopens.clear()
@@ -683,7 +682,7 @@ class RemoteFile(OpenFile):
     def opened_changed(self, order: int) -> None:
         """Records that the call which opened the file has created or truncated it."""
         self.changed_by = self.accepted_by = self.unkept_by = order
-        if self._files.is_clustered and self.key[0] == FILES:
+        if self._link.knows("recovery") and self.key[0] == FILES:  # its answer has waited for the commit
             self.synced_by = order
         else:
             self._await_commit()

@@ -57,10 +57,9 @@ class Recovery:
                 raise error
         found = Recovered(*first.result[: len(Recovered._fields)])
         files.uploads.connected(link.now_s() - began_s)
-        files.is_clustered = found.is_clustered
         if found.receipt is not None:
             self._read(Receipt(*found.receipt[: len(Receipt._fields)]))
-        missing = await self._find_missing()
+        missing = await self._find_missing(has_waited=bool(former[1]) or found.is_clustered)
         has_all_locks = await self._reclaim(missing, are_untagged=not former[1])
         if former[1] not in (b"", found.name):
             await self._ask({0: RemoteCall("reclaimed", ())})
@@ -165,15 +164,17 @@ class Recovery:
         file = self._files.by_number.get(changed_handle(call.name, call.arguments))
         return None if file is None else file.inode
 
-    async def _find_missing(self) -> dict[RemoteInode, list[RemoteCall] | None]:
-        """Returns the writes that each file lacks for which no member has vouched; None if it is unknown."""
+    async def _find_missing(self, *, has_waited: bool) -> dict[RemoteInode, list[RemoteCall] | None]:
+        """Returns the writes that each file lacks for which no member has vouched; None if it is unknown.
+        `has_waited` is False after a session with release 0.3.0, whose lone member answers before its sync.
+        """
         files = self._files
         unsure = {self._inode_of(call) for call in self._in_doubt() if call.name in WRITES}
         for file in files.by_number.values():
             if file.number in files.moved and file.is_unsynced:
                 if file.key[0] == FILES:
                     unsure.add(file.inode)
-                elif file.key[0] == KV and files.is_clustered:  # its answers have waited for the commit
+                elif file.key[0] == KV and has_waited:  # its answers have waited for the commit
                     file.note_synced(file.accepted_by)
                 elif file.key[0] != SECRETS:
                     file.lose_changes()
