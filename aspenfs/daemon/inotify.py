@@ -43,6 +43,8 @@ _IDLE_S: Final = 1.0  # at least, between searches without changes; they find wa
 # The rest after a search, in multiples of its CPU time: with watches, without any, and without changes.
 _REST_WATCHED, _REST_UNWATCHED, _REST_IDLE = 5, 100, 500
 _REST_SAVED_S: Final = 5.0  # of earlier rest that counts, so that a few changes in a row do not wait
+_SEARCHES_SAVED: Final = 4  # likewise, where searches are so costly that their rests take longer
+_WATCHED_S: Final = 60.0  # for which an ended watch counts: a loop around inotifywait(1) soon sets the next
 _CLIENT_NAME_S: Final = 5.0  # for which a change of a name counts as that of the client that has named it
 _WRITERS_S: Final = 0.05  # at least, between two questions about a file that is still open
 _CLOSES_MAX: Final = 32  # files in one such question
@@ -66,7 +68,8 @@ class Inotify:
         self._client_names: dict[Place, float] = {}
         self._client_edits: dict[Tree, set[tuple[int, bool]]] = {}
         self._has_gap = self._is_watched = is_successor
-        self._rested_s = 0.0  # when the searches so far have had their rest
+        self._rested_s = float("-inf")  # when the searches so far have had their rest
+        self._watched_until_s = float("-inf")
         self._changed, self._failure = trio.Event(), ""
         self._searched_s = time.monotonic()
         # A client does not hear of all changes, so it searches as if there were some.
@@ -168,6 +171,8 @@ class Inotify:
     async def _rest(self, echo: Echo, cost_s: float) -> None:
         """Raises the CLOSE_WRITEs that become due, and returns when the next round is."""
         began_s = trio.current_time()
+        if self._is_watched:
+            self._watched_until_s = began_s + _WATCHED_S
         while True:
             self._writers.tick()
             for watches in self._trees:
@@ -175,12 +180,13 @@ class Inotify:
             last_s = max((at_s for one in self._trees for at_s in one.unclosed.values()), default=0)
             with trio.move_on_after(min(_IDLE_S, _WRITERS_S + (time.monotonic() - last_s) / 10)):
                 await self._changed.wait()
-            if self._changed.is_set() or trio.current_time() > began_s + max(
-                _IDLE_S, cost_s * self._rest_idle
-            ):
+            if self._changed.is_set():
                 break
-        rest_s = cost_s * (_REST_WATCHED if self._is_watched else _REST_UNWATCHED)
-        self._rested_s = max(self._rested_s, began_s - _REST_SAVED_S) + rest_s
+            if trio.current_time() > began_s + max(_IDLE_S, cost_s * self._rest_idle):
+                return  # this search has had its rest, and must not use up what is saved for a change
+        rest_s = cost_s * (_REST_WATCHED if began_s < self._watched_until_s else _REST_UNWATCHED)
+        saved_s = max(_REST_SAVED_S, _SEARCHES_SAVED * cost_s * _REST_UNWATCHED)
+        self._rested_s = max(self._rested_s, began_s - saved_s) + rest_s
         await trio.sleep(max(_GATHER_S, self._rested_s - trio.current_time()))
 
     async def _wait_invalidated(self) -> None:

@@ -242,6 +242,7 @@ class RemoteExport:
         if secrets_revision != self._secrets_revision and SECRETS in self.tables:
             for secret in self.tables[SECRETS][1].by_ino.values():
                 secret.supersede()
+            self.noticed(Notice.INODE, SECRETS << TREE_SHIFT)  # secrets have no notices of their own
         self._secrets_revision = secrets_revision
         for number, (time_ns, ctime_ns) in times:
             inode = self.tables[FILES][1].by_number.get(number)
