@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar
 from aspenfs import errors
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs import acl
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.fronts import Front
@@ -345,7 +346,7 @@ class FileSystem:
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
         finally:
-            self._announce_inode(inode, wanted.size is not None)
+            self._announce_inode(inode, wanted.size is not None, permissions=wanted.changes_permissions)
 
     async def readlink(self, inode: int, caller: Caller | None = None) -> bytes:
         tree, ino = self.inodes.locate(inode)
@@ -452,13 +453,13 @@ class FileSystem:
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
         await retry_refusal(self.coherence, partial(tree.setxattr, ino, name, value, caller))
-        self._announce_inode(inode, False)
+        self._announce_inode(inode, False, permissions=name == acl.ACCESS)
 
     async def removexattr(self, inode: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
         await retry_refusal(self.coherence, partial(tree.removexattr, ino, name, caller))
-        self._announce_inode(inode, False)
+        self._announce_inode(inode, False, permissions=name == acl.ACCESS)
 
     # --- handles ---
 
@@ -774,10 +775,10 @@ class FileSystem:
         self.fronts.changed(tree, invalidation, by)
         self.fronts.invalidate(tree, invalidation, by)
 
-    def _announce_inode(self, inode: int, data: bool) -> None:
+    def _announce_inode(self, inode: int, data: bool, *, permissions: bool = False) -> None:
         if self.fronts.holders:
             tree, ino = self.inodes.locate(inode)
-            self.announce(tree, Invalidation(ino, data), None)
+            self.announce(tree, Invalidation(ino, data, permissions=permissions), None)
 
     def announce_write(self, fh: int) -> None:
         """Announces that the kernel has changed the bytes of an open file, or has tried to."""

@@ -52,6 +52,9 @@ _ANY_INODE: Final = 0
 # While a request runs on a remote tree: the cached names through which its call may have come, with the
 # kernel's inode numbers. The member checks them together with the request, which saves a round trip.
 CACHED_PATH: Final[ContextVar[Sequence[Step]]] = ContextVar("cached_path", default=())
+# Likewise the count of `permission_notices` by which its permissions were checked, or None if they are
+# current. The member refuses the request if it has sent more by the end of its barrier.
+CHECKED_NOTICES: Final[ContextVar[int | None]] = ContextVar("checked_notices", default=None)
 
 
 @dataclass(slots=True)
@@ -106,6 +109,7 @@ class PathTracker:
         # Thread -> tick of its ESTALE, until the repeated call ends. A successor must not refuse that again.
         self._refused: dict[int, int] = inodes.table("paths.refused")
         self._changes = self._ticks = self._period_began = self._inherited_until = 0
+        self.permission_notices = 0  # on a client: the changes of permissions that its member has reported
 
     def covers(self, tree: Tree) -> bool:
         """Whether this tree's names are tracked now: it opts in, and the node is in a cluster."""
@@ -363,11 +367,12 @@ class PathTracker:
         moved = [(*name, child) for name in names if (child := self.entry_of(name))] if moves else []
         if state is not None and state.target and state.target.isdisjoint(self._target(inode, names)):
             state.refused_at = None
+        notices = self.permission_notices if caller.uid else None
         while True:
             outdated = await self._outdated_steps(reached, state, inode, moved, only_reads=only_reads)
             if _UNKNOWN in self._outdated and not self._has_whole_paths(tree, reached):
                 outdated.append(_UNKNOWN)
-            if (self._new_permissions or removes) and caller.uid and not tree.is_remote:
+            if caller.uid and (self._new_permissions or (removes and not tree.is_remote)):
                 await self._check_permissions(caller, state, inode, access, names, removes=removes)
             try:
                 if outdated and not self._is_renewed(state, outdated, names):
@@ -375,9 +380,9 @@ class PathTracker:
                 if not tree.is_remote:
                     return await operation()
                 symlinks = state.symlinks if state else ()
-                return await self.with_cached_path([*reached, *symlinks], operation, moved)
+                return await self.with_cached_path([*reached, *symlinks], operation, moved, notices)
             except PathChanged:
-                continue  # those names are outdated now, and no longer cached
+                notices = None  # the changes from before this call are recorded now, also those of names
             except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
                 self.note_refused(caller)
                 raise
@@ -453,14 +458,18 @@ class PathTracker:
         return frozenset(found)
 
     async def with_cached_path(
-        self, reached: Sequence[int], operation: Callable[[], Awaitable[Result]], more: Sequence[Step] = ()
+        self,
+        reached: Sequence[int],
+        operation: Callable[[], Awaitable[Result]],
+        more: Sequence[Step] = (),
+        notices: int | None = None,
     ) -> Result:
         """Runs a request of a remote tree with `CACHED_PATH` set to the names above these inodes. Records the
-        names that the member has found changed, and raises PathChanged then.
+        names that the member has found changed, and raises PathChanged then. See also `CHECKED_NOTICES`.
         """
         steps = (*self._steps(reached), *more)
         cached = [step for step in steps if self.is_cached(step[:2]) and self.entry_of(step[:2]) == step[2]]
-        token = CACHED_PATH.set(cached)
+        token, checked = CACHED_PATH.set(cached), CHECKED_NOTICES.set(notices)
         try:
             return await operation()
         except PathChanged as found:
@@ -469,6 +478,7 @@ class PathTracker:
             raise
         finally:
             CACHED_PATH.reset(token)
+            CHECKED_NOTICES.reset(checked)
 
     async def check_absent(self, name: Name, caller: Caller) -> None:
         """Checks a failed LOOKUP. Raises Stale if the walk may have come through an outdated name, and the

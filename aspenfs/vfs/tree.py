@@ -51,6 +51,10 @@ class SetAttr(NamedTuple):
     mtime_ns: int | None = None
     ctime_ns: int | None = None
 
+    @property
+    def changes_permissions(self) -> bool:
+        return (self.mode, self.uid, self.gid) != (None, None, None)
+
 
 Step = tuple[int, bytes, int]  # of a path: a directory, a name in it, and the inode that this led to
 

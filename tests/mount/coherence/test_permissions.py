@@ -65,16 +65,16 @@ def opened(start, path, flags=os.O_RDONLY):
 @long_only
 @pytest.mark.parametrize("tree", ["files", "kv"])
 @pytest.mark.parametrize(
-    ("changer", "user"), [(1, 2), (3, 2), (1, 3)], ids=["members", "by-client", "on-client"]
+    ("changer", "user"),
+    [(1, 2), (3, 2), (1, 3), (2, 3)],
+    ids=["members", "by-client", "on-client", "on-own-client"],
 )
 def test_an_open_right_after_a_change_of_permissions_is_denied(fleet, tree, changer, user):
     fleet.extend()
     wrong = Counter()
     for case, (closed, close, path, flags) in CASES.items():
-        if "ACL" in case and (tree, changer) != ("files", 1):
+        if "ACL" in case and (tree == "kv" or changer == 3):
             continue
-        if user == 3 and case.startswith(("above", "chmod", "read-only")):
-            continue  # as in NFS, a member checks no path for its client, and no mode binds an owner
         for number in range(ROUNDS):
             top = f"{tree}/{changer}-{user}-{case}-{number}"
             prepare(fleet[changer].mountpoint / top)
@@ -89,10 +89,11 @@ def test_an_open_right_after_a_change_of_permissions_is_denied(fleet, tree, chan
 
 @long_only
 @pytest.mark.parametrize("tree", ["files", "kv"])
-def test_modes_that_keep_changing_give_no_estale_and_spare_a_user_who_is_already_inside(fleet, tree):
+@pytest.mark.parametrize("user", [2, 3], ids=["member", "client"])
+def test_modes_that_keep_changing_give_no_estale_and_spare_a_user_who_is_already_inside(fleet, tree, user):
     fleet.extend()
-    prepare(top := fleet[1].mountpoint / tree / "busy")
-    outside, inside = (os.open(fleet[2].mountpoint / tree / one, os.O_PATH) for one in ("busy", "busy/d"))
+    prepare(top := fleet[1].mountpoint / tree / f"busy-{user}")
+    outside, inside = (os.open(fleet[user].mountpoint / tree / top.name / one, os.O_PATH) for one in ".d")
 
     def change():
         for mode in (0o700, 0o755) * 200:

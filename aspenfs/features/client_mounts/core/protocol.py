@@ -48,7 +48,7 @@ _CHAIN_MAX: Final = 8  # certificates of a login
 # What this release knows beyond 0.3.0. Each side names its own, and uses only those that the other has named.
 ABILITIES: Final = (
     "paths",  # the ticket of an exported path outweighs the number beside it; the notice MOVED
-    "users",  # a call may end in its user; an entry's negative uid or gid is an inverted one of the client
+    "users",  # `user` and `notices` in a call; PERMISSIONS; a negative uid or gid is the client's, inverted
     "confirmations",  # a ping has the client's clock and its closed files; the notice CONFIRMED
     "values",  # O_DRAFT and the calls for whole values
     "recovery",  # the calls recover, settle, reclaim, reclaimed, commit and wait_for_room; FULL and SHARE
@@ -80,6 +80,7 @@ class Notice(IntEnum):
     SEALED = 21  # the client must drop the secrets that it keeps
     FULL = 22  # the cache of chunks is full, so the client calls `wait_for_room` before it writes more
     SHARE = 23  # 0, the bytes of writes that the client may have on their way
+    PERMISSIONS = 24  # number of an inode with a new mode, owner or ACL; the count of these notices
 
 
 class Watched(IntEnum):
@@ -310,13 +311,16 @@ LOCK_WAIT: Final = "wait_for_lock"
 
 
 class WireCall(NamedTuple):
-    """A REQUEST frame. `path` has the cached names through which the system call may have come."""
+    """A REQUEST frame. `path` has the cached names through which the system call may have come. With
+    `notices`, the call runs only if that is still the count of the notices PERMISSIONS.
+    """
 
     number: int
     name: str
     arguments: tuple[Any, ...]
     path: tuple[WireStep, ...]
     user: WireUser | None = None
+    notices: int | None = None
 
 
 def check_call(value: Any) -> WireCall:
@@ -328,6 +332,8 @@ def check_call(value: Any) -> WireCall:
         raise errors.ProtocolError("a call that this member does not know")
     if not _CALLS[call.name](call.arguments) or not _PATH(call.path) or not _USER(call.user):
         raise errors.ProtocolError(f"the call {call.name} has invalid arguments")
+    if not (call.notices is None or _U63(call.notices)):
+        raise errors.ProtocolError(f"the call {call.name} has an invalid count of notices")
     if (call.path or call.user) and call.name == LOCK_WAIT:  # it counts against no bound of bytes
         raise errors.ProtocolError("a wait for a lock has no path")
     return call

@@ -74,7 +74,9 @@ _CURSORS_MAX: Final = 64  # listings of one connection that are read page by pag
 
 
 class ChangedSteps(errors.Stale):
-    """The call was not run, because the steps of its path with these `indexes` have changed."""
+    """The call was not run, because the steps of its path with these `indexes` have changed. Without any,
+    it has crossed a notice of new permissions.
+    """
 
     def __init__(self, indexes: list[int]) -> None:
         super().__init__("the path has changed")
@@ -233,7 +235,7 @@ class ClientCall:
         """Waits for a barrier for the call's path. Raises ChangedSteps if a name in it has changed, or is not
         known to this connection (docs/dev/design/coherence.md, "Calls by path").
         """
-        known, path = self._cache.known, self._call.path
+        known, path, notices = self._cache.known, self._call.path, self._call.notices
         steps: list[Step] = reached.scope.steps(reached.path)
         is_narrow = reached.path.tree == FILES
         for parent, name, child in path:
@@ -242,7 +244,7 @@ class ClientCall:
             elif parent in known and child in known:
                 steps.append((known[parent].ino, name, known[child].ino))
         if is_narrow:
-            await self._member.files.tree.before_path(steps, ())
+            await self._member.files.tree.before_path(steps, () if notices is None else (reached.ino,))
         else:
             await self._coherence.barrier()
         changed, inside, work = list[int](), set[int](), 0
@@ -255,7 +257,7 @@ class ClientCall:
                 inside.add(child)
             else:
                 changed.append(index)
-        if changed:
+        if changed or notices not in (None, self._cache.permission_notices):
             raise ChangedSteps(changed[::-1])
 
     async def _holds(self, parent: int, name: bytes, child: int, inside: set[int]) -> bool:
@@ -348,7 +350,7 @@ class ClientCall:
         directory = await self._find(reference)
         tree, ino = directory.scope.tree, directory.ino
         if cursor is None:
-            if self._call.path:
+            if self._call.path or self._call.notices is not None:
                 await self._check_path(directory)
             await self._coherence.before_listing(tree, ino)
         attr = await self._directory(directory, READ)
@@ -412,7 +414,7 @@ class ClientCall:
     async def setattr(self, reference: Reference, fields: tuple[int | None, ...]) -> None:
         known, wanted = await self._find(reference, changes=True), SetAttr(*fields)
         tree, ino = known.scope.tree, known.ino
-        if self._call.path:
+        if self._call.path or self._call.notices is not None:
             await self._check_path(known)
 
         async def change() -> Attr:
@@ -431,7 +433,7 @@ class ClientCall:
         try:
             self._give(known, await retry_refusal(self._coherence, change))
         finally:
-            permissions = (wanted.mode, wanted.uid, wanted.gid) != (None, None, None)
+            permissions = wanted.changes_permissions
             self._announce(known.path.tree, ino, data=wanted.size is not None, permissions=permissions)
         await self._commit()
 

@@ -65,7 +65,7 @@ class ClientCache:
         # answer fills the client's cache, so it needs no second notice before that.
         self._invalidated: dict[int, bool] = {}
         self._removed: dict[int, int] = {}  # the sizes of removed keys by number, the oldest first
-        self._removed_bytes = 0
+        self._removed_bytes = self.permission_notices = 0
         for opened in session.handles.values():
             if opened.path.tree == KV:
                 self.weigh(self.keep(opened.path, opened.ino).number)
@@ -203,10 +203,12 @@ class ClientCache:
             self._notify((Notice.INODE, known.number, data))
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
-        ino, data, parent, name, child, _ = invalidation
+        ino, data, parent, name, child, permissions = invalidation
         base = self._bases[tree]
         if ino is not None:
             self.changed(self.known[base | ino], data)
+            if permissions:
+                self._permissions_changed(base | ino)
             if base == KV << TREE_SHIFT:
                 self.weigh(base | ino)
         elif parent is not None:
@@ -224,6 +226,12 @@ class ClientCache:
 
     def invalidate_all(self) -> None:
         self._notify((Notice.EVERYTHING,))
+        self._permissions_changed(0)
+
+    def _permissions_changed(self, number: int) -> None:
+        if self._session.names_users:
+            self.permission_notices += 1
+            self._notify((Notice.PERMISSIONS, number, self.permission_notices))
 
     def inode_changed(self, tree: Tree, ino: int) -> None:
         known = self.known[self._bases[tree] | ino]

@@ -299,7 +299,8 @@ class MemberLink:
                 (above if isinstance(above, int) else above.number, name, below.number)
                 for above, name, below in call.path
             ]
-            user = (call.user,) if call.user and self.knows("users") else ()
+            has_user = (call.user or call.notices is not None) and self.knows("users")
+            user = (call.user, call.notices) if has_user else ()
             payload = self._pack((call.order, call.name, call.arguments, path, *user))
             if call.name == LOCK_WAIT:
                 self._lock_waits += 1
@@ -358,7 +359,7 @@ class MemberLink:
                 pending.call.result = body[0]
                 listener.accept(pending.call, body[1])
             else:
-                error, pending.call.changed_steps = decode_error(body), body.get("steps", ())
+                error, pending.call.changed_steps = decode_error(body), body.get("steps")
             del self._sent[number]
             self._weight -= pending.weight
             self._lock_waits -= pending.call.name == LOCK_WAIT

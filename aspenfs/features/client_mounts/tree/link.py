@@ -36,7 +36,8 @@ class RemoteCall:
     result: Any = None
     entries: Sequence[tuple[RemoteInode, Any]] = ()  # each with the attributes that came with the answer
     error: errors.AspenError | None = None
-    changed_steps: Sequence[int] = ()  # of `path`, if that is why it has failed
+    changed_steps: Sequence[int] | None = None  # of `path`, if that or `notices` is why it has failed
+    notices: int | None = None  # as in `protocol.WireCall`
     is_in_doubt: bool = False
     truncates_at: int | None = None  # of a truncation: a ctime that its file had before, or 0 if unknown
     user: WireUser | None = field(default_factory=CALLING_USER.get)

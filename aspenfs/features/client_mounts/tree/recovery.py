@@ -281,4 +281,4 @@ def _fetch_result(call: RemoteCall, ticket: bytes) -> None:
         arguments = handle, flags if flags & O_DRAFT else flags & ~os.O_TRUNC, False
     call.name, call.arguments = "open" if arguments else "getattr", ((0, ticket), *arguments)
     call.path, call.check, call.is_in_doubt, call.is_repeatable = (), None, False, True
-    call.truncates_at = None
+    call.truncates_at = call.notices = None

@@ -27,7 +27,7 @@ from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 from aspenfs.vfs.coherence import STRICT
 from aspenfs.vfs.filesystem import FileSystem
-from aspenfs.vfs.path_tracker import CACHED_PATH
+from aspenfs.vfs.path_tracker import CACHED_PATH, CHECKED_NOTICES
 from aspenfs.vfs.tree import Attr, Invalidation, PathChanged, Tree, Usage
 
 UNUSED_S: Final = 1.0  # after which an inode that the kernel has not taken is dropped
@@ -82,7 +82,7 @@ class RemoteExport:
 
     async def call_by_path(self, name: str, *arguments: Any, **settings: Any) -> RemoteCall:
         """Runs a call with the names through which its system call may have come. Raises PathChanged if the
-        member has found one of them changed.
+        member has found one of them changed, or has reported new permissions meanwhile.
         """
         names, path = list[tuple[int, bytes]](), list[RemoteStep]()
         for parent, part, child in CACHED_PATH.get()[:ITEMS_MAX]:
@@ -90,10 +90,13 @@ class RemoteExport:
                 names.append((parent, part))
                 path.append(step)
         call = RemoteCall(name, arguments, path, **settings)
+        if name != "lookup" and (notices := CHECKED_NOTICES.get()) is not None:
+            call.notices = notices
+            CHECKED_NOTICES.set(None)  # a later call must not make the request begin again
         try:
             return await self.link.run_call(call)
         except errors.Stale:
-            if call.changed_steps:
+            if call.changed_steps is not None:
                 raise PathChanged([names[index] for index in call.changed_steps]) from None
             raise
 
@@ -179,7 +182,10 @@ class RemoteExport:
             self.files.room.is_lacking = True
         if kind == Notice.SHARE:
             self.files.uploads.share_bytes = value
+        if kind == Notice.PERMISSIONS:
+            self.filesystem.paths.permission_notices = value
         if kind == Notice.EVERYTHING:
+            self.filesystem.paths.all_permissions_changed()
             self.drop_caches()
         if (found := self.tables.get(number >> TREE_SHIFT)) is None:
             return
@@ -199,6 +205,8 @@ class RemoteExport:
             self._bind_top(tree, inode, number if kind == Notice.BOUND else 0)
         elif kind == Notice.INODE:
             self._invalidate(tree, inode, data=value)
+        elif kind == Notice.PERMISSIONS:
+            self.filesystem.invalidate(tree, Invalidation(inode.ino, permissions=True))
         elif kind == Notice.NAME:
             self.name_changed(inode, value)
             self.filesystem.invalidate(tree, Invalidation(parent=inode.ino, name=value))
@@ -302,6 +310,7 @@ class RemoteExport:
         self.drop_caches()
         self._spare_fixed_names()
         self.filesystem.paths.all_changed()
+        self.filesystem.paths.permission_notices = 0
         self.files.resume(kept, queued, may_reclaim=may_reclaim)
         self.noticed(None, 0)
 
