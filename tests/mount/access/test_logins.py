@@ -110,6 +110,16 @@ def test_a_client_spends_one_use_of_its_token_for_each_value(server, host):
     assert wait_for(lambda: accessor not in tokens(server, "approle"), WAIT_S)
 
 
+def test_calls_wait_for_the_next_login_after_the_last_use_of_a_token(server, host):
+    proof = approle(server, "brief", token_policies=["export-work"], token_num_uses=3)
+    host.attach(proof, *line(server), "--method", "approle", "--role", "brief")
+    script = "cd secrets/secret/work; for n in 1 2 3; do echo $n >> few; done; mv few uses; cat uses uses"
+    assert host.sh(script) == "1\n2\n3\n" * 2
+    host.stop()
+    server.write("sys/leases/revoke-prefix/auth/approle/login")  # a spent token is listed for another minute
+    assert not tokens(server, "approle")
+
+
 def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
     member, proof = server.mount, host.base / "proof"
     settings = {"token_policies": ["export-work"], "token_no_default_policy": True}

@@ -40,6 +40,8 @@ _STALL_S: Final = (PEER_IDLE_MS - PEER_PING_MS / 2) / 1000
 _LAST_CALLS_S: Final = PROPOSAL_TIMEOUT_MS / 1000 + 1
 _LAST_SLOW_CALLS_S: Final = 0.5
 _LAST_WORD_S: Final = 1.0
+_LOGIN_S: Final = 5.0  # for a client to replace a token, while calls wait
+_LOGIN_POLL_S: Final = 0.05
 _DATA_CALLS: Final = frozenset({"read", "write", "write_behind", "flush", "fsync"})  # their bytes bound them
 
 
@@ -74,6 +76,7 @@ class ClientChannel(PeerChannel):
         self._changed = trio.Event()  # the queue, or the running calls
         self._alive_at, self._throttle = trio.current_time(), Throttle()
         self.clock_ahead_s: float | None = None  # at least; of a client that takes confirmations
+        self._login_due: tuple[str | None, float] = None, 0.0  # a token, and when calls stop waiting
         self._is_confirmed = False  # in this ping interval
 
     @property
@@ -100,6 +103,17 @@ class ClientChannel(PeerChannel):
         if not (self.cause or self.is_leaving):
             self.push_now(frames.encode(PeerFrameType.NOTICE, (Notice.CONFIRMED, *fields)))
             self._is_confirmed = True
+
+    async def wait_for_login(self, token: str | None) -> bool:
+        """Asks the client to replace a token that is no longer valid. Returns whether it has in time."""
+        while self.attach.token == token:
+            if self._login_due[0] != token:
+                self._login_due = token, trio.current_time() + _LOGIN_S
+            if self.cause or trio.current_time() > self._login_due[1]:
+                return False
+            self.notify((Notice.EXPIRY, 0))  # repeatedly, since it can overtake the answer to a login
+            await trio.sleep(_LOGIN_POLL_S)
+        return True
 
     def _check_unread(self) -> None:
         if self.queued_bytes > _QUEUED_BYTES_MAX:

@@ -138,7 +138,7 @@ class MemberLink:
         if word == self._saved.encode():  # the file is as the previous daemon knew it
             self.credentials = self._saved._replace(addresses=addresses, fingerprints=fingerprints)
         self.login, self._saved_ns = ClientToken(facts), self._modified_ns()
-        self._logging_in = trio.Lock()
+        self._logging_in, self._token_ended = trio.Lock(), trio.lowlevel.ParkingLot()
         self._authorities: Sequence[bytes] = ()
         self._connection: _Connection | None = None
         self._listener: Listener | None = None
@@ -371,6 +371,8 @@ class MemberLink:
                 self._learn(*notice[1:3])
             elif notice[0] == Notice.EXPIRY:
                 self.login.renewed(notice[1])
+                if not notice[1]:
+                    self._token_ended.unpark_all()
             else:
                 listener.notice(*notice)
         elif kind == PeerFrameType.GOODBYE:
@@ -475,7 +477,8 @@ class MemberLink:
     async def _replace_tokens(self) -> None:
         """Logs in before the token ends. The connection goes on, unless the new token has another holder."""
         while True:
-            await trio.sleep(0.5)
+            with trio.move_on_after(0.5):
+                await self._token_ended.park()
             async with self._logging_in:
                 connection, former = self._connection, self.login.token
                 if connection is None or not self.login.is_due:
@@ -488,7 +491,8 @@ class MemberLink:
                     continue
                 self.login.accepted()
             try:
-                await trio.sleep(_REPLACED_S)
+                with trio.move_on_after(_REPLACED_S):
+                    await self._token_ended.park()
             finally:
                 await log_out(former, [self.address], self.credentials.fingerprints)
             if not is_in_use:  # the member notices the revocation, and ends the connection in order

@@ -15,6 +15,8 @@ itself. So it outlasts a token.
    TTL.
 4. If the token of such a client expires or is revoked, the member says GOODBYE and keeps the session. The
    client's next ATTACH is refused; it logs in, and resumes the session.
+5. If a call on a secret finds the token spent or ended before that, the notice gives a time of 0. The call
+   waits for the login, and goes on with the new token.
 """
 
 import logging

@@ -110,6 +110,10 @@ class Session:
         self._locks: dict[int, Table] = {}  # that it holds, by number; only for their count
         self._lock_count = 0
 
+    def set_login_wait(self, wait: Callable[[str | None], Awaitable[bool]] | None) -> None:
+        """Lets the calls on secrets wait for the next token of a client that logs in."""
+        self._secrets.tree.set_login_wait(wait)
+
     def admit(self, grant: Grant, remote: str) -> None:
         """Prepares the session for a new connection from the host `remote`, or for a new token."""
         member, export = self.member, grant.stored.export

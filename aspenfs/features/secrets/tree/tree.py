@@ -25,16 +25,17 @@ GETATTR that the kernel sends before any use of that directory gives ENOKEY.
 import logging
 import os
 import stat
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from aspenfs import errors
 from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.revision_cache import RevisionCache, clear_revision_caches
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
+from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
 from aspenfs.features.secrets.core.pki.owned import ExportOwner
 from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
@@ -65,6 +66,9 @@ _WATCHER: Final = -1  # in place of a pid: no process asks, so a refusal is not 
 _ATTRIBUTES_MAX: Final = 20_000  # cached; two for each name
 _NO_RIGHTS: Final = Acl([])
 ViewFactory = Callable[[areas.ViewContext], EngineView]
+# Takes a client's token that is no longer valid, and returns whether a login has replaced it in time.
+LoginWait = Callable[[str | None], Awaitable[bool]]
+_Result = TypeVar("_Result")
 
 
 class UserPath(NamedTuple):
@@ -106,6 +110,7 @@ class SecretsTree(Tree):
         new_event: Callable[[], Signal],
     ) -> None:
         self._client = client
+        self._wait_for_login: LoginWait | None = None
         self._field_prefixes: tuple[str, ...] = ()
         self.core, self._makes, self._usage, self._table = core, makes, usage, table
         # All users share the root's inode.
@@ -148,9 +153,27 @@ class SecretsTree(Tree):
         """Replaces the token or address of a client's tree, also for its open files."""
         self._client = client
 
+    def set_login_wait(self, wait: LoginWait | None) -> None:
+        self._wait_for_login = wait
+
+    async def _as_client(self, action: Callable[[CallerCredentials], Awaitable[_Result]]) -> _Result:
+        """Runs `action` with the client's token, and again with the next one if that was spent or had ended.
+
+        One call can need several uses of a token, so the client could not simply repeat it.
+        """
+        retry = Retry(UNKNOWN_TOKEN, error=errors.AccessDenied)
+        while retry.attempt():
+            client = self._client
+            assert client is not None
+            try:
+                return await action(client)
+            except errors.AccessDenied as error:
+                wait = self._wait_for_login
+                if str(error) != UNKNOWN_TOKEN or wait is None or not await wait(client.token):
+                    raise
+
     async def _request_as_client(self, operation: SecretsOperation, path: str, data: JSON) -> SecretsResponse:
-        assert self._client is not None
-        return await self.core.request(self._client, operation, path, data, barrier=False)
+        return await self._as_client(lambda one: self.core.request(one, operation, path, data, barrier=False))
 
     def inode_at(self, place: UserPath) -> int:
         """Returns the inode of a path without looking at what is there; `describe` is its inverse."""
@@ -177,10 +200,13 @@ class SecretsTree(Tree):
         caller = self._client or CallerCredentials(uid=place.uid, gid=place.gid, pid=max(pid, 0))
         if area is self._system:
             return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
+        if self._client and pid != _WATCHER:
+            authorizer = await self._as_client(self.core.authorizer)
+            return area, authorizer.through(self._request_as_client), below
         authorizer = await self.core.authorizer(caller)
         if pid == _WATCHER:
             authorizer = Authorizer(authorizer.identity, authorizer.subject.acl, send=authorizer.request)
-        return area, authorizer.through(self._request_as_client) if self._client else authorizer, below
+        return area, authorizer, below
 
     async def _area(self, path: str) -> tuple[EngineView, str]:
         """Returns the view for `path` and the path relative to it. Raises Sealed, or NotFound if no mount
