@@ -154,7 +154,9 @@ class Postgres(Program):
             self._server.wait(WAIT_S)
 
     def _sql(self, text: str) -> subprocess.CompletedProcess[str]:
-        assert wait_for(self._is_ready, WAIT_S), (self._local / "log").read_text()[-2000:]
+        if not wait_for(self._is_ready, WAIT_S):  # each poll has logged two lines with "yet"
+            lines = [line for line in (self._local / "log").read_text().splitlines() if " yet " not in line]
+            raise TimeoutError("\n".join([f"{self.name} has not started:", *lines[-30:]]))
         options = "-XAtq", "-v", "ON_ERROR_STOP=1", "-h", self._local, "postgres"
         return command(self._programs / "psql", *options, text=text, user=USER)
 

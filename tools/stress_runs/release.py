@@ -40,6 +40,7 @@ PACKAGES: Final = [
     "libnss-wrapper ls /usr/lib/*/libnss_wrapper.so",
     "npm command -v npm",
 ]
+BY_FILE: Final = ("tests/mount/clients", "tests/mount/coherence")  # each is too long to repeat as one step
 # The longest come first, so that none of them is left to run alone at the end.
 STRESS_RUNS: Final = [
     "life",
@@ -77,14 +78,15 @@ def all_steps() -> dict[str, str]:
     parts = defaultdict(set)
     for path in tests:
         depth = 3 if path[1] == "mount" else 2
-        parts["/".join(path[:depth]) if len(path) > depth else "tests/other"].add("/".join(path[:depth]))
+        if (part := "/".join(path[:depth])) in BY_FILE:
+            part = "/".join(path)
+        parts[part if len(path) > depth else "tests/other"].add(part)
     parts["upgrades"] = parts.pop("tests/mount/upgrades")
     in_order = sorted(parts, key=lambda name: ("/mount/" not in name, name))
     long_tests = {name: f"{test} {' '.join(sorted(parts[name]))}" for name in in_order}
     mutants = sorted(path.stem for path in ROOT.glob("tests/mutants/*.toml"))
     return {
         "check": "tools/check",
-        "tests/mount/clients": long_tests["tests/mount/clients"],  # longer than any stress run
         **{words.split()[0]: f"tools/stress {words}" for words in STRESS_RUNS},
         **long_tests,
         **{f"mutants/{name}": f"tools/mutants {name}" for name in mutants},
