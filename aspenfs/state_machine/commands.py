@@ -61,6 +61,17 @@ def operations_of(command: Command) -> Sequence[Operation]:
     return command.body[-1] if command.kind == GROUP else ()
 
 
+def may_take_long(command: Command) -> bool:
+    """Whether a command may delete or compare so many user keys that its evaluation takes seconds."""
+    if command.kind != TXN:
+        return command.kind in (LEASE_REVOKE, LEASE_EXPIRE)
+    compares, then, else_ = command.body
+    for one in (*then, *else_):
+        if one[0] == types.DELETE_RANGE and one[1].startswith(keys.KEYS) and one[2] != one[1] + b"\0":
+            return True
+    return bool(compares) and any(one[0] == types.EACH for one in compares)
+
+
 def encode(command: Command) -> bytes:
     """Encodes a command for the log. Raises InvalidArgument if it contains a value that msgpack
     cannot pack.

@@ -357,6 +357,9 @@ class Consensus:
                 return error
         if command.kind == commands.CHECKPOINT:
             self._applier.checkpoint(entry.index)
+        elif commands.may_take_long(command):
+            self.replica.before_long_entry()
+            self._start_io()
         try:
             index, did = self._engine.submit(command, origin)
         except errors.Corrupt as error:

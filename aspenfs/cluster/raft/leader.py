@@ -103,13 +103,13 @@ class Leader:
             with suppress(errors.InvalidArgument):  # the sender sees that the leader stays
                 self.transfer(message.index)
 
-    def tick(self) -> None:
+    def tick(self, *, checks_quorum: bool = True) -> None:
         """Sends heartbeats; steps down if no quorum has answered for an election timeout (Raft §6.2)."""
         self._tick_leases()
         self.pacer.tick()
         self.send_deferred()
         self._heartbeat_elapsed += 1
-        self._quorum_elapsed += 1
+        self._quorum_elapsed += checks_quorum
         if self._quorum_elapsed >= ELECTION_TICKS:
             self._quorum_elapsed = 0
             if not self._leaving:  # a leaving leader does no harm, and only it can announce the change
@@ -186,6 +186,15 @@ class Leader:
         self.pacer.end_period()
         if self._has_deferred:
             self._append_due = self._deferred_due = True
+
+    def unsent_commits(self) -> list[Message]:
+        """Returns heartbeats for the members that have committed entries, but not their commit."""
+        return [
+            Message(MessageType.HEARTBEAT, node, self._node_id, self.term, commit=commit)
+            for node, progress in self._members.progress.items()
+            if node != self._node_id and self.term_synced
+            if (commit := min(progress.match, self.log.committed)) > progress.sent_commit
+        ]
 
     def note_request(self, node: int) -> None:
         """Defers no appends to `node` for a while, because it has a proposal or a read in flight."""

@@ -80,6 +80,7 @@ class Raft:
         self._follower = Follower(log, self._outbox, self._limits)
         self._position: StatePosition | None = None  # offered to lagging members
         self._quietly = False  # see `campaign`
+        self._grace_ticks = 0  # see `tolerate_silence`
         self._reset(self.term)
 
         # Ticks since the last message of a leader. A start counts as one, because a lease may rest on an
@@ -120,6 +121,11 @@ class Raft:
         """Advances the election and heartbeat timers by one unit."""
         if self.stopped is not None:
             return
+        if self._grace_ticks:
+            self._grace_ticks -= 1
+            if self.leadership is not None:
+                self.leadership.tick(checks_quorum=False)
+            return
         self._contact_elapsed += 1
         if self.leadership is not None:
             self.leadership.tick()
@@ -127,6 +133,10 @@ class Raft:
         self._election_elapsed += 1
         if self._election_elapsed >= self._election_timeout and self._can_campaign:
             self.become_pre_candidate()
+
+    def tolerate_silence(self, ticks: int) -> None:
+        """Stops the election timers for some ticks. That is safe, since promises only last longer."""
+        self._grace_ticks = max(self._grace_ticks, ticks)
 
     def step(self, message: Message) -> None:
         """Handles an authenticated message, which may be late or a duplicate.

@@ -30,10 +30,12 @@ from aspenfs.cluster.raft.types import (
     HardState,
     StatePosition,
 )
-from aspenfs.limits import PROPOSAL_TIMEOUT_MS, RAFT_APPEND_BYTES_MAX, RAFT_LOG_BYTES_MAX
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS, RAFT_APPEND_BYTES_MAX, RAFT_LOG_BYTES_MAX, TICK_MS
 
 _PROPOSAL: Final = int(EntryKind.PROPOSAL)
 _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
+_GRACE_FACTOR: Final = 3  # the wait for other members after a slow entry, in multiples of the own pause
+_GRACE_MS_MAX: Final = 30_000  # of that wait, by which it can delay a failover
 _LEADERLESS_WAIT_NS: Final = 2_000 * NS_PER_MS  # an election with a majority takes less
 _LOG_BYTES_MAX_ALONE: Final = 1 << 20
 _EARLY_WRITE_BYTES: Final = 256 << 10  # queued proposals that are worth a write during a sync
@@ -101,6 +103,7 @@ class Replica:
         self._timer = CommitTimer(raft.log, monotonic_ns)
         self._leader_seen_ns = monotonic_ns()
         self._batch_count = 0  # of the entries that were applied together last
+        self._pause_began_ns: int | None = None  # see `before_long_entry`
         self._written = self._synced = 0  # tickets
         self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()  # by ticket
         self._truncated: deque[tuple[int, int]] = deque()  # ticket of the write, last index that it kept
@@ -387,6 +390,9 @@ class Replica:
             self._owner.fetch_state(ready.position, self.raft.leader)
         if ready.committed:
             self._apply(ready.committed)
+            if self._pause_began_ns is not None:
+                pause_ms, self._pause_began_ns = (self._now() - self._pause_began_ns) // NS_PER_MS, None
+                self.raft.tolerate_silence(min(_GRACE_FACTOR * pause_ms, _GRACE_MS_MAX) // TICK_MS)
         self.reads.complete_applied()
         self._update_alone()
         return True
@@ -420,6 +426,18 @@ class Replica:
         self.alone = alone
 
     # --- applying ---
+
+    def before_long_entry(self) -> None:
+        """Prevents an election while the members evaluate a slow entry. The owner calls it from `apply`.
+
+        A leader sends its deferred commits, so that a quorum pauses at the same time. Afterwards each member
+        waits for slower ones, in proportion to its own pause.
+        """
+        if self._pause_began_ns is None:
+            self._pause_began_ns = self._now()
+            if self.raft.leadership is not None:
+                for message in self.raft.leadership.unsent_commits():
+                    self._owner.send(message.to, message)
 
     def _apply(self, committed: Sequence[Entry]) -> None:
         if self.raft.suspended:  # since the Ready was taken: it has waited for disk space

@@ -5,7 +5,7 @@ import pytest
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.messages import MessageType
 from aspenfs.cluster.raft.types import Role
-from aspenfs.limits import RAFT_BUSY_COMMITS
+from aspenfs.limits import ELECTION_TICKS, RAFT_BUSY_COMMITS, TICK_MS
 from tests.cluster.raft.replicas import Replicas
 
 
@@ -170,3 +170,23 @@ def test_a_follower_applies_a_lone_entry_after_the_sync_of_the_next_unless_it_is
     else:
         follower.propose(b"b")
     assert follower.revision == committed
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_a_slow_entry_causes_no_election_and_only_delays_a_failover(count: int) -> None:
+    cluster = busy(count)
+    for node in cluster.nodes.values():
+
+        def apply_slowly(entry, context, node=node, apply=node.apply):
+            if entry.data.endswith(b"slow"):
+                node.replica.before_long_entry()
+                cluster.now_ns += ELECTION_TICKS * TICK_MS * 1_000_000
+            return apply(entry, context)
+
+        node.apply = apply_slowly
+    cluster[1].propose(b"slow")
+    cluster.settle()
+    cluster.cut = {1}  # either side may be the one that is still evaluating
+    for leaders in ([True], [False]):
+        cluster.tick(3 * ELECTION_TICKS)
+        assert [one.node_id == 1 for one in cluster.nodes.values() if one.raft.role is Role.LEADER] == leaders
