@@ -102,6 +102,13 @@ class EtcdApi:
                 return type(error).__name__  # the caller has not logged in
         return ""
 
+    async def should_be_avoided(self) -> bool:
+        """Whether this node is sealed, and its clients can use another member. Raises AspenError."""
+        if await self._link.call("etcd.unsealed", {}):
+            return False
+        urls, view = dict(await self._link.call("etcd.urls", {"url": self._url})), self._link.view
+        return any(node in urls and node != view["node"] for node, *_ in view["members"])
+
     def caller(self, client: EtcdClient, token: str, *, needs_leader: bool) -> EtcdCaller:
         return EtcdCaller(self._link, self._logins, client, token, needs_leader=needs_leader)
 

@@ -4,6 +4,9 @@ It accepts the connections of the listening socket that it inherits. One that be
 grpcio, which cannot take over a connection and so listens on a socket of its own. Any other is the gateway's.
 The process exits when its stdin closes. After a `c` there, it reloads its certificate. After any other byte,
 it stops accepting, and exits once it is idle.
+
+gRPC clients spread their calls over all ready connections, and repeat no write. So while this node is sealed
+and other members serve the API, it closes its gRPC connections, and leaves new ones unanswered.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from typing import Any, Final
 import grpc
 from google.protobuf.message import DecodeError
 
-from aspenfs.errors import InvalidArgument
+from aspenfs.errors import AspenError, InvalidArgument
 from aspenfs.features.etcd.core.allowance import Http2Allowance
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
@@ -35,6 +38,8 @@ from aspenfs.host import descriptors
 _HTTP2: Final = b"PRI"  # how its preface begins
 _FIRST_BYTES_S: Final = 10  # a client that sends nothing this long is disconnected
 _TOKEN_S: Final = 5  # after its allowance is spent, an anonymous client is disconnected this much later
+_SEAL_CHECK_S: Final = 1.0  # between two checks of the seal
+_UNSEAL_WAIT_S: Final = 120  # for which a connection is left unanswered: the longest that gRPC waits for one
 _ACCEPT_PAUSE_S: Final = 0.1  # after an error, such as a lack of descriptors
 _FIRST_CALL_S: Final = 1.0  # for so long, a new connection keeps the process from being idle
 _FLUSH_S: Final = 0.02  # for the last responses to pass grpcio and the relay
@@ -207,6 +212,20 @@ class _Front:
         self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
         self._recent: set[EtcdClient] = set()
         self._is_draining, self._has_work = False, asyncio.Event()
+        self._may_relay = asyncio.Event()
+
+    async def follow_seal(self) -> None:
+        """Stops relaying while clients should use other members. Runs until cancelled, if there is TLS."""
+        while self._api.is_checked:
+            with suppress(AspenError):
+                if await self._api.should_be_avoided():
+                    self._may_relay.clear()
+                    for client in list(self.relayed.values()):
+                        client.disconnect()
+                else:
+                    self._may_relay.set()
+            await asyncio.sleep(_SEAL_CHECK_S)
+        self._may_relay.set()
 
     def reload(self, certificate: str, key: str) -> None:
         """Serves this certificate to new connections. Blocks."""
@@ -268,6 +287,8 @@ class _Front:
                     client.certificates = opening.transport.get_extra_info("peercert", ())
                     await opening.is_done.wait()
                 if opening.first.startswith(_HTTP2):
+                    async with asyncio.timeout(_UNSEAL_WAIT_S):
+                        await self._may_relay.wait()
                     await self._relay(opening, client, grpc_path)
                 else:
                     await self._gateway(opening, client)
@@ -348,7 +369,7 @@ async def _serve(listener: socket.socket, control_socket: str, url: str, tls: Se
                 front.drain()
 
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), read_order)
-    await asyncio.gather(link.follow_view(), front.run(listener, grpc_path))
+    await asyncio.gather(link.follow_view(), front.follow_seal(), front.run(listener, grpc_path))
 
 
 if __name__ == "__main__":
