@@ -89,6 +89,10 @@ def put(key, value="", **options):
     return {"request_put": {"key": key, "value": value, **options}}
 
 
+def deletion(key, end=""):
+    return {"request_delete_range": {"key": key, "range_end": end}}
+
+
 @pytest.mark.parametrize(
     "where", ["*:2379", "192.0.2.1:2379", "127.0.0.1", "127.0.0.1:0", "[::1]:1,etcd_key=/a"]
 )
@@ -263,11 +267,16 @@ def test_a_transaction_compares_many_keys(etcd):
 def test_a_page_of_a_large_range_shows_only_the_earlier_writes_of_its_transaction(etcd):
     etcd("kv/txn", success=[put(f"page/{one}", "old") for one in range(10, 80)])
     page = {"request_range": {"key": "page/", "range_end": "page0", "limit": 1}}
-    delete = {"request_delete_range": {"key": "page/1"}}
+    last = {"request_range": page["request_range"] | {"sort_order": "DESCEND"}}
+    delete = deletion("page/1")
     for operations, expected in [
         ([page, put("page/1", "a"), page, put("page/0", "b"), page], ["old 70", "a 71", "b 72"]),
         ([page, delete], ["b 72"]),
         ([page, delete], ["b 71"]),
+        ([deletion("page/", "page/11"), page, deletion("page/0", "page/12"), page], ["old 69", "old 68"]),
+        ([put("page/8", "c"), last, put("page/9", "d")], ["c 69"]),
+        ([put("page/0", "e"), last, page, put("page/9", "f")], ["d 71", "e 71"]),
+        ([put("page/a", "g"), last, deletion("page/9", "\0")], ["g 72"]),
     ]:
         ranges = (one.get("response_range") for one in etcd("kv/txn", success=operations)["responses"])
         assert [f"{one['kvs'][0]['value']} {one['count']}" for one in ranges if one] == expected
@@ -280,6 +289,8 @@ def test_a_transaction_does_not_load_the_values_of_a_range_that_it_counts(etcd):
     count = {"request_range": {"key": "heavy/", "range_end": "heavy0", "count_only": True}}
     done = etcd("kv/txn", success=[put("light"), *[count] * 120])  # together more than a response may have
     assert done["responses"][-1]["response_range"]["count"] == "73"
+    done = etcd("kv/txn", success=[put("heavy/c"), *[count] * 120, put("heavy/d")])
+    assert done["responses"][-2]["response_range"]["count"] == "74"
 
 
 def test_the_probes_answer(etcd):

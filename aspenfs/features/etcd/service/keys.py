@@ -5,11 +5,13 @@ server reads what their compares depend on, chooses the branches, and sends the 
 compares that hold while the keys that it read are unchanged. If those fail, it plans again.
 
 The store reads a range whole. So if a transaction wants only a page, the names or the count of a large range,
-that is read from the history after the commit.
+that is read from the history after the commit. The parts that later operations have changed are read at the
+revision before it.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
@@ -52,6 +54,11 @@ class _Outcome(NamedTuple):
 
 
 _Respond = Callable[[_Outcome], Any]  # builds a ResponseOp
+_Part = tuple[dict[str, Any], int]  # a part of a range, and the revision at which it is read
+
+
+def _covers(keys: dict[str, Any], key: bytes) -> bool:
+    return bool(keys["start"] <= key and (not keys["end"] or key < keys["end"]))
 
 
 class _Plan:
@@ -67,24 +74,46 @@ class _Plan:
         self.operations.append({"op": op, **fields})
         return len(self.operations) - 1
 
-    def writes_into(self, request: Any) -> list[int]:
-        """Returns the numbers of the operations that may change the range of a request."""
-        keys, found = span(request.key, request.range_end), []
+    def writes_into(self, request: Any) -> dict[int, dict[str, Any]]:
+        """Returns the keys of the operations that may change the range of a request, by their numbers."""
+        keys, found = span(request.key, request.range_end), {}
         for number, one in enumerate(self.operations):
             if one["op"] in ("put", "delete_range"):
                 other = span(one["key"], b"") if one["op"] == "put" else one
                 start = max(keys["start"], other["start"])
-                if all(not end or start < end for end in (keys["end"], other["end"])):
-                    found.append(number)
+                if _covers(keys, start) and _covers(other, start):
+                    found[number] = other
         return found
 
     def defer_ranges(self) -> None:
-        """Leaves the `partial` ranges to the history. That lacks the state between two writes."""
+        """Leaves the `partial` ranges to the history. That lacks a key which is put and then deleted."""
         for number, request in list(self.partial.items()):
-            if (writes := self.writes_into(request)) and writes[0] < number < writes[-1]:
+            later = [keys for one, keys in self.writes_into(request).items() if one > number]
+            puts = [one["key"] for one in self.operations[:number] if one["op"] == "put"]
+            if any(_covers(keys, key) for keys in later for key in puts):
                 del self.partial[number]
             else:
                 self.operations[number] |= span(request.key, b"")  # so the others keep their numbers
+
+    def parts(self, number: int, result: Any) -> list[_Part]:
+        """Returns where the history has the keys that a `partial` range has seen, in their order."""
+        request, revision = self.partial[number], result["revision"]
+        whole, earlier, later = span(request.key, request.range_end), [], []
+        for one, keys in self.writes_into(request).items():
+            if one < number:
+                earlier.append(keys)
+            elif self.operations[one]["op"] == "put" or result["responses"][one]["count"]:
+                later.append(keys)
+        if not (earlier and later):
+            return [(whole, revision - 1 if later else revision)]
+        bounds = {keys[side] for keys in (whole, *earlier, *later) for side in ("start", "end")}
+        parts = []
+        for start, end in pairwise([*sorted(one for one in bounds if _covers(whole, one)), whole["end"]]):
+            is_changed_later = any(_covers(keys, start) for keys in later)
+            is_deleted = is_changed_later and any(_covers(keys, start) for keys in earlier)
+            if not is_deleted:
+                parts.append(({"start": start, "end": end}, revision - 1 if is_changed_later else revision))
+        return parts
 
 
 def _is_read_only(txn: Any) -> bool:
@@ -112,25 +141,33 @@ class KeyService:
         return await self._range(request, max(request.revision, 0))
 
     async def _range(self, request: Any, revision: int) -> Any:
+        return await self._range_of_parts(request, [(span(request.key, request.range_end), revision)])
+
+    async def _range_of_parts(self, request: Any, parts: Sequence[_Part]) -> Any:
         needed, is_by_value = requests.rows_needed(request), request.sort_target == pb.SortTarget.VALUE
         # A short page of a sorted or filtered range is chosen first, and then its values are read.
         is_chosen = needed is None and 0 < request.limit <= _CHOSEN_KEYS_MAX and not is_by_value
         keys_only = is_chosen or (request.keys_only and not is_by_value)
-        rows, result = await self._read(
-            span(request.key, request.range_end),
-            revision,
-            rows=needed,
-            keys_only=keys_only,
-            serializable=request.serializable,
-        )
-        response = requests.range_response(request, rows, result["count"])
+        found, count, newest = _Rows(), 0, 0
+        for keys, revision in parts:
+            rows, result = await self._read(
+                keys,
+                revision,
+                rows=None if needed is None else max(needed - count, 0),
+                keys_only=keys_only,
+                serializable=request.serializable or bool(newest),  # one barrier is enough
+            )
+            found.add(rows)
+            count, newest = count + result["count"], result["revision"]
+        response = requests.range_response(request, found.of[0], count)
         if is_chosen and not request.keys_only:
-            values, at = _Rows(), revision or result["revision"]
+            values = _Rows()
             for one in response.kvs:
+                at = next(revision for keys, revision in parts if _covers(keys, one.key)) or newest
                 rows, _ = await self._read(span(one.key, b""), at, serializable=True)
                 values.add(rows)  # for its bound
                 one.value = rows[0][VALUE]
-        response.header.CopyFrom(self._link.header(result["revision"]))
+        response.header.CopyFrom(self._link.header(newest))
         return response
 
     async def _read(self, keys: dict[str, Any], revision: int, **options: Any) -> tuple[list[Row], Any]:
@@ -205,13 +242,8 @@ class KeyService:
 
     async def _deferred_range(self, plan: _Plan, number: int, result: Any) -> Any:
         request, revision = plan.partial[number], result["revision"]
-        is_changed_later = any(
-            plan.operations[one]["op"] == "put" or result["responses"][one]["count"]
-            for one in plan.writes_into(request)
-            if one > number
-        )
         try:
-            return await self._range(request, revision - 1 if is_changed_later else revision)
+            return await self._range_of_parts(request, plan.parts(number, result))
         except errors.AspenError as error:  # its own code would mean that nothing was written
             text = f"aspenfs: the transaction ran at revision {revision}, but its range is unread: {error}"
             raise EtcdError(StatusCode.UNKNOWN, text) from None
