@@ -26,6 +26,7 @@ from aspenfs.features.hooks.service.forward import ForwardLink
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.api import is_unversioned
 from aspenfs.features.topics.api import KEY_BYTES_MAX, TopicMessage, Topics
+from aspenfs.host.periodic import repeat
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 
 T = TypeVar("T")
@@ -35,6 +36,7 @@ _THREADS_MAX: Final = 4  # of our own: a disk that hangs must not take those tha
 _ORDINALS: Final = 1 << 22  # more than a revision has events
 _REVISIONS: Final = 1 << 41  # of one producer: with the ordinals, its sequence numbers have 63 bits
 _BLOCKED_S: Final = 20.0
+_IDENTITY_S: Final = 0.5  # between two checks of a running program's user
 _SHOWN_CHARS_MAX: Final = 120
 
 
@@ -68,11 +70,12 @@ class HookHandlers:
                 account = await self._beside(
                     self._threads, command[0], partial(program.account_for, command[0], user)
                 )
-                if self._secrets.local.subject(account.entry.pw_uid).identity.person.is_disabled:
+                if self._is_disabled(account):
                     raise errors.NotPermitted(
                         f"the identity of the user {user!r} is disabled: name another user in {self._path}"
                     )
-                return partial(program.run, command, account, hook.timeout_s, self._mountpoint)
+                run = partial(program.run, command, account, hook.timeout_s, self._mountpoint)
+                return partial(self._while_enabled, account, run)
             case Webhook():
                 return partial(_within, hook.timeout_s, partial(webhook.post, await self._endpoint(handler)))
             case Topic(name):
@@ -81,6 +84,27 @@ class HookHandlers:
             case Forward(secret):
                 link.use(await self._secret(secret))
                 return partial(_within, hook.timeout_s, link.send)
+
+    def _is_disabled(self, account: program.Account) -> bool:
+        return self._secrets.local.subject(account.entry.pw_uid).identity.person.is_disabled
+
+    async def _while_enabled(
+        self, account: program.Account, run: Deliver, delivery: HookDelivery
+    ) -> DeliveryOutcome:
+        async def check() -> None:
+            if self._is_disabled(account):
+                nursery.cancel_scope.cancel()
+
+        user = account.entry.pw_name
+        outcome = DeliveryOutcome(f"killed, since the identity of the user {user!r} was disabled")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(repeat, _IDENTITY_S, check)
+            try:
+                outcome = await run(delivery)
+            except OSError as error:  # the nursery would wrap it in a group
+                outcome = DeliveryOutcome(str(error))
+            nursery.cancel_scope.cancel()
+        return outcome
 
     async def _endpoint(self, hook: Webhook) -> webhook.WebhookEndpoint:
         keys = [webhook.signing_key(await self._secret(path)) for path in hook.secrets]

@@ -159,3 +159,16 @@ async def test_no_program_runs_as_a_disabled_user_even_on_a_sealed_node(tmp_path
     await at.core.close()
     with pytest.raises(errors.NotPermitted, match="'daemon' is disabled"):
         await subject.prepare(hook, forward.ForwardLink())
+
+
+@in_trio
+async def test_a_running_program_is_stopped_when_its_user_is_disabled(tmp_path) -> None:
+    at, file = await Place().start(), tmp_path / "hooks.toml"
+    file.write_text('[[exec]]\nprogram = "/bin/sleep"\narguments = ["50"]\nuser = "daemon"\n')
+    file.chmod(0o600)
+    resources = Mock(status=lambda: {"mountpoint": "/m"}, options={"hooks": str(file)})
+    hook = Mock(handler=Exec(("/bin/sleep", "50")), timeout_s=20)
+    deliver = await handlers.HookHandlers(resources, at.core, Mock()).prepare(hook, forward.ForwardLink())
+    await at.entity("daemon", disabled=True)
+    outcome = await deliver(Mock(hook="h", attempt=1, body=b"", event=Mock(id="1", type="t")))
+    assert outcome.error == "killed, since the identity of the user 'daemon' was disabled"
