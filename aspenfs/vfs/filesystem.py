@@ -844,6 +844,8 @@ class FileSystem:
             for tree in self.inodes.trees:
                 tree.before_changes(events)
         held = self.fronts.holders
+        # All keys of a deleted range may name one entry, and each repetition would wake the notifier.
+        last: tuple[Tree, Invalidation] | None = None
         for event in events:
             for tree in self.concerned.get(event[0][:2], ()):
                 tree.on_change(event, own)
@@ -854,6 +856,9 @@ class FileSystem:
                     for invalidation in tree.invalidations(event):
                         if invalidation.ino is not None and tree.changes_permissions(event):
                             invalidation = invalidation._replace(permissions=True)
+                        if last == (tree, invalidation):
+                            continue
+                        last = tree, invalidation
                         self.invalidate(tree, invalidation)
                         if held:
                             self.fronts.invalidate(tree, invalidation)

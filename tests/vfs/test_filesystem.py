@@ -15,7 +15,7 @@ from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.host.system import SystemClock
 from aspenfs.limits import ABSENT_NAMES_MAX
-from aspenfs.state_machine.types import Event, put
+from aspenfs.state_machine.types import Event, delete_range, put
 from aspenfs.vfs.coherence import UNCACHED, Coherence, SingleNodeReads
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import KNOWN_KEPT, ROOT_INODE
@@ -139,6 +139,19 @@ def test_values_and_directories_of_kv_that_others_change_are_told() -> None:
         assert directory in [inode for inode, _ in noted.inodes]
         await setup.store.txn([], [put(b"k/v", b"2")])
         assert (value, True) in noted.inodes
+
+    run(test)
+
+
+def test_the_keys_of_one_change_invalidate_their_directory_once() -> None:
+    async def test(setup: Setup) -> None:
+        noted = Noted()
+        fs = FileSystem([shown(KVTree(setup.store, SystemClock()))], 1, Coherence(kernel=noted))
+        kv, _, _ = await fs.lookup(ROOT_INODE, b"kv")
+        setup.store.observe(lambda _, events, by: fs.on_change(events, own=False), fs.keyspaces)
+        await setup.store.txn([], [put(b"k/" + key, b"") for key in (b"e/1", b"e/2", b"d/1", b"d/2")])
+        await setup.store.txn([], [delete_range(b"k/d/", b"k/d0")])
+        assert noted.names == [(kv, b"e"), (kv, b"d"), (kv, b"d")]
 
     run(test)
 
