@@ -35,7 +35,8 @@ from aspenfs.limits import PROPOSAL_TIMEOUT_MS, RAFT_APPEND_BYTES_MAX, RAFT_LOG_
 _PROPOSAL: Final = int(EntryKind.PROPOSAL)
 _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
 _GRACE_FACTOR: Final = 3  # the wait for other members after a slow entry, in multiples of the own pause
-_GRACE_MS_MAX: Final = 30_000  # of that wait, by which it can delay a failover
+_LEADER_GRACE_MS_MAX: Final = 30_000  # of that wait
+_FOLLOWER_GRACE_MS_MAX: Final = 4_000  # shorter, since it delays a failover
 _LEADERLESS_WAIT_NS: Final = 2_000 * NS_PER_MS  # an election with a majority takes less
 _LOG_BYTES_MAX_ALONE: Final = 1 << 20
 _EARLY_WRITE_BYTES: Final = 256 << 10  # queued proposals that are worth a write during a sync
@@ -392,7 +393,8 @@ class Replica:
             self._apply(ready.committed)
             if self._pause_began_ns is not None:
                 pause_ms, self._pause_began_ns = (self._now() - self._pause_began_ns) // NS_PER_MS, None
-                self.raft.tolerate_silence(min(_GRACE_FACTOR * pause_ms, _GRACE_MS_MAX) // TICK_MS)
+                most_ms = _FOLLOWER_GRACE_MS_MAX if self.raft.leadership is None else _LEADER_GRACE_MS_MAX
+                self.raft.tolerate_silence(min(_GRACE_FACTOR * pause_ms, most_ms) // TICK_MS)
         self.reads.complete_applied()
         self._update_alone()
         return True

@@ -172,21 +172,32 @@ def test_a_follower_applies_a_lone_entry_after_the_sync_of_the_next_unless_it_is
     assert follower.revision == committed
 
 
-@pytest.mark.parametrize("count", [3, 5])
-def test_a_slow_entry_causes_no_election_and_only_delays_a_failover(count: int) -> None:
+def after_slow_entry(count: int, pause_ticks: int) -> Replicas:
     cluster = busy(count)
     for node in cluster.nodes.values():
 
         def apply_slowly(entry, context, node=node, apply=node.apply):
             if entry.data.endswith(b"slow"):
                 node.replica.before_long_entry()
-                cluster.now_ns += ELECTION_TICKS * TICK_MS * 1_000_000
+                cluster.now_ns += pause_ticks * TICK_MS * 1_000_000
             return apply(entry, context)
 
         node.apply = apply_slowly
     cluster[1].propose(b"slow")
     cluster.settle()
     cluster.cut = {1}  # either side may be the one that is still evaluating
+    return cluster
+
+
+def test_a_very_slow_entry_delays_a_failover_by_a_few_seconds_at_most() -> None:
+    cluster = after_slow_entry(3, 10_000 // TICK_MS)
+    cluster.tick(4_000 // TICK_MS + 3 * ELECTION_TICKS)
+    assert Role.LEADER in (cluster[2].raft.role, cluster[3].raft.role)
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_a_slow_entry_causes_no_election_and_only_delays_a_failover(count: int) -> None:
+    cluster = after_slow_entry(count, ELECTION_TICKS)
     for leaders in ([True], [False]):
         cluster.tick(3 * ELECTION_TICKS)
         assert [one.node_id == 1 for one in cluster.nodes.values() if one.raft.role is Role.LEADER] == leaders
