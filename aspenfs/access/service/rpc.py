@@ -40,7 +40,10 @@ def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
             params.get("data") or {},
             wrap_ttl_s=params.get("wrap_ttl_s", 0),
         )
-        is_text = params.get("accepts_json") and exact_json.long_numbers(response.data)
+        numbers = exact_json.long_numbers(response.data)
+        is_text = numbers and params.get("accepts_json")
+        if not is_text and any(isinstance(number, int) for number in numbers):
+            raise errors.NotSupported("the answer has an integer beyond 64 bits: upgrade this client")
         data = exact_json.dumps(response.data) if is_text else response.data
         # `asdict` copies each element, and `data` may be a long list.
         return asdict(replace(response, data=None)) | {"data": data}

@@ -19,6 +19,8 @@ from requests.adapters import HTTPAdapter
 from urllib3.connection import HTTPConnection
 from urllib3.connectionpool import HTTPConnectionPool
 
+from aspenfs import errors
+from aspenfs.client.connection import ControlClient
 from tests.mount.secrets.vault_api import Api
 from tests.support.control.calling import Aspen
 from tests.support.mount.mounting import Mount
@@ -412,4 +414,7 @@ def test_numbers_keep_all_digits_between_files_commands_and_the_api(api: Api) ->
             "token"
         ]
         assert compact in send("POST", "sys/wrapping/unwrap", headers={"X-Vault-Token": token}).text
+    older = ControlClient(str(api.mount.state / "ctl.sock"))
+    with older, pytest.raises(errors.NotSupported, match="beyond 64 bits"):
+        older.call("secrets.request", operation="read", path="numbers/api")
     api.client.sys.disable_secrets_engine("numbers")
