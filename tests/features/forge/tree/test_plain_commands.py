@@ -115,7 +115,8 @@ async def test_rmdir_takes_back_only_an_unused_clone(team, tmp_path):
 
 
 @in_team
-async def test_a_folder_moves_only_if_all_its_repositories_may(team, tmp_path):
+async def test_a_folder_moves_only_if_all_its_repositories_may(team, tmp_path, monkeypatch):
+    monkeypatch.setattr("aspenfs.features.forge.tree.folders.RENAMES_MAX", 1)  # as in a large folder
     paths = Paths(team, tmp_path, allow)
     await team.forge.create("team/z", ADMIN)
     paths.caller = user(4711)

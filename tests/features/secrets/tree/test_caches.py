@@ -116,10 +116,14 @@ def test_a_forgotten_inode_and_a_removed_empty_directory_are_not_served():
         user.tree.forgotten(ino)
         assert await user.read(PATH) == b"one"
         await root.mkdir("secret/empty")
-        assert stat.S_ISDIR((await root.stat("secret/empty")).mode)
-        await root.rmdir("secret/empty")
-        with pytest.raises(errors.NotFound):
-            await root.stat("secret/empty")
+        await root.mkdir("secret/emptied")
+        await root.write("secret/emptied/one", b"1")
+        await root.unlink("secret/emptied/one")
+        for path in ("secret/empty", "secret/emptied"):
+            assert stat.S_ISDIR((await root.stat(path)).mode)
+            await root.rmdir(path)
+            with pytest.raises(errors.NotFound):
+                await root.stat(path)
 
     as_root(main)
 
