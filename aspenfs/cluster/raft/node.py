@@ -210,7 +210,7 @@ class Raft:
             self._contact_elapsed = 0  # their leases rest on this node's vote too
         self.leader, self.leadership = NOBODY, None
         self._election_elapsed = 0  # ticks since a leader's message or a granted vote
-        self._grace_ticks = 0  # see `tolerate_silence`
+        self._grace_ticks: int = 0  # see `tolerate_silence`
         self._election_timeout = ELECTION_TICKS + self._random(ELECTION_TICKS)
         self._votes = {self.node_id: True}
         self._follower.forget_leader()

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import socket
 import subprocess
 import threading
@@ -280,8 +279,6 @@ def test_curl_is_enough(api: Api) -> None:
 
 @pytest.fixture(scope="module")
 def node_modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if shutil.which("npm") is None or shutil.which("node") is None:
-        pytest.skip("node-vault needs node and npm")
     place = tmp_path_factory.mktemp("node")
     command = [
         "npm",

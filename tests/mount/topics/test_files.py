@@ -6,7 +6,6 @@ import json
 import os
 import re
 import select
-import shutil
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -161,10 +160,8 @@ def recipe(language: str, group: Path) -> list[str]:
     return ["node", "--input-type=module", "-e", script] if language == "js" else [language, "-c", script]
 
 
-@pytest.mark.parametrize(("language", "program"), [("bash", "jq"), ("js", "node")])
-def test_a_worker_of_the_manual_decides_and_ends_at_sigterm(topic: Path, language: str, program: str) -> None:
-    if shutil.which(program) is None:
-        pytest.skip(f"the recipe needs {program}")
+@pytest.mark.parametrize("language", ["bash", "js"])
+def test_a_worker_of_the_manual_decides_and_ends_at_sigterm(topic: Path, language: str) -> None:
     (topic / "publish-keyed").write_text("k 1\tbad\nk 2\tgood\n")
     with subprocess.Popen(recipe(language, topic / "groups/g"), stdout=subprocess.PIPE) as worker:
         try:

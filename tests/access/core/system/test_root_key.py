@@ -365,7 +365,7 @@ def command(node, shares, *arguments, cut=None):
     """Runs the command. At the step `cut` it is killed: there is one before and one after each request."""
     steps = iter(range(100))
 
-    def call(method, operation, path, data):
+    def call(method, operation, path, data, accepts_json):
         if next(steps) == cut:
             raise Killed
         answer = trio.run(node, operation, path, data)
