@@ -299,6 +299,9 @@ class FileSystem:
             attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
             if self.values is None or (left := self.values.of_removed(inode)) is None:
+                # A member answers for a removed file only to the connections that knew it.
+                if caller and tree.is_remote and tree.checks_paths and not tree.has_keys:
+                    self.paths.check_gone(inode, caller)
                 raise
             return UNCACHED, left
         if tree.shows_store and self.forbids_attr_caching(attr.mode):

@@ -82,6 +82,7 @@ class _Thread:
     # the kernel, so the next request may belong to another one.
     target: frozenset[int | bytes] = frozenset()
     removed: frozenset[Name] = frozenset()  # by that request; its repetition looks these names up last
+    gone: int = 0  # the inode for which `check_gone` has refused the call
 
     def has_ended_before(self, name: Name) -> bool:
         """Whether the walk of the repeated call is complete, so that this lookup belongs to another call."""
@@ -503,6 +504,18 @@ class PathTracker:
                 state.absent, state.renewed[name] = name, 0
             else:
                 state.refused_at = None
+
+    def check_gone(self, inode: int, caller: Caller) -> None:
+        """Checks a GETATTR of an inode that is gone. Raises Stale if the walk may have used a cached name,
+        which can lead to another inode by now. A repetition passes, such as one in a removed directory.
+        """
+        if (state := self._threads.get(caller.pid)) is not None and state.gone == inode:
+            return
+        steps = self._steps([inode])
+        if any(step in self._outdated or self.is_cached(step[:2]) for step in (_UNKNOWN, *steps)):
+            self.note_refused(caller)
+            self._threads[caller.pid].gone = inode
+            raise errors.Stale(f"another host has removed or replaced inode {inode}")
 
     def note_refused(self, caller: Caller) -> None:
         """Records that the caller's request gets ESTALE, so that its next requests count as the repeated

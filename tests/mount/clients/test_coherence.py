@@ -29,6 +29,7 @@ from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.container import MOUNTED, Container
 from tests.support.mount.differential import Differential
 from tests.support.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_cluster
+from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import sized
 from tests.support.waiting import wait_for
@@ -348,6 +349,31 @@ def test_a_name_that_a_crashed_daemon_has_given_is_checked_inside_a_client(clust
         finally:
             client.crash()
         assert reading.result() == "new"
+
+
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_a_name_replaced_between_two_connections_is_never_absent_inside_a_client(
+    cluster: Fleet, tree: str
+) -> None:
+    client = cluster.clients[0]
+    there, here = (one.mountpoint / tree / "between" for one in (cluster[1], client))
+    there.write_text("old")
+    there.with_name("next").write_text("newer")
+    directory = os.open(here.parent, os.O_PATH)
+    here.stat()
+    os.kill(client.pid, signal.SIGSTOP)
+    try:
+        words = ["stat", "--cached=never", "--format=%s", f"/dev/fd/{directory}/between"]
+        asking = subprocess.Popen(words, stdout=subprocess.PIPE, pass_fds=[directory])
+        assert wait_for(lambda: sleeps_in(asking.pid, "request_wait_answer"))
+        client.served_by.aspen("client", "evict", client.name)
+        there.with_name("next").rename(there)
+        assert wait_for(lambda: not orphans(client.served_by), ORPHANS_S)
+        time.sleep(1)  # until the attributes in the client's daemon have expired
+    finally:
+        os.close(directory)
+        os.kill(client.pid, signal.SIGCONT)
+    assert asking.communicate()[0] == b"5\n"
 
 
 for _name in [name for name in globals() if name.startswith("test_") and not layouts_of(name)]:
