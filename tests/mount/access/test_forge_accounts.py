@@ -18,7 +18,7 @@ from tests.support.mount.mounting import BIN, ROOT
 from tests.support.mount.smart_http import Server
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets.people import new_key
-from tests.support.sizes import cases
+from tests.support.sizes import cases, long_only
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
@@ -49,6 +49,7 @@ def server(shared):
     return shared
 
 
+@long_only
 def test_a_mistyped_policy_of_a_group_is_reported(server):
     done = server.mount.run(str(BIN / "aspen"), "identity", "group", "new", "--policies", "People, peeple")
     assert done.stderr == b"aspen: warning: there is no policy peeple yet\n"

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.forge.everyday import differences
 from tests.support.forge.gits import commit, git, make, refused, run
+from tests.support.sizes import long_only
 
 NOBODY = 65534
 POLICY = b"""
@@ -20,6 +21,7 @@ path "forge/home/nobody/*"  { capabilities = ["create", "delete", "sudo"] }
 
 
 @pytest.mark.timeout(400)
+@long_only
 def test_everyday_commands_end_as_on_a_disk(mount, ext4):
     found = list(differences(mount.mountpoint / "forge/everyday", ext4 / "everyday", step=mount.extend))
     assert not found, "\n".join(found)

@@ -217,6 +217,7 @@ def test_a_thin_backup_is_only_read_or_copied(hosts: Cluster, bucket: Bucket, tm
     assert {one["where"] for one in ask(reader, "check")["findings"] if one["part"] == "files"} == {"/data"}
 
 
+@long_only
 def test_a_complete_backup_needs_no_old_object(hosts: Cluster, store: Rclone, bucket: Bucket) -> None:
     node, remote, local = hosts
     backup = aspen(node, "backup", "-")

@@ -24,6 +24,7 @@ from tests.mount.secrets.vault_api import Api
 from tests.support.control.calling import Aspen
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 from tests.support.web.self_signed import make
 
@@ -327,6 +328,7 @@ def test_node_vault_works_unmodified(api: Api, node_modules: Path) -> None:
 # --- what the mount has to do with it ---
 
 
+@long_only
 def test_files_are_written_while_clients_ask_and_send_nonsense(api: Api) -> None:
     place, stop = api.mount.mountpoint / "files/beside", threading.Event()
     told: list[set[int]] = [set(), set()]

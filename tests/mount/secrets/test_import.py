@@ -17,6 +17,7 @@ from aspenfs.features.secrets.cli.vault_import.source import read_token
 from tests.mount.secrets.vault_api import Api
 from tests.support.control.calling import REFUSED, Aspen
 from tests.support.mount.mounting import Mount
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 from tests.support.web.self_signed import make
 
@@ -139,6 +140,7 @@ def test_what_differs_stays_until_it_may_be_overwritten(there: Api, here: Mount)
     assert file.read_text() == "theirs"
 
 
+@long_only
 def test_an_interrupted_import_goes_on(there: Api, here: Mount) -> None:
     kv = there.client.secrets.kv.v2
     there.client.sys.enable_secrets_engine("kv", path="many", options={"version": "2"})

@@ -13,6 +13,7 @@ SLOW = {"trickle", "idle", "rotate", "fill", "handover", "crash"}  # each takes 
 
 
 @pytest.mark.timeout(900)  # the episode that is under way at the end is finished
+@long_only
 def test_ordinary_use_on_three_nodes_finds_nothing() -> None:
     """A slow machine has fewer episodes in that time."""
     report = Life(SEED, mode="mixed", say=print).run(

@@ -18,6 +18,7 @@ from tests.support.mount.calls import (
 )
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.copying import copy_file_range
+from tests.support.sizes import long_only
 
 pytestmark = pytest.mark.mount
 DATA = os.urandom(1 << 20) * 3
@@ -31,6 +32,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster.start()
 
 
+@long_only
 def test_holes_copies_and_unnamed_files_are_the_same_on_a_host_of_release_0_1_0(cluster: Cluster) -> None:
     old, new, _ = cluster
     old.insist("leader", "transfer", "n1")
