@@ -80,6 +80,7 @@ class Raft:
         self._follower = Follower(log, self._outbox, self._limits)
         self._position: StatePosition | None = None  # offered to lagging members
         self._quietly = False  # see `campaign`
+        self._grace_ticks = 0  # see `tolerate_silence`
         self._reset(self.term)
 
         # Ticks since the last message of a leader. A start counts as one, because a lease may rest on an
@@ -210,7 +211,7 @@ class Raft:
             self._contact_elapsed = 0  # their leases rest on this node's vote too
         self.leader, self.leadership = NOBODY, None
         self._election_elapsed = 0  # ticks since a leader's message or a granted vote
-        self._grace_ticks: int = 0  # see `tolerate_silence`
+        self._grace_ticks = 0
         self._election_timeout = ELECTION_TICKS + self._random(ELECTION_TICKS)
         self._votes = {self.node_id: True}
         self._follower.forget_leader()
