@@ -15,8 +15,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.daemon.status.lost_changes import LostChanges
+from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.write_buffer import STREAM_WRITES
 from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.state_machine.types import max_, merge, put
 from aspenfs.vfs.coherence import OPEN, STRICT
 from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.coherence.mounts import Mount
@@ -458,6 +460,46 @@ def test_a_replay_never_overwrites_a_later_write_of_another_host(case: str) -> N
         a.store.go_on()
         await trio.sleep(5)
         assert await other.read(0, 1) == b"b"
+
+    with_holder(test, "wsync")
+
+
+@pytest.mark.parametrize("change", ["chmod", "link", "rename", "xattr", "set-user-ID", "capability"])
+def test_another_hosts_change_of_attributes_ends_a_replay_only_if_it_gives_privileges(change: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file = await database(a, 0)
+        await file.write(0, b"newer")
+        a.store.cut = True
+        await b.store.lease_revoke(a.store.ahead.lease)
+        await trio.sleep(1)
+        changes: dict[str, Any] = {
+            "chmod": partial(b.tree.setattr, ino, SetAttr(mode=0o600), CALLER),
+            "link": partial(b.tree.link, ino, 1, b"g"),
+            "rename": partial(b.tree.rename, 1, b"f", 1, b"g", 0),
+            "xattr": partial(b.tree.setxattr, ino, b"user.a", b"1"),
+            "set-user-ID": partial(b.tree.setattr, ino, SetAttr(mode=0o4755), CALLER),
+            "capability": partial(b.tree.setxattr, ino, b"security.capability", b"1"),
+        }
+        await changes[change]()
+        a.store.go_on()
+        await trio.sleep(1)
+        assert await file.read(0, 9) == (b"old" if change in ("set-user-ID", "capability") else b"newer")
+
+    with_holder(test, "wsync")
+
+
+def test_a_replay_ends_at_a_write_that_shares_its_revision_with_a_restored_mtime() -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file = await database(a, 0)
+        await file.write(0, b"aaa")
+        a.store.cut = True
+        await b.store.lease_revoke(a.store.ahead.lease)
+        await trio.sleep(1)
+        ctime = merge(layout.inode_key(ino), max_(layout.CTIME, b.host.volume.now()))
+        await b.store.txn((), [put(layout.extent_key(ino, 0), b"\0bbb"), ctime])  # as a coalesced group
+        a.store.go_on()
+        await trio.sleep(1)
+        assert await file.read(0, 9) == b"bbb"
 
     with_holder(test, "wsync")
 

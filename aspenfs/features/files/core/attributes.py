@@ -46,7 +46,7 @@ from aspenfs.vfs import acl
 
 NAMESPACES: Final = (b"user.", b"trusted.", b"security.")
 PERMISSIONS: Final = 0o7777
-_CAPABILITY: Final = b"security.capability"
+CAPABILITY: Final = b"security.capability"
 GroupMembership = Callable[[int], bool]  # whether the calling process belongs to the group with this id
 # An inode stores times in ns, which covers the years 1677 to 2262. Times outside are clamped, as the kernel
 # does for file systems that declare their range.
@@ -148,7 +148,7 @@ class AttributeOperations:
 
     def has_capabilities(self, ino: int, inode: Inode) -> bool:
         """Whether the file has capabilities(7) that a program gains when it is executed."""
-        return bool(inode.flags & HAS_XATTRS) and self.store.get(xattr_key(ino, _CAPABILITY)) is not None
+        return bool(inode.flags & HAS_XATTRS) and self.store.get(xattr_key(ino, CAPABILITY)) is not None
 
     async def drop_privileges(
         self, ino: int, *, set_ids: bool, is_member: GroupMembership = lambda _: False
@@ -167,7 +167,7 @@ class AttributeOperations:
             if mode == inode.mode and not held:
                 return
             edits = row_edits(inode, {"mode": mode, "ctime": self.volume.now()})
-            operations = [merge(key, *edits), *([delete(xattr_key(ino, _CAPABILITY))] if held else [])]
+            operations = [merge(key, *edits), *([delete(xattr_key(ino, CAPABILITY))] if held else [])]
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
             if (await self.volume.txn((same,), operations)).succeeded:
                 self._invalidate(ino)  # the kernel did not request this change

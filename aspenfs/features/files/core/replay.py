@@ -13,22 +13,27 @@ Some writes are not replayed, for these reasons:
   changes.
 - Writes next to an uncommitted change of another kind, such as O_TRUNC or chmod: they must not land without
   it.
-- A file with a ctime that this host has not given it; each transaction checks that: another host has changed
-  it.
+- A file with an unknown ctime, which each transaction checks: another host may have written to it. A ctime is
+  known if this host has set it, or has seen that it came with neither new content nor privileges.
 - Anything, if there is no majority or a second loss comes first: calls would wait without a bound.
 """
 
+import stat
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.attributes import CAPABILITY
 from aspenfs.features.files.core.write_buffer import WriteBuffer
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.limits import CHUNK_BYTES_MAX, KIB
+from aspenfs.state_machine.speculative.writes import PROVISIONAL
+from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 
 KEPT_BYTES_MAX: Final = 64 * KIB  # of one write: pages are smaller, and a copy would slow large streams
@@ -62,7 +67,7 @@ class WriteReplay:
         self._files: dict[int, deque[_Progress]] = {}
         for number, write in self._writes.items():
             self._files.setdefault(write.ino, deque()).append(_Progress(number))
-        # The ctimes that a file has had since its first kept write, unless another host has caused them.
+        # The known ctimes that a file has had since its first kept write.
         self._own: dict[tuple[int, int], None] = self._volume.table("files.own ctimes")
         writer.before_txn.append(self._check_ctime)
         self._last_number = max(self._writes, default=0)
@@ -80,6 +85,25 @@ class WriteReplay:
             self._own[ino, next_ns] = None
         elif ino in self.running:
             raise errors.Lost(f"inode {ino} has changed since this host lost its writes")
+
+    def follow(self, events: Sequence[Event]) -> None:
+        """Lets a replay go on after another host's chmod, rename or the like. `events` is a whole revision,
+        since a write and the restoring of its mtime can share one.
+        """
+        for key, record, previous in events if self._own else ():
+            if not (key.startswith(layout.INODE_PREFIX) and record and previous):
+                continue
+            ino = int.from_bytes(key[3:], "big")
+            old, new = layout.unpack_inode(previous.value), layout.unpack_inode(record.value)
+            guarded = layout.EXTENT_PREFIX + key[3:], layout.xattr_key(ino, CAPABILITY)
+            if (
+                (ino, old.ctime) in self._own
+                and previous.mod_revision < PROVISIONAL  # the undoing of a loss can skip revisions
+                and (old.size, old.mtime) == (new.size, new.mtime)
+                and not new.mode & (stat.S_ISUID | stat.S_ISGID)
+                and not any(event.key.startswith(guarded) for event in events)
+            ):
+                self._own[ino, new.ctime] = None
 
     def keep(self, ino: int, offset: int, data: bytes, ctime_before_ns: int) -> None:
         """Keeps a write that is about to return."""

@@ -380,6 +380,9 @@ class FilesTree(Tree):
             self.orphans.removed(ino)
             self.volume.quota_accounting.note_orphan(ino, inode)
 
+    def before_changes(self, events: Sequence[Event]) -> None:
+        self.gate.replay.follow(events)
+
     def on_change(self, event: Event, own: bool) -> None:
         key, record, previous = event
         kind = key[:3]
