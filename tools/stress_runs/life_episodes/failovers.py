@@ -160,6 +160,8 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
         lost_before = host.figure("lost_locks_total")
         with running(node, [], _RIVALS) as rivals, running(host, losses.DEFERS, _PROGRAMS + _TAKERS) as told:
             yield events
+            # A client is connected before it has reclaimed its locks, and a probe could take a lapsed one.
+            host.sh(f"touch {places['files']}", timeout_s=PATIENCE_S)  # calls wait for the recovery
             if host.figure("lost_locks_total") == lost_before:
                 for path in (f"{place}/holder-in-{tree}/flock" for tree, place in places.items()):
                     taken = node.sh(f"flock -n {path} echo {path}", check=False)
