@@ -465,7 +465,10 @@ def test_a_replay_never_overwrites_a_later_write_of_another_host(case: str) -> N
 
 
 @pytest.mark.parametrize("change", ["chmod", "link", "rename", "xattr", "set-user-ID", "capability"])
-def test_another_hosts_change_of_attributes_ends_a_replay_only_if_it_gives_privileges(change: str) -> None:
+@pytest.mark.parametrize("clock", ["right", "slow"])
+def test_another_hosts_change_of_attributes_ends_a_replay_only_if_it_gives_privileges(
+    change: str, clock: str
+) -> None:
     async def test(a: Mount, b: Mount, ino: int) -> None:
         file = await database(a, 0)
         await file.write(0, b"newer")
@@ -480,6 +483,8 @@ def test_another_hosts_change_of_attributes_ends_a_replay_only_if_it_gives_privi
             "set-user-ID": partial(b.tree.setattr, ino, SetAttr(mode=0o4755), CALLER),
             "capability": partial(b.tree.setxattr, ino, b"security.capability", b"1"),
         }
+        if clock == "slow":
+            b.host.volume.now = lambda: 1
         await changes[change]()
         a.store.go_on()
         await trio.sleep(1)

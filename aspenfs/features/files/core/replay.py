@@ -95,15 +95,18 @@ class WriteReplay:
                 continue
             ino = int.from_bytes(key[3:], "big")
             old, new = layout.unpack_inode(previous.value), layout.unpack_inode(record.value)
+            # The undoing of a loss is ignored, since it can skip revisions.
+            if (ino, old.ctime) not in self._own or previous.mod_revision >= PROVISIONAL:
+                continue
             guarded = layout.EXTENT_PREFIX + key[3:], layout.xattr_key(ino, CAPABILITY)
             if (
-                (ino, old.ctime) in self._own
-                and previous.mod_revision < PROVISIONAL  # the undoing of a loss can skip revisions
-                and (old.size, old.mtime) == (new.size, new.mtime)
+                (old.size, old.mtime) == (new.size, new.mtime)
                 and not new.mode & (stat.S_ISUID | stat.S_ISGID)
                 and not any(event.key.startswith(guarded) for event in events)
             ):
                 self._own[ino, new.ctime] = None
+            elif new.ctime == old.ctime:  # that host's clock is slow
+                del self._own[ino, old.ctime]
 
     def keep(self, ino: int, offset: int, data: bytes, ctime_before_ns: int) -> None:
         """Keeps a write that is about to return."""
