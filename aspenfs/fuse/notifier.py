@@ -437,8 +437,8 @@ class Notifier:
             invalidate(inode, what)
             return 0
         except OSError as error:
-            if error.errno == errno.EINVAL and not self._threads:
-                return errno.ENOSYS  # a successor has no session yet, and will invalidate everything
+            if error.errno == errno.EINVAL and (self._stopping or not self._threads):
+                return errno.ENOSYS  # no session any more, or none yet; a successor invalidates everything
             if error.errno not in _HARMLESS and error.errno not in self._warned:
                 # A cache that may be stale until its timeout; once is enough, it will not be alone.
                 self._warned.add(error.errno)

@@ -510,6 +510,10 @@ def test_a_mark_is_reached_when_all_that_was_noted_before_it_is_told(kernel: Ker
     assert notifier.stop(DEADLINE_S)
 
 
-def test_attributes_that_are_dropped_before_the_session_cause_no_warning(caplog):
-    Notifier().drop_attributes(5)
+def test_attributes_that_are_dropped_before_or_after_the_session_cause_no_warning(caplog):
+    notifier = Notifier()
+    notifier.drop_attributes(5)
+    notifier.start()
+    assert notifier.stop(DEADLINE_S)
+    notifier.drop_attributes(5)
     assert not caplog.records
