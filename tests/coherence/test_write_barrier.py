@@ -493,6 +493,27 @@ def test_another_hosts_change_of_attributes_ends_a_replay_only_if_it_gives_privi
     with_holder(test, "wsync")
 
 
+@pytest.mark.parametrize("mode", [0o4755, 0o2755, None])
+def test_a_replay_ends_at_privileges_that_came_without_an_event_or_a_new_ctime(mode: int | None) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file = await database(a, 0)
+        await file.write(0, b"newer")
+        a.store.cut = True
+        await b.store.lease_revoke(a.store.ahead.lease)
+        await trio.sleep(1)
+        a.tree.gate.replay.follow = lambda events: None  # as in a state transfer
+        b.host.volume.now = lambda: b.host.volume.inode(ino).ctime
+        if mode:
+            await b.tree.setattr(ino, SetAttr(mode=mode), CALLER)
+        else:
+            await b.tree.setxattr(ino, b"security.capability", b"1")
+        a.store.go_on()
+        await trio.sleep(1)
+        assert await file.read(0, 9) == b"old"
+
+    with_holder(test, "wsync")
+
+
 def test_a_replay_ends_at_a_write_that_shares_its_revision_with_a_restored_mtime() -> None:
     async def test(a: Mount, b: Mount, ino: int) -> None:
         file = await database(a, 0)

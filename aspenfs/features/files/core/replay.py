@@ -14,7 +14,8 @@ Some writes are not replayed, for these reasons:
 - Writes next to an uncommitted change of another kind, such as O_TRUNC or chmod: they must not land without
   it.
 - A file with an unknown ctime, which each transaction checks: another host may have written to it. A ctime is
-  known if this host has set it, or has seen that it came with neither new content nor privileges.
+  known if this host has set it, or has seen that it came without new content.
+- A file with a set-ID bit or capabilities: another host may have given them to the content that it saw.
 - Anything, if there is no majority or a second loss comes first: calls would wait without a bound.
 """
 
@@ -81,10 +82,16 @@ class WriteReplay:
 
     def _check_ctime(self, ino: int, ctime_ns: int, next_ns: int) -> None:
         """Ends a replay at another host's change. The transaction compares the inode, so none comes later."""
+        if ino in self.running and self._has_privileges(ino):
+            raise errors.Lost(f"inode {ino} has privileges, which lost writes must not gain")
         if (ino, ctime_ns) in self._own:
             self._own[ino, next_ns] = None
         elif ino in self.running:
             raise errors.Lost(f"inode {ino} has changed since this host lost its writes")
+
+    def _has_privileges(self, ino: int) -> bool:
+        has_set_id = self._volume.opened(ino).mode & (stat.S_ISUID | stat.S_ISGID)
+        return bool(has_set_id or self._volume.store.get(layout.xattr_key(ino, CAPABILITY)))
 
     def follow(self, events: Sequence[Event]) -> None:
         """Lets a replay go on after another host's chmod, rename or the like. `events` is a whole revision,
@@ -98,12 +105,8 @@ class WriteReplay:
             # The undoing of a loss is ignored, since it can skip revisions.
             if (ino, old.ctime) not in self._own or previous.mod_revision >= PROVISIONAL:
                 continue
-            guarded = layout.EXTENT_PREFIX + key[3:], layout.xattr_key(ino, CAPABILITY)
-            if (
-                (old.size, old.mtime) == (new.size, new.mtime)
-                and not new.mode & (stat.S_ISUID | stat.S_ISGID)
-                and not any(event.key.startswith(guarded) for event in events)
-            ):
+            is_written = any(event.key.startswith(layout.EXTENT_PREFIX + key[3:]) for event in events)
+            if (old.size, old.mtime) == (new.size, new.mtime) and not is_written:
                 self._own[ino, new.ctime] = None
             elif new.ctime == old.ctime:  # that host's clock is slow
                 del self._own[ino, old.ctime]
