@@ -280,7 +280,7 @@ class Client:
         if hands_over:
             self._remote.files.commit()  # the successor does not inherit the written bytes
         with trio.move_on_after(_LAST_CALLS_S):
-            while self._link.has_changes if hands_over else self._link.is_busy and self._link.is_connected:
+            while hands_over and self._link.has_changes:
                 await pause()
             if not hands_over:
                 await self._link.detach()

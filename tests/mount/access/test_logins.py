@@ -3,6 +3,8 @@
 import fcntl
 import json
 import os
+import signal
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -17,7 +19,7 @@ from aspenfs.features.client_mounts.core.protocol import LoginRequest
 from aspenfs.features.client_mounts.service import dial
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster
-from tests.support.mount.mounting import BIN
+from tests.support.mount.mounting import BIN, alive
 from tests.support.mount.networks import free_port
 from tests.support.mount.smart_http import Server
 from tests.support.secrets.issuer import GITHUB, Issuer
@@ -117,6 +119,31 @@ def test_calls_wait_for_the_next_login_after_the_last_use_of_a_token(server, hos
     assert host.sh(script) == "1\n2\n3\n" * 2
     host.stop()
     server.write("sys/leases/revoke-prefix/auth/approle/login")  # a spent token is listed for another minute
+    assert not tokens(server, "approle")
+
+
+def test_an_unmount_between_two_logins_leaves_no_session_and_no_token(server, host):
+    def sessions() -> list[dict]:
+        return server.call("client.list")["sessions"]
+
+    proof = approle(server, "leaving", token_policies=["export-work"])
+    host.attach(proof, *line(server), "--method", "approle", "--role", "leaving")
+    server.write("secret/data/work/held", data={"value": "v"})
+    with open(host.mountpoint / "secrets/secret/work/held") as file:  # a session without files ends at once
+        holder = subprocess.Popen(["sleep", "600"], stdin=file)
+    server.mount.new_log()
+    os.kill(host.pid, signal.SIGSTOP)
+    try:
+        server.write("sys/leases/revoke-prefix/auth/approle/login")
+        assert wait_for(lambda: "disconnected" in server.mount.new_log(), WAIT_S)
+        assert sessions()
+        subprocess.run(["umount", "-cil", str(host.mountpoint)], check=True, timeout=WAIT_S)
+    finally:
+        holder.kill()
+        os.kill(host.pid, signal.SIGCONT)
+        holder.wait(WAIT_S)
+    assert wait_for(lambda: not alive(host.pid), WAIT_S)
+    assert wait_for(lambda: not sessions(), 5)
     assert not tokens(server, "approle")
 
 

@@ -43,6 +43,7 @@ WAIT_S: Final = 30.0  # without a member, after which calls fail; longer than a 
 _RETURN_S: Final = 12.0  # that a client with open files waits for a member that keeps its session
 _AGAIN_S: Final = 1.0  # for a last attempt at the member that has the session, when another one admits
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 2.0  # between two rounds of attempts, half of it random
+_RECONNECT_S: Final = 3.0  # after the end of a connection, in which an unmount waits for the next one
 _REFUSED_S: Final = 5.0  # between two attempts with a token that was refused
 _RESPONSIVE_S: Final = 2.5 * PEER_PING_MS / 1000
 _CANCEL_S: Final = 5.0  # for the member to confirm that a wait for a lock has ended
@@ -171,6 +172,13 @@ class MemberLink:
     @property
     def is_connected(self) -> bool:
         return self._connection is not None and not self._connection.cause
+
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether a connection has only just ended, as at a new login or at a restart of the member."""
+        if self._connection is not None:
+            return bool(self._connection.cause)
+        return self.refusal is None and self.now_s() - self.since_s < _RECONNECT_S
 
     @property
     def is_refused(self) -> bool:
@@ -692,6 +700,8 @@ class MemberLink:
 
     async def detach(self) -> None:
         """Ends the session at the member, after the calls that are under way."""
+        while self.is_busy if self.is_connected else self.is_reconnecting:  # noqa: ASYNC110
+            await trio.sleep(0.01)
         if self.is_connected:
             with contextlib.suppress(errors.AspenError):
                 await self.run_call(RemoteCall("detach", (), is_repeatable=False))
