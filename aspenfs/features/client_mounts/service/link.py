@@ -560,6 +560,9 @@ class MemberLink:
         log.info("disconnected member=%s: %s", attached.member, connection.cause)
         self.failures[self.address] = connection.cause
         self._take_back(connection.goodbye, listener)
+        for call in self.waiting():
+            if call.name == "statfs":  # umount(8) and df(1) must not wait for the next member
+                self.conclude(call, errors.NoQuorum("the member is gone"))
         return connection.goodbye
 
     async def _recover(self, connection: _Connection, listener: Listener) -> None:

@@ -254,7 +254,7 @@ class RemoteTree(Tree):
         inode = None if ino in self._inodes.stems else self._inodes.by_ino.get(ino)
         if self._link.is_responsive:
             with suppress(errors.AspenError):
-                self._remote.usage = Usage(*(await self._call("statfs", inode, check=_not_repeated)).result)
+                self._remote.usage = Usage(*(await self._call("statfs", inode)).result)
         return self._remote.usage
 
     # --- listings ---
@@ -740,10 +740,6 @@ def _checked(name: bytes) -> bytes:
     if len(name) > NAME_BYTES_MAX:
         raise errors.NameTooLong(name)
     return name
-
-
-def _not_repeated() -> None:
-    raise errors.NoQuorum("the member is gone")
 
 
 def _following(listing: Listing | None, name: bytes) -> list[bytes]:
