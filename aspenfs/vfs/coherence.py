@@ -432,6 +432,17 @@ class Coherence:
                     return
                 await self._pause()
 
+    async def wait_names_invalidated(self) -> None:
+        """Waits for the invalidations queued so far. The time is bounded, since the caller's own system call
+        may hold the lock of their directory.
+        """
+        if self._pause is not None:
+            mark = self.kernel.mark()
+            for _ in range(PAUSES_MAX):
+                if self.kernel.is_finished(mark):
+                    return
+                await self._pause()
+
     async def wait_all_invalidated(self, inode: int) -> None:
         """Waits until all invalidations queued so far are carried out, before a lock on `inode` is granted. A
         lock may protect names or other files, so the wait has no time limit.

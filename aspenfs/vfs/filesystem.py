@@ -18,13 +18,14 @@ from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
+from aspenfs.vfs.directory_names import Name
 from aspenfs.vfs.fronts import Front
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.path_tracker import Name, PathTracker
+from aspenfs.vfs.path_tracker import PathTracker
 from aspenfs.vfs.permissions import kernel_access_of
 from aspenfs.vfs.quick_opens import QuickOpens
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
@@ -180,8 +181,14 @@ class FileSystem:
             below = self.inodes.root_tree.trees[name]
             inode, _, attr = self._entry(below, self.inodes.root_tree.attr._replace(ino=below.root))
             return inode, UNCACHED, attr
+        is_tracked = self.paths.covers(tree) and self.inodes.locate(parent)[0] is tree
+        if is_tracked and stat.S_ISDIR(attr.mode):
+            inode = self.inodes.inode_of(tree, attr.ino)
+            if self.paths.directories.invalidate_former((parent, name), inode):
+                await self.coherence.wait_names_invalidated()
+                return await self.lookup(parent, name, caller)  # it may have changed meanwhile
         inode, timeouts, attr = self._entry(tree, attr)
-        if self.paths.covers(tree) and self.inodes.locate(parent)[0] is tree:
+        if is_tracked:
             thread = caller.pid if caller else None
             timeouts = self.paths.given((parent, name), inode, attr.mode, timeouts, thread)
         return inode, *self.for_kernel(tree, inode, timeouts, attr, caller.pid if caller else 0)
@@ -430,6 +437,8 @@ class FileSystem:
         if self.coherence.alone:
             self.coherence.made(new_parent, new_name)
         elif self.paths.covers(tree):
+            back = {target: source} if flags & RENAME_EXCHANGE else {}
+            self.paths.directories.renamed({source: target, **back})
             self.paths.moved(target, moved, is_cached=source_cached)
             self.paths.moved(source, replaced if flags & RENAME_EXCHANGE else None, is_cached=target_cached)
 

@@ -35,12 +35,12 @@ from typing import Final, TypeVar
 from aspenfs import errors
 from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
+from aspenfs.vfs.directory_names import DirectoryNames, Name
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.permissions import seems_denied
 from aspenfs.vfs.processes import is_making_name
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 
-Name = tuple[int, bytes]  # a directory, and a name in it
 Result = TypeVar("Result")
 
 NAME_TICKS: Final = 6  # a name is recorded for longer than a walk can wait for a majority
@@ -102,6 +102,7 @@ class PathTracker:
 
     def __init__(self, inodes: MountInodes, coherence: Coherence) -> None:
         self._inodes, self._coherence = inodes, coherence
+        self.directories = DirectoryNames(inodes)
         self._periods = [_Names(), _Names()]  # this one, the last, and perhaps that of `keep_inherited`
         self._outdated: dict[Step, tuple[int, int]] = {}  # -> the number of the change, and its tick
         self._new_permissions: dict[int, tuple[int, int]] = {}  # the same, by inode
@@ -129,6 +130,7 @@ class PathTracker:
         kernel caches its target, so no request would show that a walk has used it.
         """
         now = self._record(name, inode)
+        self.directories.given(name, inode, is_directory=stat.S_ISDIR(mode))
         is_cached = name not in now.contended and name not in self._periods[1].contended
         if stat.S_ISLNK(mode):
             is_cached = False
@@ -263,6 +265,7 @@ class PathTracker:
     def tick(self) -> None:
         """Ages the records of names and threads. Call it at intervals longer than SHARED_TIMEOUT_S."""
         self._ticks = now = self._ticks + 1
+        self.directories.prune()
         self._outdated = {step: change for step, change in self._outdated.items() if change[1] >= now - 1}
         self._new_permissions = {key: one for key, one in self._new_permissions.items() if one[1] >= now - 1}
         self._bypassed = {step: pids for step, pids in self._bypassed.items() if step in self._outdated}
