@@ -226,10 +226,10 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     assert patient("flock(f, LOCK_UN)") == "ok"
     assert wait_for(lambda: not scene.is_locked("files/wanted"), WAIT_S)
     assert host.figure("lost_locks_total") == (4 if column == DISMISSAL else 0)
-    if not has_draft:
+    if column == DISMISSAL:
         with pytest.raises(errors.Lost):
             host.call("sync")
-    elif column in ENDS_SESSION:  # it may report the write to the unlinked file
+    elif column in (*ENDS_SESSION, OWN_CRASH):  # it may report the unlinked file, or a busy program's write
         with contextlib.suppress(errors.Lost):
             host.call("sync")
     host.call("sync")
@@ -509,6 +509,50 @@ def test_without_a_member_calls_time_out_and_nothing_hangs_until_one_admits(scen
     assert not patient.has_result()
     holder.prepare("flock(f, LOCK_UN)")
     assert patient.result() == "ok"
+
+
+def test_df_does_not_wait_for_the_next_member(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "files").prepare("f = new('a')")
+    scene.cluster.isolate(scene.host)
+    caller.begin("fstatvfs(f) and None")
+    assert wait_for(lambda: scene.host.member() is None, WAIT_S)
+    assert wait_for(caller.has_result, 10)
+    assert caller.result() == "ok"
+    scene.cluster.mend()
+
+
+def test_sync_reports_a_secret_that_a_crash_of_the_client_has_lost(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "secrets/secret")
+    caller.prepare(f"f = open({scene.name!r}, O_WRONLY | O_CREAT)", "write(f, b'ne')")
+    with losses.reconnecting(scene.host):
+        scene.host.crash()
+    assert caller("close(f)") == "EIO"
+    with pytest.raises(errors.Lost):
+        scene.host.call("sync")
+    scene.host.call("sync")
+
+
+def test_directories_that_moved_without_a_notice_are_found_during_other_renames(scene: Scene) -> None:
+    host = scene.host
+    host.sh("cd files; mkdir a b x y; touch x/f; for n in $(seq 30); do mkdir a/$n; touch a/$n/f; done")
+    with losses.reconnecting(host):
+        host.restart()
+    scene.other.sh("cd files; mv a/* b")
+    renamer, reader = scene.caller(host, "files"), scene.caller(host, "files")
+    renamer.begin("any(rename('x/f', 'y/f') or rename('y/f', 'x/f') for _ in iter(int, 1))")
+    found = {reader(f"link('b/{n}/f', 'link{n}')") for n in range(1, 31)}
+    assert not renamer.has_result()
+    renamer.process.kill()
+    assert found == {"ok"}
+
+
+def test_finding_a_moved_directory_spares_the_one_that_has_taken_its_name(scene: Scene) -> None:
+    host = scene.host
+    host.sh("cd files; mkdir current old")
+    scene.caller(host, "files/current").prepare("f = new('a')")  # so the kernel keeps the inode
+    scene.other.sh("cd files; mv current old/1; mkdir current")
+    script = "cd files; touch current/b; sleep 1; cd current; ls ../old/1; readlink /proc/self/cwd"
+    assert host.sh(script).endswith("/files/current\n")
 
 
 # --- tokens, members and sessions ---
