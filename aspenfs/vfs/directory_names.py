@@ -6,9 +6,11 @@ so during any rename between directories the lookup fails with ESTALE (`__d_unal
 the former name is invalidated, there is nothing to move, unless a process uses the directory.
 """
 
-from aspenfs.vfs.inodes import MountInodes
+from contextlib import AbstractContextManager, nullcontext
 
-Name = tuple[int, bytes]  # a directory, and a name in it
+from aspenfs.vfs.directory_moves import DirectoryMoves, Name
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.values.host import Tasks
 
 
 class DirectoryNames:
@@ -19,9 +21,11 @@ class DirectoryNames:
         self._names: dict[int, Name] = inodes.table("paths.directories")
         self._directories = {name: inode for inode, name in self._names.items()}
         self._pruned_size = 0
+        self.moves = DirectoryMoves(inodes)
 
     def given(self, name: Name, inode: int | None, *, is_directory: bool) -> None:
         """Records an entry that is sent to the kernel."""
+        self.moves.given(name)
         if (former := self._directories.get(name)) == inode:
             return
         if former is not None:  # an invalidation would now hit the new entry, and detach the mounts in it
@@ -30,6 +34,12 @@ class DirectoryNames:
             self.invalidate_former(name, inode)
             self._drop(inode)
             self._names[inode], self._directories[name] = name, inode
+
+    def renaming(self, name: Name, tasks: Tasks | None) -> AbstractContextManager[None]:
+        """Encloses a rename of a name by this kernel."""
+        if tasks is None or name not in self._directories:
+            return nullcontext()
+        return self.moves.moving(name, self._directories[name], tasks.event())
 
     def renamed(self, entries: dict[Name, Name]) -> None:
         """Records that the kernel itself moves its entries from the keys to the values."""

@@ -18,7 +18,7 @@ from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
-from aspenfs.vfs.directory_names import Name
+from aspenfs.vfs.directory_moves import Name
 from aspenfs.vfs.fronts import Front
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.ledger import Ledger
@@ -114,6 +114,7 @@ class FileSystem:
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.values = None if value_host is None else WholeValues(self.inodes, value_host)
+        self._tasks = None if value_host is None else value_host.tasks
         self.quick_opens = None if self.values is None else QuickOpens(self.values, self.paths, ledger)
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
@@ -146,6 +147,8 @@ class FileSystem:
         self, parent: int, name: bytes, caller: Caller | None = None
     ) -> tuple[int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
+        moves = self.paths.directories.moves
+        left = moves.left((parent, name))
         if tree.shows_store:
             if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name, caller)):
                 return kept
@@ -168,6 +171,10 @@ class FileSystem:
             if name == SNAPSHOTS_NAME and parent == ROOT_INODE and tree is not self.inodes.root_tree:
                 with suppress(errors.NotFound):
                     return self._entry(*await self.inodes.snapshots_of_subtree())
+            if caller is not None and (moved := await moves.revalidated((parent, name), caller.pid, left)):
+                with suppress(errors.NotFound, errors.Stale):
+                    inode, _, attr = self._entry(tree, await tree.getattr(self.inodes.locate(moved)[1]))
+                    return inode, UNCACHED, attr
             if self.coherence.timeouts(tree).negative_timeout_s:
                 self.coherence.absent(parent, name)
             if caller is not None and self.paths.covers(tree):
@@ -184,6 +191,8 @@ class FileSystem:
         is_tracked = self.paths.covers(tree) and self.inodes.locate(parent)[0] is tree
         if is_tracked and stat.S_ISDIR(attr.mode):
             inode = self.inodes.inode_of(tree, attr.ino)
+            if left != moves.left((parent, name)) == inode:  # it was found just before this kernel moved it
+                return inode, UNCACHED, self._entry(tree, attr)[2]
             if self.paths.directories.invalidate_former((parent, name), inode):
                 await self.coherence.wait_names_invalidated()
                 return await self.lookup(parent, name, caller)  # it may have changed meanwhile
@@ -433,7 +442,8 @@ class FileSystem:
         moved, replaced = self.paths.entry_of(source), self.paths.entry_of(target)
         source_cached, target_cached = self.paths.is_cached(source), self.paths.is_cached(target)
         rename = partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
-        await self._changing(caller, rename, source, target, moves=True, removes=True)
+        with self.paths.directories.renaming(source, self._tasks):
+            await self._changing(caller, rename, source, target, moves=True, removes=True)
         if self.coherence.alone:
             self.coherence.made(new_parent, new_name)
         elif self.paths.covers(tree):

@@ -35,7 +35,8 @@ from typing import Final, TypeVar
 from aspenfs import errors
 from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
-from aspenfs.vfs.directory_names import DirectoryNames, Name
+from aspenfs.vfs.directory_moves import Name
+from aspenfs.vfs.directory_names import DirectoryNames
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.permissions import seems_denied
 from aspenfs.vfs.processes import is_making_name
@@ -275,6 +276,7 @@ class PathTracker:
         if now - self._period_began >= NAME_TICKS:
             self._periods[:2] = _Names(), self._periods[0]
             self._period_began = now
+            self.directories.moves.tick()
         if now >= self._inherited_until:
             del self._periods[2:]
 

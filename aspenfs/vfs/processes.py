@@ -39,6 +39,13 @@ def is_passing_through(thread: int) -> bool:
     return b"link_path_walk" in _stack_of(thread)
 
 
+def is_revalidating(thread: int) -> bool:
+    """Whether a thread waits for the LOOKUP of a name whose entry the kernel still had. Returns False if the
+    stack cannot be read.
+    """
+    return b"fuse_dentry_revalidate" in _stack_of(thread)
+
+
 def _stack_of(thread: int) -> bytes:
     for _ in range(_STACK_READS_MAX):
         try:

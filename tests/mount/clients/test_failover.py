@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import signal
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -553,6 +554,28 @@ def test_finding_a_moved_directory_spares_the_one_that_has_taken_its_name(scene:
     scene.other.sh("cd files; mv current old/1; mkdir current")
     script = "cd files; touch current/b; sleep 1; cd current; ls ../old/1; readlink /proc/self/cwd"
     assert host.sh(script).endswith("/files/current\n")
+
+
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_lookups_during_renames_of_a_directory_leave_the_mount_inside(scene: Scene, tree: str) -> None:
+    host, source = scene.host, f"inside-{os.getpid()}"
+    host.sh(f"cd {tree}; mkdir -p x/d y/d/m")
+    scene.other.sh(f"cd {tree}; mv -T y/d x/d")  # so neither name is cached for some seconds
+    host.sh(f"ls {tree}/x/d/m")
+    subprocess.run(["mount", "-t", "tmpfs", source, host.mountpoint / tree / "x/d/m"], check=True)
+    readers = [scene.caller(host, f"{tree}/{parent}") for parent in "xy"]
+    try:
+        for reader in readers:
+            reader.begin("any(access('d', F_OK) is None for _ in iter(int, 1))")
+        renames = "any(rename('x/d', 'y/d') or rename('y/d', 'x/d') for _ in range(150)) or None"
+        assert scene.caller(host, tree)(renames) == "ok"
+        assert not any(reader.has_result() for reader in readers)
+        assert source in Path("/proc/mounts").read_text()
+        assert host.sh(f"test -e {tree}/y/d || echo absent") == "absent\n"
+    finally:
+        for reader in readers:
+            reader.process.kill()
+        subprocess.run(["umount", source], check=False, capture_output=True)
 
 
 # --- tokens, members and sessions ---
