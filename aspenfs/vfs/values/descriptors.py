@@ -68,8 +68,8 @@ class Search:
         """Yields a process's descriptors of the inode, and those of the same inode in another mount."""
         if self._within not in (0, process):
             raise OSError("this search needs a thread")
-        for number in self._names(f"{process}/fdinfo"):
-            if info := _read(f"{process}/fdinfo/{number}", is_short=True):
+        for number in self._names(f"{process}/fd"):
+            if _has_path(process, number) and (info := _read(f"{process}/fdinfo/{number}", is_short=True)):
                 if (found := _INFO.search(info)) is None:
                     raise OSError("this kernel does not show the inodes of descriptors")
                 if int(found[3]) == self._inode:
@@ -112,6 +112,16 @@ class Search:
         if self._reads_left < 0:
             raise OSError("too many descriptors and threads")
         return names
+
+
+def _has_path(process: int, number: str) -> bool:
+    """Whether a descriptor is a file's. The fdinfo of an epoll or io_uring instance needs a lock, which
+    another thread of its process holds while it waits for the mount.
+    """
+    try:
+        return os.readlink(f"/proc/{process}/fd/{number}").startswith("/")
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def _read(path: str, *, is_short: bool = False) -> bytes:

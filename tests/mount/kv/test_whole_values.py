@@ -211,6 +211,29 @@ def test_a_command_has_stored_one_whole_value_or_none_when_it_returns(site, shel
     assert {path: site.history(path) for path in expected} == expected  # and nothing follows
 
 
+# The calls of Go's os.WriteFile, which adds each file to the one epoll instance of its process.
+POLLING_WRITERS = """
+import os, select, sys, threading
+poller = select.epoll()
+def write(path):
+    for number in range(150):
+        file = os.open(path, os.O_WRONLY | os.O_TRUNC)
+        poller.register(file, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
+        os.write(file, b"%d" % number)
+        poller.unregister(file)
+        os.close(file)
+for path in sys.argv[1:]:
+    threading.Thread(target=write, args=(path,)).start()
+"""
+
+
+@on("alone")
+def test_threads_that_poll_their_files_do_not_freeze_the_daemon(site):
+    paths = site.fresh(), site.fresh()
+    subprocess.run([sys.executable, "-S", "-c", POLLING_WRITERS, *paths], check=True, timeout=60)
+    assert [path.read_bytes() for path in paths] == [b"149"] * 2
+
+
 @on("member", "client", "member secret")
 def test_of_two_writers_one_wins_and_a_sync_stores_only_its_own_draft(site):
     path = site.fresh()
