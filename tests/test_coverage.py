@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.sizes import long_only
-from tools.coverage_environment import drop_reached_probes
+from tools.line_coverage.environment import drop_reached_probes
 
 TOOLS = Path(__file__).resolve().parents[1] / "tools"
 PRODUCT = '''"""The module."""
@@ -55,8 +55,8 @@ def project() -> Iterator[Path]:
         for package in ("tools", "aspenfs", "aspenfs/cli"):
             (root / package).mkdir()
             (root / package / "__init__.py").touch()
-        for tool in TOOLS.glob("coverage*"):
-            shutil.copy(tool, root / "tools")
+        shutil.copy(TOOLS / "coverage", root / "tools")
+        shutil.copytree(TOOLS / "line_coverage", root / "tools/line_coverage")
         (root / "aspenfs/cli/aspen.py").write_text(PRODUCT)
         yield root
 

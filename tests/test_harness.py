@@ -1,5 +1,6 @@
 """`tools/bench` and `tools/stress`: every run loads, and an interrupted one leaves nothing behind."""
 
+import os
 import signal
 import subprocess
 
@@ -17,6 +18,10 @@ def test_every_listed_run_loads_and_has_its_help(tool):
         assert f"  {name} " in listing
         assert summary in parser.format_help()
         assert callable(module.run)
+
+
+def test_the_top_of_tools_has_only_commands_and_folders():
+    assert not [path.name for path in (ROOT / "tools").iterdir() if not os.access(path, os.X_OK)]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

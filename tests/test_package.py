@@ -21,8 +21,8 @@ def test_installed_from_a_wheel_everything_can_be_put_in_place(tmp_path: Path) -
     source, place, root = tmp_path / "source", tmp_path / "place", tmp_path / "root"
     built = shutil.ignore_patterns("*.so", "__pycache__")
     shutil.copytree(ROOT / "aspenfs", source / "aspenfs", ignore=built)
-    for name in ("pyproject.toml", "README.md", "LICENSE", "tools/build_tap.py"):
-        (source / name).parent.mkdir(exist_ok=True)
+    for name in ("pyproject.toml", "README.md", "LICENSE", "tools/setup/build_tap.py"):
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, source / name)
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path)]
     subprocess.run(build, cwd=source, check=True, capture_output=True, timeout=100)
@@ -40,8 +40,8 @@ def test_installed_from_a_wheel_everything_can_be_put_in_place(tmp_path: Path) -
 
 
 def test_dpkg_orders_the_versions_of_releases_commits_and_revisions(tmp_path: Path) -> None:
-    (tmp_path / "tools").mkdir()
-    for name in ("tools/package", "tools/lib.sh"):
+    (tmp_path / "tools/setup").mkdir(parents=True)
+    for name in ("tools/package", "tools/setup/lib.sh"):
         shutil.copy(ROOT / name, tmp_path / name)
 
     def version(release: str, *options: str, day: int = 0, then: str = "true") -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from aspenfs import features
 from aspenfs.features import Feature
-from tools.import_contracts import violations
+from tools.lint.import_contracts import violations
 
 
 def test_a_feature_cannot_come_before_one_that_it_requires(monkeypatch):

@@ -40,7 +40,7 @@ TESTS = [  # few, because a mount takes five seconds there
     "tests/mount/takeover/test_object_store.py",
     "tests/mount/takeover/test_secrets.py",
 ]
-PACKAGES = [  # as in tools/lib.sh
+PACKAGES = [  # as in tools/setup/lib.sh
     "user-mode-linux command -v linux.uml",
     "kmod test -x /sbin/modprobe",
     "e2fsprogs test -x /sbin/mkfs.ext4",
@@ -113,7 +113,7 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.parser.error("--shell needs a terminal; use --run COMMAND")
     if min(arguments.deadline, arguments.memory) < 1:
         arguments.parser.error("--deadline and --memory must be positive")
-    install = 'TOOL=tools/stress ROOT=$PWD; . tools/lib.sh; install_missing "$@"'
+    install = 'TOOL=tools/stress ROOT=$PWD; . tools/setup/lib.sh; install_missing "$@"'
     if subprocess.run(["bash", "-c", install, "bash", *PACKAGES], cwd=ROOT, check=False).returncode:
         return KERNEL_FAILED
     base = Path(CLEANUP.enter_context(tempfile.TemporaryDirectory(prefix="aspen-kernel-")))

@@ -16,11 +16,11 @@ import venv
 from dataclasses import dataclass
 from pathlib import Path
 
-from tools import coverage_probes
-from tools.coverage_probes import CODE, RECORD, UNRUN, identity
+from tools.line_coverage import probes
+from tools.line_coverage.probes import CODE, RECORD, UNRUN, identity
 
 INDEX = "index.json"  # for each source file: its path, its identity, its offset in UNRUN, its probes' lines
-_PROBES = "_coverage_probes"  # the name of coverage_probes.py in the environment
+_PROBES = "_coverage_probes"  # the name of probes.py in the environment
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ def build(root: Path, directory: Path) -> None:
             shutil.copytree(entry, packages / entry.name)  # not linked, because one file is added below
         elif entry.stem != _PROBES:
             (packages / entry.name).symlink_to(entry)
-    shutil.copy(coverage_probes.__file__, packages / f"{_PROBES}.py")
+    shutil.copy(probes.__file__, packages / f"{_PROBES}.py")
     py_compile.compile(str(packages / f"{_PROBES}.py"), doraise=True)
     (packages / f"{_PROBES}.pth").write_text(f"import {_PROBES}; {_PROBES}.install()\n")
 

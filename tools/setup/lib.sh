@@ -2,7 +2,7 @@
 # Sourced by them after TOOL and ROOT are set; bash.
 
 VENV=$ROOT/.venv
-LIBFUSE_MIN=3.13 # as in tools/build_tap.py
+LIBFUSE_MIN=3.13 # as in tools/setup/build_tap.py
 CONDA=$ROOT/.conda
 CONDA_RUN=(python=3.12 libfuse3=3.17)
 CONDA_ADVICE="tools/up --conda takes Python and libfuse from conda-forge; docs/install.md lists the systems that work"
@@ -147,7 +147,7 @@ END
 
 # The digest of all that the environment is made from; part is run or dev.
 environment_digest() {
-    local locks=(requirements-build.lock requirements.lock tools/build_tap.py aspenfs/fuse/tap.c)
+    local locks=(requirements-build.lock requirements.lock tools/setup/build_tap.py aspenfs/fuse/tap.c)
     if [ "$1" = dev ]; then locks+=(requirements-dev.lock requirements-iroh.lock); fi
     (cd "$ROOT" && { pwd; "$VENV/bin/python" -VV; cat pyproject.toml "${locks[@]}"; } | sha256sum)
 }
