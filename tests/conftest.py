@@ -1,13 +1,11 @@
-"""Settings of the whole run: Hypothesis, the order of the files, and the isolation of parallel workers."""
+"""Settings of the whole run: Hypothesis, and the isolation of parallel workers."""
 
 import ctypes
 import gc
-import os
 import random
 import signal
 import subprocess
 import sys
-from collections import defaultdict
 from collections.abc import Generator
 from functools import cache
 from pathlib import Path
@@ -19,10 +17,8 @@ from tests.support.object_store.isolation import isolate_from_aws
 from tests.support.sizes import sized
 
 _CLONE_NEWNS: Final = 0x20000
-_HERE: Final = Path(__file__).parent
-# Files of these kinds take up to minutes. They all start within this share of the run, so that no worker is
-# left alone with one at the end.
-_LONG: Final = {"sim": 0.8, "real cluster": 0.75, "real mount": 0.85}
+
+pytest_plugins = ["tests.support.tiers"]
 
 
 @cache
@@ -54,7 +50,6 @@ def _is_worker(config: pytest.Config) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.option.loadscopereorder = False  # or xdist sorts the files by their number of tests
     isolate_from_aws()
     gc.set_threshold(20_000)  # by default, every 700th new object starts a collection
     if any(value for name, value in vars(config.option).items() if name.startswith("hypothesis_")):
@@ -85,37 +80,6 @@ def pytest_make_collect_report(
     if _is_worker(collector.config) and isinstance(collector, pytest.Directory):
         random.Random(collector.config.workerinput["workerid"]).shuffle(report.result)
     return report
-
-
-def _kind(tests: list[pytest.Item]) -> str:
-    """Returns the kind of the file with these tests: its directory, or what it mounts."""
-    directory = os.path.relpath(tests[0].path.parent, _HERE)
-    if not directory.startswith("mount/") or directory == "mount/posix":
-        return directory
-    has_cluster = hasattr(tests[0].module, "Cluster") or any("cluster" in test.fixturenames for test in tests)
-    return "real cluster" if has_cluster else "real mount"
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Spreads the files of each kind evenly over a parallel run.
-
-    Simulations only compute and clusters mostly wait. Side by side they keep the processors busy.
-    """
-    if not _is_worker(config):
-        return
-    tests, kinds = defaultdict(list), defaultdict(list)
-    for item in items:
-        tests[item.path].append(item)
-    for path in sorted(tests):
-        kinds[_kind(tests[path])].append(path)
-    starts = {
-        path: (index + 0.5) / len(files) * _LONG.get(kind, 1.0)
-        for kind, files in kinds.items()
-        for index, path in enumerate(files)
-    }
-    starts |= {path: 0 for path, some in tests.items() if getattr(some[0].module, "STARTS_FIRST", False)}
-    items.sort(key=lambda item: (starts[item.path], item.path))
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

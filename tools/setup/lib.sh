@@ -16,32 +16,36 @@ DEBIAN_RUN=(
     "libfuse3-dev   has_libfuse_headers"
     "attr           command -v getfattr" # for the session in docs/getting-started.md
 )
-DEBIAN_DEV=(
+DEBIAN_QUICK=( # for the quick tier of the tests
     "acl            command -v setfacl"
+    "curl           command -v curl"
+    "etcd-client    command -v etcdctl"
     "git            command -v git"
-    "sqlite3        command -v sqlite3"
-    "git-lfs        command -v git-lfs"
-    "rsync          command -v rsync"
-    "make           command -v make"
     "iproute2       command -v ip"
     "nftables       test -x /usr/sbin/nft"
-    "age            command -v age"
+    "procps         command -v pgrep"
+    "rsync          command -v rsync"
+    "sqlite3        command -v sqlite3"
     "xz-utils       command -v xz"
-    "jq             command -v jq"
-    "zstd           command -v zstd"
+)
+DEBIAN_REST=( # for the other tests
+    "age            command -v age"
+    "git-lfs        command -v git-lfs"
     "gnupg          command -v gpg-agent"
     "gnutls-bin     command -v certtool"
-    "curl           command -v curl"
-    "openssh-client command -v ssh-keygen"
-    "procps         command -v pgrep"
+    "jq             command -v jq"
     "libsystemd-shared ls /usr/lib/*/systemd/libsystemd-shared-*.so"
-    "etcd-client    command -v etcdctl"
+    "make           command -v make"
     "nodejs         command -v node"
-    "npm            command -v npm"
-    "vim            command -v vim"
-    "darcs          command -v darcs"
+    "openssh-client command -v ssh-keygen"
+    "zstd           command -v zstd"
+)
+DEBIAN_LARGE=( # only for the test files that name them
     "chromium       command -v chromium"
     "chromium-driver command -v chromedriver"
+    "darcs          command -v darcs"
+    "npm            command -v npm"
+    "vim            command -v vim"
 )
 # Object stores for the tests. Debian 12 has no SeaweedFS, and its rclone has no `serve s3`.
 # SeaweedFS 4.18 would hold uploads for 15 s after each start.
@@ -172,7 +176,7 @@ install_servers() {
     echo "$digest" >"$VENV/.servers-digest"
 }
 
-# fill_environment run|dev: the locked packages.
+# fill_environment run|dev|test: the locked packages; for dev also the tools, and for test also the servers.
 fill_environment() {
     local part=$1
     if [ "$(cat "$VENV/.run-digest" 2>/dev/null)" != "$(environment_digest run)" ]; then
@@ -183,19 +187,21 @@ fill_environment() {
         pip_install --no-build-isolation --editable "$ROOT"
         environment_digest run >"$VENV/.run-digest"
     fi
-    if [ "$part" = dev ] && [ "$(cat "$VENV/.dev-digest" 2>/dev/null)" != "$(environment_digest dev)" ]; then
+    if [ "$part" != run ] && [ "$(cat "$VENV/.dev-digest" 2>/dev/null)" != "$(environment_digest dev)" ]; then
         say "installing the locked test tools into .venv"
         pip_install --require-hashes -r "$ROOT/requirements-dev.lock" -r "$ROOT/requirements-iroh.lock"
         quietly "$VENV/bin/python" -m pip check || die "the lock files do not fit together" "tools/lock.py writes them anew"
         environment_digest dev >"$VENV/.dev-digest"
     fi
+    if [ "$part" = test ]; then install_servers; fi
     # Where Python may not write bytecode, each daemon and command would compile the source again.
     "$VENV/bin/python" -m compileall -q "$ROOT/aspenfs" >/dev/null || true
 }
 
-# set_up run|dev: everything that is missing, and nothing twice.
+# set_up run|dev|test [LINE...]: everything that is missing, and nothing twice. The lines are as in DEBIAN_RUN.
 set_up() {
     local part=$1 python filling
+    shift
     if [ -e "$CONDA/complete" ]; then
         # pip's cache may hold a pyfuse3 that was compiled against the system's libfuse.
         local -x PYTHON=$CONDA/bin/python PKG_CONFIG_PATH=$CONDA/lib/pkgconfig LD_RUN_PATH=$CONDA/lib PIP_NO_CACHE_DIR=1
@@ -215,15 +221,10 @@ set_up() {
         say "making the Python environment .venv with $python ($("$python" -V))"
         quietly "$python" -m venv --clear "$VENV" || die "cannot make $VENV" "see above"
     fi
-    if [ "$part" = dev ]; then # side by side, since each mostly waits or uses one core
-        fill_environment dev &
-        filling=$!
-        install_missing "${DEBIAN_DEV[@]}"
-        wait "$filling" || exit
-        install_servers
-    else
-        fill_environment run
-    fi
+    fill_environment "$part" & # side by side, since each mostly waits or uses one core
+    filling=$!
+    install_missing "$@"
+    wait "$filling" || exit
     exec {setup_lock}<&-
 }
 

@@ -71,7 +71,7 @@ def first_failure(version: str, scratch: Path, tests: list[str]) -> str:
             "conda-forge",
             f"python={version}",
         ]
-    steps["tests"] = [checkout / "tools/test", "-q", *tests]
+    steps["tests"] = [checkout / "tools/test", "--all", "-q", *tests]
     steps["life"] = [checkout / "tools/stress", "life", "--rounds", "1", "--episodes", EPISODES]
     return run_steps(f"Python {version}", steps, checkout, os.environ | {"PYTHON": str(python)})
 
