@@ -6,6 +6,7 @@ from collections.abc import Callable
 import trio
 
 DEADLINE_S = 60.0  # enough for a busy machine; only a failing test waits it out
+NEVER_S = 1_000_000  # for a timeout that must not be what ends a wait
 
 
 def wait_for(condition: Callable[[], object], seconds: float = DEADLINE_S) -> bool:

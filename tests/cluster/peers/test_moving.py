@@ -101,7 +101,7 @@ async def test_two_that_move_at_once_find_each_other_by_way_of_nobody_but_themse
         await until(lambda: three.network.connected() == {1, 2}, what="3, which stayed, finds both")
         assert three.network.address_book.found_at(2) == (2, (new[2],))
         one, two = nodes[:2]
-        assert one.network.connected() == two.network.connected() == {3}
+        await until(lambda: one.network.connected() == two.network.connected() == {3})
         one.network.add_relayed_addresses(three.network.reached_at())
         await until(
             lambda: one.network.connected() == {2, 3} and two.network.connected() == {1, 3}, what="all"

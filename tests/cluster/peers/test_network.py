@@ -34,7 +34,8 @@ from tests.support.cluster.nodes import (
     message,
     running,
 )
-from tests.support.waiting import until
+from tests.support.faults.faultproxy import FaultProxy
+from tests.support.waiting import NEVER_S, until
 
 
 async def echo(peer: int, body: Any) -> Any:
@@ -150,9 +151,11 @@ async def test_a_bug_in_reading_a_frame_ends_its_connection_only(
     async with running(one, two):
         for name in ("decode_request", "decode_answer"):
             monkeypatch.setattr(frames, name, buggy)
+            link = one.network._links[2, LinkKind.MESSAGES]
+            former = link.channel
             with pytest.raises(errors.PeerUnreachable):
                 await one.network.request(2, "echo", 1, timeout_s=5)
-            await until(lambda: one.network.connected() == {2})
+            await until(lambda: link.channel not in (None, former))  # noqa: B023
             assert await one.network.request(2, "echo", 1, timeout_s=5) == 1
 
 
@@ -307,17 +310,19 @@ async def test_a_request_whose_peer_goes_away_fails_at_once(tmp_path: Path) -> N
         await trio.sleep_forever()
 
     two.network.handle("for_ever", for_ever)
-    async with running(one), trio.open_nursery() as nursery, running(two):
-        for node in (one, two):
-            node.network.set_members({1: one.row, 2: two.row})
-        await until(lambda: one.network.connected())
 
-        async def ask() -> None:
-            with pytest.raises(errors.PeerUnreachable, match="went away"):
-                await one.network.request(2, "for_ever", None, timeout_s=15)
+    async def ask() -> None:
+        with pytest.raises(errors.PeerUnreachable, match="went away"):
+            await one.network.request(2, "for_ever", None, timeout_s=NEVER_S)
 
-        nursery.start_soon(ask)
-        await asked.wait()
+    async with running(one):
+        async with trio.open_nursery() as nursery, running(two):
+            for node in (one, two):
+                node.network.set_members({1: one.row, 2: two.row})
+            await until(lambda: one.network.connected())
+            nursery.start_soon(ask)
+            await asked.wait()
+        await until(lambda: one.lost)  # reported by a task of its own
     assert one.lost == [2]
 
 
@@ -563,9 +568,10 @@ async def test_an_old_copy_of_a_node_is_refused(tmp_path: Path) -> None:
 
 @in_trio
 async def test_a_copy_that_ends_before_it_has_promised_anything_keeps_the_original_out_of_nothing(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The original was down for a moment, and the copy found that its log is too old."""
+    monkeypatch.setattr("aspenfs.cluster.peers.incarnations._COUNTS_S", NEVER_S)  # however long it took
     authority = make_authority()
     one = Node(make_credentials(tmp_path / "n1", authority, 1))
     shown = make_credentials(tmp_path / "n2", authority, 2)
@@ -619,17 +625,23 @@ async def test_a_later_start_is_let_in(tmp_path: Path, incarnation: int, former:
 
 
 @in_trio
-async def test_a_start_whose_machine_died_without_a_word_gives_way_to_the_next(tmp_path: Path) -> None:
+async def test_a_start_whose_machine_died_without_a_word_gives_way_to_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.cluster.peers.channel.PEER_IDLE_MS", 1000 * NEVER_S)  # or it would end them
     authority = make_authority()
     one = Node(make_credentials(tmp_path / "n1", authority, 1))
     shown = make_credentials(tmp_path / "n2", authority, 2)
     former, newer = Node(shown, incarnation=1), Node(shown, incarnation=2)
-    async with running(one, former, newer, connect=False):
-        former.network.set_members({1: one.row, 2: former.row})
-        one.network.set_members({1: one.row, 2: former.row})
-        await until(lambda: former.network.connected() == {1} and one.network.connected() == {2})
-        for channel in former.network._channels(1):
-            channel.push = lambda *frame: None  # type: ignore[method-assign]  # its connections stay, silent
+    async with running(one, former, newer, connect=False) as nursery:
+        to_one, to_former = (FaultProxy("127.0.0.1", node.network.ports[0]) for node in (one, former))
+        for proxy in (to_one, to_former):
+            await nursery.start(proxy.run)
+        former.network.set_members({1: one.row._replace(addresses=(to_one.address,)), 2: former.row})
+        one.network.set_members({1: one.row, 2: former.row._replace(addresses=(to_former.address,))})
+        await until(lambda: len(one.network._channels(2)) == 2 * len(LinkKind))
+        for proxy in (to_one, to_former):
+            proxy.cut()  # its connections stay, silent, and it can make no new ones
         newer.network.set_members({1: one.row, 2: newer.row})
         await until(lambda: newer.network.connected() == {1})
         await until(lambda: {channel.incarnation for channel in one.network._channels(2)} == {2})
