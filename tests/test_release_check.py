@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.waiting import pause
 from tools.harness.dispatch import ROOT, load
 from tools.stress_runs import release
 from tools.stress_runs.release import STRESS_RUNS, Check, all_steps
@@ -27,7 +28,7 @@ def test_a_second_run_repeats_only_what_failed_or_was_interrupted(tmp_path, monk
     def sleep(seconds):
         if (tmp_path / "begun").exists() and not (tmp_path / "fixed").exists():
             raise KeyboardInterrupt
-        time.sleep(seconds)
+        pause(seconds)
 
     def results():
         rows = Check(tmp_path, steps).rows()

@@ -4,6 +4,7 @@ import ast
 import re
 from functools import cache
 from graphlib import TopologicalSorter
+from itertools import pairwise
 from pathlib import Path
 
 import grimp
@@ -67,4 +68,71 @@ def test_helpers_that_several_folders_import_are_in_support() -> None:
         (importer, name)
         for importer, name in imports_of_tests()
         if folder(name) not in ("tests.support", folder(importer))
+    ]
+
+
+# They run as programs, or inside the daemon, where tests/ cannot be imported.
+STANDALONE = ("sitecustomize.py", "whole_readers.py")
+REAL_CLOCK = r"time\.(time|monotonic|perf_counter)(_ns)?\(\)"
+
+
+@cache
+def sources_of_tests() -> dict[str, str]:
+    """Returns the text of each module in tests/, by its name."""
+    return {
+        ".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text(encoding="utf-8")
+        for path in sorted((ROOT / "tests").rglob("*.py"))
+        if path.name not in STANDALONE
+    }
+
+
+def sleeps(module: str) -> list[tuple[str, int]]:
+    """Returns each test module and line that uses `sleep` of `module`. Scripts in strings do not count."""
+    return [
+        (name, node.lineno)
+        for name, text in sources_of_tests().items()
+        if "sleep" in text and name != "tests.support.waiting"
+        for node in ast.walk(ast.parse(text))
+        if (isinstance(node, ast.Attribute) and node.attr == "sleep" and ast.unparse(node.value) == module)
+        or (
+            isinstance(node, ast.ImportFrom)
+            and node.module == module
+            and any(alias.name == "sleep" for alias in node.names)
+        )
+    ]
+
+
+def test_no_test_sleeps() -> None:
+    """tests/support/waiting.py has `wait_for`, and `pause` for the few cases that its docstring names."""
+    assert not sleeps("time")
+
+
+def test_trio_sleeps_only_where_time_is_virtual() -> None:
+    """In real time, use `until` or `trio_pause`. A file with tests of both kinds escapes this check."""
+    virtual = {name for name, text in sources_of_tests().items() if "MockClock" in text}
+    virtual.remove("tests.support.web.serving")  # only its server's thread has that clock
+    while users := {importer for importer, name in imports_of_tests() if name in virtual} - virtual:
+        virtual |= users
+    while helpers := {name for importer, name in imports_of_tests() if importer in virtual} - virtual:
+        virtual |= helpers
+    assert not [(name, line) for name, line in sleeps("trio") if name not in virtual]
+
+
+def test_no_test_asserts_that_little_real_time_has_passed() -> None:
+    """It finds `assert CLOCK() - start < limit`, also reversed. A slow machine cannot break a lower bound."""
+    assert not [
+        (name, node.lineno)
+        for name, text in sources_of_tests().items()
+        if re.search(REAL_CLOCK, text)
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Assert)
+        for compare in ast.walk(node.test)
+        if isinstance(compare, ast.Compare)
+        for (left, right), operator in zip(
+            pairwise([compare.left, *compare.comparators]), compare.ops, strict=True
+        )
+        if isinstance(operator, ast.Lt | ast.LtE | ast.Gt | ast.GtE)
+        and re.match(
+            f"{REAL_CLOCK} - ", ast.unparse(left if isinstance(operator, ast.Lt | ast.LtE) else right)
+        )
     ]

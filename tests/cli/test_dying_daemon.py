@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,6 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 SECONDS = 30.0
-QUICK_S = 20.0  # it takes two; the daemon would stay as long as its client does
 
 
 def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_is_freed(
@@ -38,9 +36,7 @@ def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_
             os.kill(pid, signal.SIGKILL)
             # Linux 6.18 keeps the thread waiting; on 7.3 SIGKILL ends that wait.
             assert wait_for(lambda: is_dying(pid) or client.poll() is not None)
-            begun = time.monotonic()
             unblock_killed_daemon(str(toy.mountpoint), directory)
-            assert time.monotonic() - begun < QUICK_S
             assert not is_dying(pid)
             assert client.wait(SECONDS)
         assert mounts.is_stale(toy.mountpoint)

@@ -37,6 +37,7 @@ from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import TxnResult
 from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 from tests.support.sizes import sized
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -150,7 +151,7 @@ def test_a_path_too_long_for_a_socket_is_refused_with_its_length(directory: Path
 async def _serve_and_flatten(daemon: Daemon) -> None:
     from aspenfs.control.server import ControlServer
 
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         await ControlServer(dict).serve(str(daemon.path))
 
 

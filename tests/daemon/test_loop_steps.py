@@ -11,6 +11,7 @@ import trio.testing
 from aspenfs.daemon.loop_steps import LOGGED_S, LoopSteps, _describe
 from aspenfs.fuse.loop import LoopHook
 from aspenfs.host import polling
+from tests.support.waiting import DEADLINE_S
 
 
 def test_waits_are_no_steps_and_the_log_is_not_flooded(caplog):
@@ -29,9 +30,9 @@ def test_a_long_step_is_logged_with_its_function(caplog, monkeypatch):
 
     def block_the_loop():
         steps.note_wait(began_s := time.monotonic(), began_s)
+        # Not by `wait_for`, which would be the function that is logged.
         while steps._sample[0] != began_s or time.monotonic() <= began_s + LOGGED_S:
-            assert time.monotonic() < began_s + 60
-            time.sleep(0.01)
+            assert time.monotonic() < began_s + DEADLINE_S
 
     async def main():
         async with trio.open_nursery() as nursery:

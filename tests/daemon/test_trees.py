@@ -15,6 +15,7 @@ from aspenfs.features.resources import Resources
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import Tree
 from tests.support.files.volumes import Setup
+from tests.support.waiting import trio_pause
 
 
 class Named(Tree):
@@ -67,7 +68,7 @@ def test_the_end_of_a_tree_comes_after_its_work_and_in_spite_of_other_trees(
             await trio.sleep_forever()
         finally:
             with trio.CancelScope(shield=True):
-                await trio.sleep(0.01)
+                await trio_pause(0.01)
             steps.append(f"run {tree.name}")
 
     async def end(resources: Resources, tree: Tree) -> None:

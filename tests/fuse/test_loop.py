@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import threading
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,7 +19,7 @@ import trio
 
 from aspenfs.fuse import idle, loop, turns
 from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, trio_pause, wait_for
 
 pytestmark = pytest.mark.mount
 
@@ -110,7 +109,7 @@ def test_a_mount_that_nobody_uses_costs_the_rest_of_the_daemon_nothing(mountpoin
 
         def dozes() -> bool:
             visits = toy.ask("cpu")["visits"]
-            time.sleep(5 * turns.DOZE_S)
+            pause(5 * turns.DOZE_S)
             return bool(toy.ask("cpu")["visits"] == visits)
 
         toy.run_in_mount("os.stat(m)")
@@ -239,7 +238,7 @@ def test_saturation_by_requests_leaves_timers_and_sockets_their_turn(mountpoint:
         assert wait_for(lambda: toy.ask("cpu")["requests"] > 2000)
         toy.ask("lateness")
         before = toy.ask("cpu")["requests"]
-        time.sleep(1.5)  # the length of the observation, not a wait for something
+        pause(1.5)  # the length of the observation, not a wait for something
         assert wait_for(lambda: toy.ask("cpu")["requests"] - before > 1000)
         worst = toy.ask("lateness")
         assert worst["ticker_busy_ms"] < 50
@@ -251,7 +250,7 @@ def test_an_idle_daemon_uses_no_cpu(mountpoint: Path, spin: str) -> None:
     with ToyDaemon(mountpoint, "--idle", "--spin-us", spin) as toy:
         toy.run_in_mount("for _ in range(2000): os.stat(m)")  # so that spinning is on
         before_ns = toy.ask("cpu")["cpu_ns"]
-        time.sleep(2.0)  # the length of the observation
+        pause(2.0)  # the length of the observation
         assert toy.ask("cpu")["cpu_ns"] - before_ns < 0.02 * 2e9
 
 
@@ -361,7 +360,7 @@ def test_cancelling_parked_workers_with_the_holder_blocked_or_a_handler_suspende
             async def serve(request: bytes) -> None:
                 if request == b"w":
                     await trio.sleep_forever()
-                await trio.sleep(0.001)
+                await trio_pause(0.001)
 
             await _with_session(serve, b"sss" + last, until=99)
         assert scope.cancelled_caught
@@ -374,7 +373,7 @@ def test_a_guest_loop_falls_back_to_waiting_through_trio() -> None:
 
     async def main() -> None:
         async def serve(request: bytes) -> None:
-            await trio.sleep(0.005)  # so that another worker waits when the last one ends the session
+            await trio_pause(0.005)  # so that another worker waits when the last one ends the session
 
         hook = loop.LoopHook(0)
         assert sorted(await _with_session(serve, b"abcd", until=4, hook=hook)) == [b"a", b"b", b"c", b"d"]

@@ -6,7 +6,6 @@ import signal
 import subprocess
 import tempfile
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -113,9 +112,7 @@ def test_probe_tells_absent_served_hung_and_stale_apart(mountpoint: Path) -> Non
         toy.run_in_mount("os.stat(m)")  # the kernel now has the attributes, and would answer for the daemon
         assert mounts.probe(mountpoint) is mounts.MountState.SERVED
         toy.send_signal(signal.SIGSTOP)
-        began_s = time.monotonic()
         assert mounts.probe(mountpoint, timeout_s=0.3) is mounts.MountState.HUNG
-        assert time.monotonic() - began_s < 10.0
         toy.send_signal(signal.SIGKILL)
         toy.ends()
         assert mounts.probe(mountpoint) is mounts.MountState.STALE

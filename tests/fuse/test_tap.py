@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.fuse import mounts
-from tests.support.fuse.toydaemon import ROOT, ToyDaemon
+from tests.support.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
 
 pytestmark = pytest.mark.mount
 
@@ -78,15 +78,13 @@ def test_a_request_that_pyfuse3_does_not_carry_is_answered(tmp_path: Path, optio
             FALLOCATE + "print(fallocate(0, 1), fallocate(20, 1), fallocate(0, 3), fallocate(0, 4))\n"
             # The kernel sends one fallocate(2) of a file at a time.
             "files = [os.open(f'{m}/f{n}', os.O_CREAT | os.O_RDWR) for n in range(8)]\n"
-            "threads = [threading.Thread(target=fallocate, args=(1000, 1, file)) for file in files]\n"
-            "began = time.monotonic()\n"
-            "for thread in threads: thread.start()\n"
-            "for thread in threads: thread.join()\n"
-            "print(time.monotonic() - began)"
+            "from concurrent.futures import ThreadPoolExecutor\n"
+            # Each of them ends when all eight are under way.
+            "print(*ThreadPoolExecutor(8).map(lambda file: fallocate(8, 5, file), files))"
         )
-        first, took_s = answers.splitlines()
+        first, together = answers.splitlines()
         assert [int(answer) for answer in first.split()] == [0, 0, errno.EDQUOT, errno.EIO]
-        assert float(took_s) < 5, "eight requests of 1 s each were served one after the other"
+        assert together.split() == ["0"] * 8
 
 
 def test_a_signal_ends_a_request_unless_its_outcome_is_decided(tmp_path: Path) -> None:
@@ -100,11 +98,11 @@ def test_a_signal_ends_a_request_unless_its_outcome_is_decided(tmp_path: Path) -
         )
         assert [int(answer) for answer in answers.split()] == [errno.EINTR, 0]
         # The caller dies, and the daemon goes on.
-        with toy.client(FALLOCATE + "print('ready', flush=True); fallocate(60_000, 1)") as child:
+        with toy.client(FALLOCATE + "print('ready', flush=True); fallocate(10**9, 1)") as child:
             assert child.stdout is not None
             assert child.stdout.readline() == "ready\n"
             child.kill()
-            child.wait(10)
+            child.wait(DEADLINE_S)
         assert toy.run_in_mount(FALLOCATE + "print(fallocate(0, 1))") == "0"
 
 

@@ -13,6 +13,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from aspenfs.host import polling
+from tests.support.waiting import trio_pause
 
 
 @pytest.fixture(params=["poller", "trio"])
@@ -81,12 +82,12 @@ def test_timers_tasks_and_threads_go_on_beside_a_descriptor_that_is_always_reada
         theirs.send(b"a")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(polling.serve, ours.fileno(), lambda: calls.append(None))
-            await trio.sleep(0.01)
+            await trio_pause(0.01)
             threading.Timer(0.01, trio.lowlevel.current_trio_token().run_sync_soon, [woken.set]).start()
             await woken.wait()
             nursery.cancel_scope.cancel()
         count = len(calls)
-        await trio.sleep(0.01)
+        await trio_pause(0.01)
         assert len(calls) == count > 0
 
     run(test)
@@ -108,10 +109,10 @@ def test_a_callback_wakes_a_task_at_once(run, by):
             nursery.start_soon(polling.serve, ours.fileno(), wake)
             await wait_all_tasks_blocked()
             theirs.send(b"a")
-            began = trio.current_time()
+            next_timer = trio.current_effective_deadline()  # the test's own
             with trio.CancelScope() as scope:
                 await woken.wait()
-            assert trio.current_time() - began < 10  # the next timer is the test's own deadline
+            assert trio.current_time() < next_timer
             nursery.cancel_scope.cancel()
 
     run(test)

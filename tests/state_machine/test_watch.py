@@ -11,6 +11,7 @@ from aspenfs.limits import WATCH_BUFFER_BATCHES
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import Batch, prefix_end, put
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.waiting import DEADLINE_S
 
 names = st.text("abc", min_size=1, max_size=3).map(lambda name: b"k/" + name.encode())
 ranges = (
@@ -48,7 +49,7 @@ def test_each_watcher_gets_what_its_range_has(
             if (found := [key for key in dict.fromkeys(keys) if start <= key and (not end or key < end)])
         ]
         while len(got) < len(wanted):
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 got.append([event.key for event in (await anext(watch)).events])  # type: ignore[call-overload]
         assert got == wanted
 

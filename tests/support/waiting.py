@@ -1,4 +1,8 @@
-"""Waits for a condition that has no event: `wait_for` blocks, and `until` is its form for trio."""
+"""All waiting in real time: `wait_for` and `until` poll a condition, `pause` and `trio_pause` let time pass.
+
+A deadline only ends a test that hangs, so it is far longer than any machine needs. To show that something
+happens without waiting for a timeout, set that timeout to `NEVER_S`, or check the cause that is reported.
+"""
 
 import time
 from collections.abc import Callable
@@ -33,3 +37,20 @@ async def until(
         waited_s = trio.current_time() - begun
         assert waited_s < seconds, f"timed out after {seconds} s: {what or condition}"
         await trio.sleep(min(max(0.001, waited_s / 10), pause_max_s))
+
+
+def pause(seconds: float) -> None:
+    """Lets at least `seconds` pass, where the time itself is the stimulus.
+
+    That is the pace of a writer, a load or a poll, the expiry of a cache, or a period in which nothing may
+    happen. The test must still pass if the pause lasts much longer. To let something finish, use `wait_for`.
+    """
+    time.sleep(seconds)
+
+
+async def trio_pause(seconds: float) -> None:
+    """Pauses a task in real time, under the rule of `pause`: a much longer pause must not fail the test.
+
+    To let something finish, use `until`. Under virtual time, `trio.sleep` is exact and needs no such rule.
+    """
+    await trio.sleep(seconds)

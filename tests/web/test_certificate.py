@@ -3,7 +3,6 @@
 import os
 import socket
 import ssl
-import time
 from pathlib import Path
 
 import pytest
@@ -61,14 +60,15 @@ def test_a_renewed_certificate_is_taken_up_and_a_broken_one_is_not(
         assert ask(server, "a.example", old).endswith(b"https")
         os.replace(tmp_path / "b.crt", tmp_path / "a.crt")
         os.replace(tmp_path / "b.key", tmp_path / "a.key")
-        deadline = time.monotonic() + DEADLINE_S
-        while True:
+
+        def renewed() -> bool:
             try:
                 assert ask(server, "b.example", tmp_path / "a.crt").endswith(b"https")
-                break
             except ssl.SSLError:
-                assert time.monotonic() < deadline
-                time.sleep(0.02)
+                return False
+            return True
+
+        assert wait_for(renewed)
 
 
 def test_files_that_are_no_good_are_named_with_the_cause(tmp_path: Path) -> None:

@@ -1,6 +1,5 @@
 """Pace: of many busy tasks one goes on in each turn of the loop, and none of them notices."""
 
-import time
 import types
 from collections.abc import Coroutine
 from typing import Any
@@ -9,6 +8,7 @@ import pytest
 import trio
 
 from aspenfs.web.pacer import StepPacer
+from tests.support.waiting import pause, trio_pause
 
 TASKS, STEPS = 10, 20
 
@@ -24,7 +24,7 @@ def test_others_get_a_turn_after_each_step() -> None:
         nonlocal steps
         for _ in range(STEPS):
             steps += 1
-            time.sleep(0.0002)  # noqa: ASYNC251 – works, as one that reads JSON does
+            pause(0.0002)  # works, as one that reads JSON does
             await trio.lowlevel.checkpoint()
 
     async def watch() -> None:
@@ -94,9 +94,9 @@ def test_tasks_can_be_cancelled_whether_they_wait_or_are_in_line(tasks: int) -> 
                 for _ in range(tasks):
                     nursery.start_soon(paced, pace, never_done(started))
                 await started.wait()
-                await trio.sleep(0.01)
+                await trio_pause(0.01)
                 nursery.cancel_scope.cancel()
-            await pace.run(trio.sleep(0.001))  # noqa: ASYNC105 – it is free again
+            await pace.run(trio_pause(0.001))  # it is free again
 
     trio.run(main)
     assert ended == tasks

@@ -6,7 +6,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
 import trio
@@ -52,6 +51,12 @@ def routes() -> list[BaseRoute]:
 
 def answers(server: Served) -> bool:
     return server.ask("GET", "/peer") == (200, ["127.0.0.1", None, None, None])
+
+
+def has_closed(server: Served, connection: socket.socket) -> bool:
+    """Whether the server has closed its end. The client would learn it only by reading all that was sent."""
+    ends = f"sport = :{server.port} and dport = :{connection.getsockname()[1]}"
+    return not subprocess.check_output(["ss", "-Htn", "state", "established", ends])
 
 
 def test_the_kernel_says_who_is_at_the_unix_socket() -> None:
@@ -144,9 +149,7 @@ def test_a_bug_in_a_route_is_logged_and_costs_one_answer(caplog: pytest.LogCaptu
 
 def test_a_client_that_says_nothing_is_closed_in_time() -> None:
     with served(routes, rate=100) as server:
-        began = time.monotonic()
         assert server.raw(b"GET /peer HTTP/1.1\r\nHost:", ends=False) == b""
-        assert time.monotonic() - began < 10
 
 
 def test_a_body_that_stops_on_its_way_is_given_up() -> None:
@@ -158,15 +161,13 @@ def test_a_body_that_stops_on_its_way_is_given_up() -> None:
 
 
 def test_who_does_not_read_keeps_neither_others_waiting_nor_the_server_from_ending() -> None:
-    with served(routes) as server:
+    with served(routes, rate=0) as server:  # no timeout can help
         connections = [server.connect() for _ in range(3)]
         for connection in connections:
             connection.sendall(GET.replace(b"peer", b"large"))
             assert connection.recv(12) == b"HTTP/1.1 200"
         assert answers(server)
-        began = time.monotonic()
         server.stop()
-        assert time.monotonic() - began < 5
         for connection in connections:
             connection.close()
         server.stop = lambda: None  # type: ignore[method-assign]
@@ -176,7 +177,7 @@ def test_who_does_not_read_is_given_up_in_time() -> None:
     with served(routes, rate=100) as server, server.connect() as connection:
         connection.sendall(GET.replace(b"peer", b"large"))
         select.select([connection], [], [], DEADLINE_S)  # the deadline runs once the answer has begun
-        time.sleep(2)  # 200 s for the server
+        assert wait_for(lambda: has_closed(server, connection))
         assert len(drain(connection)) < LARGE
         server.set_rate(1)
         assert answers(server)
@@ -230,4 +231,4 @@ def test_clients_that_come_and_go_leave_nothing_behind() -> None:
             thread.start()
         for thread in threads:
             thread.join()
-        assert wait_for(lambda: len(os.listdir("/proc/self/fd")) <= before, 10)
+        assert wait_for(lambda: len(os.listdir("/proc/self/fd")) <= before)

@@ -37,7 +37,7 @@ from tests.support.object_store.proxy import (
     silent,
 )
 from tests.support.object_store.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
-from tests.support.waiting import wait_for
+from tests.support.waiting import trio_pause, wait_for
 
 DATA = bytes(range(256)) * 100
 
@@ -190,7 +190,7 @@ def test_a_slow_transfer_outlasts_the_patience_in_one_attempt(proxy: Proxy) -> N
 
     async def put_and_watch(bucket: S3Bucket) -> None:
         async def watch() -> None:
-            await trio.sleep(1)
+            await trio_pause(1)
             seen.append(bucket.is_sending)
 
         seen: list[bool] = []

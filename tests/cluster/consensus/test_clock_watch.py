@@ -23,7 +23,7 @@ from tests.support.cluster.driver import open_store
 from tests.support.cluster.nodes import CLOCK, Row, make_authority, make_credentials
 from tests.support.cluster.store_cluster import StoreCluster, grown
 from tests.support.state_machine.subject import FakeClock
-from tests.support.waiting import until
+from tests.support.waiting import trio_pause, until
 
 PERIOD_S = 0.1
 
@@ -129,7 +129,7 @@ def test_on_one_machine_all_clocks_run_alike(tmp_path: Path, caplog: pytest.LogC
                 )
 
             await until(measured)
-            await trio.sleep(5 * PERIOD_S)
+            await trio_pause(5 * PERIOD_S)
             for part in cluster.parts.values():
                 for rate in part.watch.rates.rates.values():
                     assert rate.low_ppm <= 0 <= rate.high_ppm
@@ -203,7 +203,7 @@ def test_a_node_of_an_older_release_hurts_nobody(tmp_path: Path, caplog: pytest.
     async def main() -> None:
         async with watched(tmp_path, 2, frozenset({2})) as cluster:
             watch = cluster.parts[1].watch
-            await trio.sleep(3 * PERIOD_S)
+            await trio_pause(3 * PERIOD_S)
             assert watch.rates.rates == {}
             _, leader = await cluster.lead()
             await until(lambda: read_under_lease(leader))

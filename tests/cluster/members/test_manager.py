@@ -22,7 +22,7 @@ from aspenfs.state_machine.types import put
 from tests.support.cluster.store_cluster import StoreCluster, leader_of, store_cluster
 from tests.support.cluster.transfer_wire import Wire
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, NEVER_S, until
 
 
 class Line:
@@ -62,13 +62,17 @@ async def cluster_with_members(
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
 @pytest.mark.parametrize("asked", ["itself", "another"])
-def test_node_is_removed_whoever_it_is_and_whoever_is_asked(tmp_path: Path, who: str, asked: str) -> None:
+def test_node_is_removed_whoever_it_is_and_whoever_is_asked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, who: str, asked: str
+) -> None:
+    monkeypatch.setattr("aspenfs.cluster.members.manager.PROPOSAL_TIMEOUT_MS", 1000 * NEVER_S)
+
     async def main() -> None:
         async with cluster_with_members(tmp_path) as (cluster, everybody):
             leader = leader_of(cluster)
             leaving = leader if who == "leader" else next(node for node in everybody if node != leader)
             staying = [node for node in everybody if node != leaving]
-            with trio.fail_after(8):
+            with trio.fail_after(DEADLINE_S):
                 await everybody[leaving if asked == "itself" else staying[0]].change("remove", leaving)
             await until(lambda: all(everybody[node].table()[leaving].state == "removed" for node in staying))
             for node in staying:

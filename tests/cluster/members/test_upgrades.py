@@ -20,7 +20,7 @@ from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import put
 from tests.support.cluster.store_cluster import StoreCluster, leader_of, store_cluster
-from tests.support.waiting import until
+from tests.support.waiting import trio_pause, until
 
 OLD, NEW = levels.FIRST, levels.KNOWN
 
@@ -104,7 +104,7 @@ async def waiting_for_disk(store: NodeStore) -> AsyncIterator[None]:
         store.consensus.submit(*store.engine.txn_command([], [put(b"k/a", b"")], ()), None, lambda _: None)
         await until(lambda: not store.alone)
         yield
-        await trio.sleep(0.05)
+        await trio_pause(0.05)
     await until(lambda: store.alone)
 
 

@@ -19,7 +19,7 @@ from aspenfs.state_machine.types import delete, put
 from tests.cluster.peers.clusters import Member, Running, ShiftedClock, running_cluster
 from tests.support.cluster.nodes import in_trio
 from tests.support.sizes import long_only
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, trio_pause, until
 
 
 def keys_of(member: Member) -> list[bytes]:
@@ -61,7 +61,7 @@ async def test_a_certificate_is_renewed_when_two_thirds_of_its_time_are_over(tmp
         before = {member.id: serial(member) for member in (first, second)}
         running.clock.ahead_ns = int(CERTIFICATE_S * 0.6) * 10**9
         running.tell()
-        await trio.sleep(0.1)
+        await trio_pause(0.1)
         assert before == {member.id: serial(member) for member in (first, second)}
         running.clock.ahead_ns = int(CERTIFICATE_S * 0.7) * 10**9
         running.tell()
@@ -83,14 +83,16 @@ async def test_nobody_gets_a_certificate_for_another(tmp_path: Path) -> None:
         first = await running.found()
         second = await running.add("second")
         await settled(running)
-        der = await second.network.request(1, RENEW, ca.request(ca.new_key(), "node 1"), timeout_s=5)
+        der = await second.network.request(1, RENEW, ca.request(ca.new_key(), "node 1"), timeout_s=DEADLINE_S)
         (certificate,) = ca.load_certificates([der])
         assert ca.name_of(certificate) == second.network.credentials.name
         for body in (None, b"", b"x" * 100, 7):
             with pytest.raises(errors.InvalidArgument):
-                await second.network.request(1, RENEW, body, timeout_s=5)
+                await second.network.request(1, RENEW, body, timeout_s=DEADLINE_S)
         with pytest.raises(errors.NotSupported, match="cannot sign"):
-            await first.network.request(second.id, RENEW, ca.request(ca.new_key(), "node 1"), timeout_s=5)
+            await first.network.request(
+                second.id, RENEW, ca.request(ca.new_key(), "node 1"), timeout_s=DEADLINE_S
+            )
 
 
 @in_trio
@@ -100,7 +102,7 @@ async def test_voters_get_the_key_of_the_ca_and_nobody_else(tmp_path: Path) -> N
         second = await running.add("second")
         await settled(running)
         with pytest.raises(errors.AccessDenied, match="not a voter"):
-            await second.network.request(1, KEYS, None, timeout_s=5)
+            await second.network.request(1, KEYS, None, timeout_s=DEADLINE_S)
         assert not (second.directory / identity.CA_KEY_FILE).exists()
         running.cluster.voters.add(second.id)
         running.tell()
@@ -127,12 +129,12 @@ async def test_the_last_key_is_not_given_up(tmp_path: Path) -> None:
         await settled(running)
         running.cluster.voters.clear()  # a configuration misunderstood
         running.tell()
-        await trio.sleep(0.2)
+        await trio_pause(0.2)
         assert keys_of(first)
         running.cluster.voters.add(second.id)  # a voter that has no key either
         running.cluster.voters.discard(1)
         running.tell()
-        await trio.sleep(0.2)
+        await trio_pause(0.2)
         assert keys_of(first)
 
 
@@ -232,7 +234,7 @@ async def test_a_learner_takes_no_certificate_that_a_clock_far_behind_made(tmp_p
         first = await running.start(first.directory, clock)
         await settled(running)
         (certificate,) = ca.load_certificates(
-            [await second.network.request(1, RENEW, ca.request(ca.new_key(), "node"), timeout_s=5)]
+            [await second.network.request(1, RENEW, ca.request(ca.new_key(), "node"), timeout_s=DEADLINE_S)]
         )
         with pytest.raises(errors.InvalidArgument, match="clock"):
             second.certificates._read_renewed(ca.der(certificate))
@@ -281,7 +283,7 @@ async def test_a_rotation_waits_for_a_member_that_is_away_and_goes_on(tmp_path: 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(first.certificates.rotate, lines.append)
             await until(lambda: f"waiting for node {second.id} to trust the new CA" in lines)
-            await trio.sleep(0.5)
+            await trio_pause(0.5)
             nursery.cancel_scope.cancel()
         found = read_row(running.cluster.store)
         assert found is not None
@@ -348,7 +350,7 @@ async def test_a_member_answers_about_its_state_and_nonsense_is_no_state(tmp_pat
         first = await running.found()
         second = await running.add("second")
         await settled(running)
-        answer = await second.network.request(1, STATE, None, timeout_s=5)
+        answer = await second.network.request(1, STATE, None, timeout_s=DEADLINE_S)
         assert answer == tuple(first.certificates.state())
 
         async def nonsense(peer: int, body: object) -> object:

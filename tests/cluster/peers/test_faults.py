@@ -1,5 +1,6 @@
 """Peers on a bad network: partitions of one way and both, delays, resets, slow links; and the proxy."""
 
+import itertools
 import socket
 import time
 from collections.abc import AsyncIterator
@@ -15,7 +16,7 @@ from aspenfs.cluster.peers.links import PeerLink
 from aspenfs.limits import PEER_IDLE_MS
 from tests.support.cluster.nodes import Node, Row, in_trio, make_nodes, message, running
 from tests.support.faults.faultproxy import FaultProxy, running_proxy
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, NEVER_S, trio_pause, until
 
 
 @pytest.fixture(autouse=True)
@@ -44,20 +45,19 @@ async def apart(directory: Path) -> AsyncIterator[tuple[Node, Node, FaultProxy]]
 
 
 @in_trio
-async def test_a_peer_that_vanishes_without_a_word_is_noticed_and_found_again(tmp_path: Path) -> None:
+async def test_a_peer_that_vanishes_without_a_word_is_noticed_and_found_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.cluster.peers.links.PEER_REDIAL_S", NEVER_S)
     async with apart(tmp_path) as (one, two, proxy):
         proxy.cut()
-        began = trio.current_time()
         await until(lambda: not one.network.connected())
-        assert trio.current_time() - began < PEER_IDLE_MS / 1000 + 10
         error = one.network.peer_error(2)
         assert error is not None
         assert "nothing was heard" in error.cause
         await until(lambda: one.lost == [2])  # told by a task of its own
         proxy.heal()
-        began = trio.current_time()
         await until(lambda: one.network.connected() == {2})
-        assert trio.current_time() - began < 10
         one.network.send(2, message(2, 1, commit=7))
         await until(lambda: (1, message(2, 1, commit=7)) in two.received)
 
@@ -75,14 +75,15 @@ async def test_a_partition_of_one_way_ends_the_link_at_both_ends(tmp_path: Path,
 
 
 @in_trio
-async def test_messages_survive_a_short_partition(tmp_path: Path) -> None:
+async def test_messages_survive_a_short_partition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aspenfs.cluster.peers.channel.PEER_IDLE_MS", 1000 * NEVER_S)  # so it is short
     async with apart(tmp_path) as (one, two, proxy):
         proxy.cut()
         sent = [message(2, 1, commit=number) for number in range(100)]
         for each in sent:
             one.network.send(2, each)
             if each.commit % 10 == 0:
-                await trio.sleep(0.01)
+                await trio_pause(0.01)
         assert two.received == []
         proxy.heal()
         await until(lambda: len(two.received) == 100)
@@ -97,7 +98,7 @@ async def test_a_reset_loses_messages_but_not_their_order(tmp_path: Path) -> Non
             one.network.send(2, message(2, 1, commit=number))
             if number % 100 == 50:
                 proxy.reset()
-            await trio.sleep(0.002)
+            await trio_pause(0.002)
         await until(lambda: one.network.connected() == {2})
         one.network.send(2, message(2, 1, commit=1000))
         await until(lambda: two.received[-1][1].commit == 1000)
@@ -110,12 +111,14 @@ async def test_a_reset_loses_messages_but_not_their_order(tmp_path: Path) -> Non
 async def test_requests_are_answered_or_fail_on_a_network_that_resets(tmp_path: Path) -> None:
     async with apart(tmp_path) as (one, _, proxy):
         outcomes = {"answered": 0, "failed": 0}
+        numbers, over = itertools.count(), trio.Event()
 
         async def ask(kind: str) -> None:
-            for number in range(40):
-                body = (number, bytes(50_000))
+            while not over.is_set():
+                await trio.lowlevel.checkpoint()  # a request on a connection that has just ended has none
+                body = (next(numbers), bytes(50_000))
                 try:
-                    assert await one.network.request(2, kind, body, timeout_s=5) == body
+                    assert await one.network.request(2, kind, body, timeout_s=DEADLINE_S) == body
                     outcomes["answered"] += 1
                 except errors.PeerUnreachable:
                     outcomes["failed"] += 1
@@ -125,9 +128,10 @@ async def test_requests_are_answered_or_fail_on_a_network_that_resets(tmp_path: 
             for kind in ("echo", "blob.echo") * 4:
                 nursery.start_soon(ask, kind)
             for _ in range(8):
-                await trio.sleep(0.05)
+                wanted = outcomes["answered"] + 20
+                await until(lambda wanted=wanted: outcomes["answered"] >= wanted)
                 proxy.reset()
-        assert outcomes["answered"] > 20
+            over.set()
         assert outcomes["failed"] > 0
 
 
@@ -138,7 +142,7 @@ async def test_a_slow_and_distant_peer_is_no_dead_one(tmp_path: Path) -> None:
         proxy.there.bytes_per_s = 300_000
         began = trio.current_time()
         body = bytes(2 << 20)  # longer on its way than a silent peer would be let live
-        assert await one.network.request(2, "blob.echo", body, timeout_s=30) == body
+        assert await one.network.request(2, "blob.echo", body, timeout_s=DEADLINE_S) == body
         assert trio.current_time() - began > PEER_IDLE_MS / 1000 + 2
         assert one.network.connected() == {2}
         assert one.lost == []

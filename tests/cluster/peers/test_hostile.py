@@ -29,7 +29,6 @@ from aspenfs.limits import (
     PEER_FRAME_BYTES_MAX,
     PEER_GREETING_BYTES_MAX,
     PEER_HANDSHAKE_S,
-    PEER_IDLE_MS,
     PEER_UNAUTHENTICATED_MAX,
 )
 from tests.support.cluster.nodes import (
@@ -45,7 +44,7 @@ from tests.support.cluster.nodes import (
     message,
 )
 from tests.support.sizes import sized
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import DEADLINE_S, NEVER_S, until, wait_for
 
 EXAMPLES = settings(
     max_examples=sized(15, long=60),
@@ -91,7 +90,7 @@ class Target:
         """The node serves, and has forgotten the attack."""
 
         async def ask() -> Any:
-            return await self.background.nodes[1].network.request(1, "echo", 7, timeout_s=5)
+            return await self.background.nodes[1].network.request(1, "echo", 7, timeout_s=DEADLINE_S)
 
         assert self.background.run(ask) == 7
         network = self.node.network
@@ -213,23 +212,25 @@ def test_plaintext_is_refused_at_once(target: Target, caplog: pytest.LogCaptureF
     assert any("refused: no TLS as it is spoken here" in record.message for record in caplog.records)
 
 
-def test_a_connection_that_says_nothing_is_closed_in_time(target: Target) -> None:
+def test_a_connection_that_says_nothing_is_closed_in_time(
+    target: Target, caplog: pytest.LogCaptureFixture
+) -> None:
     began = time.monotonic()
     with target.connect() as sock:
         until_closed(sock)
-    assert PEER_HANDSHAKE_S - 1 < time.monotonic() - began < PEER_HANDSHAKE_S + 5
+    assert time.monotonic() - began > PEER_HANDSHAKE_S - 1
+    assert wait_for(lambda: "refused: no greeting in time" in caplog.text)
 
 
-def test_a_handshake_byte_by_byte_is_closed_in_time(target: Target) -> None:
+def test_a_handshake_byte_by_byte_is_closed_in_time(target: Target, caplog: pytest.LogCaptureFixture) -> None:
     context = target.member.client_context()
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     handshake = context.wrap_bio(incoming, outgoing)
     with pytest.raises(ssl.SSLWantReadError):
         handshake.do_handshake()
-    began = time.monotonic()
     with target.connect() as sock:
         sock.settimeout(0.2)
-        for byte in outgoing.read():
+        for byte in outgoing.read(15 * PEER_HANDSHAKE_S):  # they last three times as long, or longer
             send(sock, bytes([byte]))
             try:
                 if not sock.recv(1):
@@ -238,18 +239,21 @@ def test_a_handshake_byte_by_byte_is_closed_in_time(target: Target) -> None:
                 continue
             except OSError:
                 break
-    assert time.monotonic() - began < PEER_HANDSHAKE_S + 5
+        else:
+            raise AssertionError("each byte puts the deadline off")
+    assert wait_for(lambda: "refused: no greeting in time" in caplog.text)
 
 
-def test_connections_that_say_nothing_are_bounded_and_keep_no_member_out(target: Target) -> None:
-    began = time.monotonic()
+def test_connections_that_say_nothing_are_bounded_and_keep_no_member_out(
+    target: Target, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.cluster.peers.server.PEER_HANDSHAKE_S", NEVER_S)  # so none is given up
     idle = [target.connect() for _ in range(2 * PEER_UNAUTHENTICATED_MAX)]
     try:
         assert wait_for(
             lambda: target.node.network._server.strangers == PEER_UNAUTHENTICATED_MAX, SECONDS_MAX
         )
         target.greeted().close()
-        assert time.monotonic() - began < PEER_HANDSHAKE_S, "it waited for one of them to be given up"
         assert target.node.network._server.strangers <= PEER_UNAUTHENTICATED_MAX
         until_closed(idle[0])  # the oldest made room
     finally:
@@ -503,11 +507,10 @@ def test_a_member_that_asks_too_much_at_once_is_cut_off(target: Target) -> None:
         until_closed(tls)
 
 
-def test_a_member_that_falls_silent_is_cut_off(target: Target) -> None:
-    began = time.monotonic()
+def test_a_member_that_falls_silent_is_cut_off(target: Target, caplog: pytest.LogCaptureFixture) -> None:
     with target.greeted() as tls:
         until_closed(tls)
-    assert time.monotonic() - began < PEER_IDLE_MS / 1000 + 5
+    assert wait_for(lambda: "disconnected: nothing was heard of it" in caplog.text)
 
 
 def test_a_member_that_does_not_read_its_answers_is_cut_off(target: Target) -> None:

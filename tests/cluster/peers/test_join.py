@@ -17,7 +17,7 @@ from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
 from tests.cluster.peers.clusters import Row, running_cluster
 from tests.support.cluster.nodes import ENTROPY, in_trio
 from tests.support.state_machine.subject import FakeClock
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 
 @in_trio
@@ -356,7 +356,7 @@ async def test_a_member_cannot_pass_on_what_is_no_candidate(tmp_path: Path) -> N
         await until(lambda: second.network.connected())
         for body in (None, (), (b"",) * 6, [b"h", b"r", b"b", "n", [1], True], {"a": 1}):
             with pytest.raises(errors.InvalidArgument):
-                await second.network.request(1, "member.join", body, timeout_s=5)
+                await second.network.request(1, "member.join", body, timeout_s=DEADLINE_S)
 
 
 def test_the_joiner_does_not_trust_just_anybody() -> None:

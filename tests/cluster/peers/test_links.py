@@ -16,7 +16,7 @@ from aspenfs.cluster.peers import frames, links
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.server import IncomingChannel
 from aspenfs.cluster.peers.tls_stream import TlsStream
-from aspenfs.limits import PEER_LINK_BYTES_MAX, PEER_LINK_S_MAX, PEER_PING_MS, PEER_REQUESTS_MAX
+from aspenfs.limits import PEER_IDLE_MS, PEER_LINK_BYTES_MAX, PEER_LINK_S_MAX, PEER_PING_MS, PEER_REQUESTS_MAX
 from tests.cluster.peers.tls_pair import pair
 from tests.support.cluster.nodes import make_authority, make_credentials
 
@@ -123,6 +123,18 @@ async def test_a_worn_or_old_connection_is_due_for_renewal(
         clock.jump(age_s + PEER_PING_MS / 1000)
         await wait_all_tasks_blocked()
         assert (link.outgoing.due.is_set(), link.outgoing.cause) == (is_due, "")
+
+
+@timeless
+async def test_a_silent_connection_ends_at_the_first_ping_after_the_idle_time(tmp_path: Path) -> None:
+    clock: Any = trio.lowlevel.current_clock()
+    async with connection(tmp_path) as link:
+        link.incoming.push = link.incoming.push_now = Mock()
+        for _ in range(PEER_IDLE_MS // PEER_PING_MS + 1):
+            assert not link.outgoing.over.is_set()
+            clock.jump(PEER_PING_MS / 1000)
+            await wait_all_tasks_blocked()
+        assert "nothing was heard" in link.outgoing.cause
 
 
 @timeless

@@ -35,7 +35,7 @@ from tests.support.cluster.nodes import (
     running,
 )
 from tests.support.faults.faultproxy import FaultProxy
-from tests.support.waiting import NEVER_S, until
+from tests.support.waiting import DEADLINE_S, NEVER_S, trio_pause, until
 
 
 async def echo(peer: int, body: Any) -> Any:
@@ -154,9 +154,9 @@ async def test_a_bug_in_reading_a_frame_ends_its_connection_only(
             link = one.network._links[2, LinkKind.MESSAGES]
             former = link.channel
             with pytest.raises(errors.PeerUnreachable):
-                await one.network.request(2, "echo", 1, timeout_s=5)
+                await one.network.request(2, "echo", 1, timeout_s=DEADLINE_S)
             await until(lambda: link.channel not in (None, former))  # noqa: B023
-            assert await one.network.request(2, "echo", 1, timeout_s=5) == 1
+            assert await one.network.request(2, "echo", 1, timeout_s=DEADLINE_S) == 1
 
 
 # --- requests ---
@@ -168,8 +168,8 @@ async def test_a_request_is_answered_with_what_its_handler_returns(tmp_path: Pat
     two.network.handle("echo", echo)
     async with running(one, two):
         body = (b"bytes", "text", 7, None, (1, (2,)), {"map": b"\0"})
-        assert await one.network.request(2, "echo", body, timeout_s=5) == body
-        assert await one.network.request(2, "echo", [1, [2]], timeout_s=5) == (1, (2,))
+        assert await one.network.request(2, "echo", body, timeout_s=DEADLINE_S) == body
+        assert await one.network.request(2, "echo", [1, [2]], timeout_s=DEADLINE_S) == (1, (2,))
 
 
 @pytest.mark.parametrize("kind", ["blob.echo", "echo"])
@@ -180,9 +180,9 @@ async def test_requests_of_any_allowed_size_are_answered(tmp_path: Path, kind: s
     async with running(one, two):
         for size in (0, 1, 65_520, 65_536, 65_600, 1 << 20, PEER_REQUEST_BYTES_MAX - 64):
             body = b"x" * size
-            assert await one.network.request(2, kind, body, timeout_s=10) == body
+            assert await one.network.request(2, kind, body, timeout_s=DEADLINE_S) == body
         with pytest.raises(errors.TooLarge):
-            await one.network.request(2, kind, b"x" * (PEER_REQUEST_BYTES_MAX + 200), timeout_s=5)
+            await one.network.request(2, kind, b"x" * (PEER_REQUEST_BYTES_MAX + 200), timeout_s=DEADLINE_S)
 
 
 @in_trio
@@ -194,7 +194,7 @@ async def test_many_requests_at_once_get_each_its_own_answer(tmp_path: Path) -> 
         nonlocal most, under_way
         under_way += 1
         most = max(most, under_way)
-        await trio.sleep(0.001 * (body % 7))
+        await trio_pause(0.001 * (body % 7))
         under_way -= 1
         return body * 2
 
@@ -202,7 +202,7 @@ async def test_many_requests_at_once_get_each_its_own_answer(tmp_path: Path) -> 
     answers: dict[int, Any] = {}
 
     async def ask(number: int) -> None:
-        answers[number] = await one.network.request(2, "slow", number, timeout_s=15)
+        answers[number] = await one.network.request(2, "slow", number, timeout_s=DEADLINE_S)
 
     async with running(one, two):
         async with trio.open_nursery() as nursery:
@@ -228,7 +228,7 @@ async def test_the_bytes_of_requests_under_way_are_bounded(tmp_path: Path) -> No
 
     async def ask() -> None:
         nonlocal answered
-        assert await one.network.request(2, "blob.put", bytes(3 << 20), timeout_s=15) == 3 << 20
+        assert await one.network.request(2, "blob.put", bytes(3 << 20), timeout_s=DEADLINE_S) == 3 << 20
         answered += 1
 
     async with running(one, two), trio.open_nursery() as nursery:
@@ -236,7 +236,7 @@ async def test_the_bytes_of_requests_under_way_are_bounded(tmp_path: Path) -> No
             nursery.start_soon(ask)
         most = PEER_REQUESTS_BYTES_MAX // (3 << 20) * (3 << 20)
         await until(lambda: held >= most)
-        await trio.sleep(0.2)
+        await trio_pause(0.2)
         assert held == most
         release.set()
         await until(lambda: answered == 20)
@@ -252,10 +252,10 @@ async def test_the_error_of_a_handler_is_raised_where_it_was_asked(tmp_path: Pat
     two.network.handle("lead", not_leader)
     async with running(one, two):
         with pytest.raises(errors.NotLeader, match="ask node 3") as raised:
-            await one.network.request(2, "lead", None, timeout_s=5)
+            await one.network.request(2, "lead", None, timeout_s=DEADLINE_S)
         assert raised.value.leader == 3
         with pytest.raises(errors.NotSupported, match="nothing"):
-            await one.network.request(2, "nothing", None, timeout_s=5)
+            await one.network.request(2, "nothing", None, timeout_s=DEADLINE_S)
 
 
 @in_trio
@@ -274,10 +274,10 @@ async def test_a_bug_in_a_handler_is_logged_and_answered(tmp_path: Path, expecte
     expected_errors.append("request=buggy failed")
     async with running(one, two):
         with pytest.raises(errors.RemoteFailure):
-            await one.network.request(2, "buggy", None, timeout_s=5)
+            await one.network.request(2, "buggy", None, timeout_s=DEADLINE_S)
         with pytest.raises(errors.InvalidArgument):
-            await one.network.request(2, "unsendable", None, timeout_s=5)
-        assert await one.network.request(2, "echo", 1, timeout_s=5) == 1
+            await one.network.request(2, "unsendable", None, timeout_s=DEADLINE_S)
+        assert await one.network.request(2, "echo", 1, timeout_s=DEADLINE_S) == 1
 
 
 @in_trio
@@ -297,7 +297,7 @@ async def test_a_request_that_is_not_answered_in_time_is_given_up_at_both_ends(t
         with pytest.raises(errors.PeerUnreachable, match=r"did not answer for_ever in 0\.05 s"):
             await one.network.request(2, "for_ever", None, timeout_s=0.05)
         await ended.wait()
-        assert await one.network.request(2, "echo", 1, timeout_s=5) == 1
+        assert await one.network.request(2, "echo", 1, timeout_s=DEADLINE_S) == 1
 
 
 @in_trio
@@ -329,9 +329,10 @@ async def test_a_request_whose_peer_goes_away_fails_at_once(tmp_path: Path) -> N
 @in_trio
 async def test_a_small_request_does_not_wait_behind_bulk_data(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
-    hold = trio.Event()
+    asked, hold = trio.Event(), trio.Event()
 
     async def held(peer: int, body: Any) -> None:
+        asked.set()
         await hold.wait()
 
     two.network.handle("blob.put", held)
@@ -339,11 +340,11 @@ async def test_a_small_request_does_not_wait_behind_bulk_data(tmp_path: Path) ->
     async with running(one, two), trio.open_nursery() as nursery:
 
         async def put() -> None:
-            await one.network.request(2, "blob.put", bytes(1 << 20), timeout_s=120)
+            await one.network.request(2, "blob.put", bytes(1 << 20), timeout_s=NEVER_S)
 
         for _ in range(2 * PEER_REQUESTS_MAX):
             nursery.start_soon(put)
-        await trio.sleep(0.05)
+        await asked.wait()
         assert await one.network.request(2, "echo", 1, timeout_s=60) == 1
         hold.set()
 
@@ -358,7 +359,7 @@ async def test_a_request_waits_for_the_bulk_link_of_a_peer_that_lives(tmp_path: 
         assert link.channel is not None
         link.channel.end("for the test")
         await until(lambda: link.channel is None)
-        assert await one.network.request(2, "blob.echo", 7, timeout_s=10) == 7
+        assert await one.network.request(2, "blob.echo", 7, timeout_s=DEADLINE_S) == 7
 
 
 # --- members ---
@@ -665,9 +666,10 @@ async def test_a_node_does_not_talk_to_itself(tmp_path: Path) -> None:
 @in_trio
 async def test_a_connection_is_renewed_without_a_request_or_a_message_lost(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
-    hold = trio.Event()
+    asked, hold = trio.Event(), trio.Event()
 
     async def held(peer: int, body: Any) -> Any:
+        asked.set()
         await hold.wait()
         return body
 
@@ -676,17 +678,17 @@ async def test_a_connection_is_renewed_without_a_request_or_a_message_lost(tmp_p
     async with running(one, two), trio.open_nursery() as nursery:
 
         async def ask() -> None:
-            assert await one.network.request(2, "held", 7, timeout_s=15) == 7
+            assert await one.network.request(2, "held", 7, timeout_s=DEADLINE_S) == 7
 
         nursery.start_soon(ask)
-        await trio.sleep(0.05)
+        await asked.wait()
         link = one.network._links[2, LinkKind.MESSAGES]
         for number in range(3):
             former = link.channel
             one.network.set_credentials(one.credentials)
             one.network.send(2, message(2, 1, commit=number))
             await until(lambda former=former: link.channel is not former)  # type: ignore[misc]
-            assert await one.network.request(2, "echo", number, timeout_s=5) == number
+            assert await one.network.request(2, "echo", number, timeout_s=DEADLINE_S) == number
         assert one.lost == []
         hold.set()
         await until(lambda: len(two.received) == 3)
@@ -699,7 +701,7 @@ async def test_nothing_is_left_when_the_network_is_cancelled_in_the_middle_of_it
     nodes = make_nodes(tmp_path, 3)
 
     async def slow_echo(peer: int, body: Any) -> Any:
-        await trio.sleep(0.001)
+        await trio_pause(0.001)
         return body
 
     for node in nodes:
@@ -709,14 +711,14 @@ async def test_nothing_is_left_when_the_network_is_cancelled_in_the_middle_of_it
         with contextlib.suppress(errors.PeerUnreachable):
             while True:
                 node.network.send(other.id, message(other.id, node.id))
-                await node.network.request(other.id, "echo", bytes(200_000), timeout_s=5)
+                await node.network.request(other.id, "echo", bytes(200_000), timeout_s=DEADLINE_S)
 
     async with trio.open_nursery() as nursery, running(*nodes):
         for node in nodes:
             for other in nodes:
                 if node is not other:
                     nursery.start_soon(busy, node, other)
-        await trio.sleep(0.1)
+        await trio_pause(0.1)
 
 
 @in_trio

@@ -9,7 +9,7 @@ from aspenfs.cluster.peers import channel, frames
 from aspenfs.cluster.peers.frames import Direction, LinkKind
 from aspenfs.cluster.peers.network import LinkStates
 from tests.support.cluster.nodes import Row, in_trio, make_nodes, message, running
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, trio_pause, until
 
 NOWHERE = ("127.0.0.1:9",)
 
@@ -58,7 +58,7 @@ async def test_both_directions_work_and_survive_a_renewal(tmp_path):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(renew)
             body = bytes(1 << 20)
-            assert await public.network.request(2, "blob.echo", body, timeout_s=10) == (1, body)
+            assert await public.network.request(2, "blob.echo", body, timeout_s=DEADLINE_S) == (1, body)
 
 
 @in_trio
@@ -90,6 +90,6 @@ async def test_an_older_release_is_not_asked_to_dial_back(tmp_path, monkeypatch)
     )
     async with one_hidden(tmp_path) as (public, hidden):
         await until(lambda: len(public.network._incoming) == len(LinkKind))
-        await trio.sleep(0.3)
+        await trio_pause(0.3)
         assert [each.hello.direction for each in public.network._incoming] == [Direction.FORWARD] * 2
         assert not hidden.network._incoming

@@ -189,6 +189,14 @@ def after_slow_entry(count: int, pause_ticks: int) -> Replicas:
     return cluster
 
 
+@pytest.mark.parametrize("count", [3, 5])
+def test_a_leader_that_is_gone_has_a_successor_within_two_seconds(count: int) -> None:
+    cluster = busy(count)
+    cluster.cut = {1}
+    cluster.tick(2_000 // TICK_MS)
+    assert [one.node_id != 1 for one in cluster.nodes.values() if one.raft.role is Role.LEADER] == [True]
+
+
 def test_a_very_slow_entry_delays_a_failover_by_a_few_seconds_at_most() -> None:
     cluster = after_slow_entry(3, 10_000 // TICK_MS)
     cluster.tick(4_000 // TICK_MS + 3 * ELECTION_TICKS)

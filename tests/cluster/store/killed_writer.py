@@ -11,6 +11,7 @@ from pathlib import Path
 import trio
 
 from tests.support.cluster.driver import hash_of, load, open_store, running
+from tests.support.waiting import trio_pause
 
 
 def say(*words: object) -> None:
@@ -25,7 +26,7 @@ async def main(directory: Path) -> None:
         async def commit() -> None:
             while True:
                 say("committed", await store.committed())
-                await trio.sleep(0.02)
+                await trio_pause(0.02)
 
         nursery.start_soon(commit)
         while True:

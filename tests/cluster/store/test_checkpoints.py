@@ -19,7 +19,7 @@ from aspenfs.cluster.store.checkpoints import CheckpointDigest, Checkpoints
 from aspenfs.state_machine.apply import state_hash
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
-from tests.support.waiting import until
+from tests.support.waiting import NEVER_S, trio_pause, until
 
 PLENTY = 1 << 40
 SLOW = 0.01  # percent of a core: nothing gets done
@@ -133,18 +133,22 @@ def test_a_walk_that_ends_while_its_state_is_replaced_counts_for_nothing(tmp_pat
     on(tmp_path, test, percent=SLOW)
 
 
-def test_a_walk_that_would_cost_the_last_of_the_disk_is_given_up(tmp_path: Path) -> None:
+def test_a_walk_that_would_cost_the_last_of_the_disk_is_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkpoints, "_PAUSE_SECONDS_MAX", NEVER_S)
+
     async def test(looked: Looked) -> None:
         looked.write(300)
         index = looked.checkpoint()
         looked.applier.request(index)
         await until(lambda: looked.checkpoints._walked is not None)
-        await trio.sleep(0.05)
+        await trio_pause(0.05)
         assert looked.checkpoints.find(index) is None
         looked.free_bytes = 0
         assert await looked.found(index) == "the disk is nearly full"
 
-    on(tmp_path, test, percent=SLOW, poll_s=0.01)
+    on(tmp_path, test, percent=SLOW / NEVER_S, poll_s=0.01)
 
 
 def test_a_state_that_can_not_be_read_has_a_digest_that_nobody_has(tmp_path: Path) -> None:

@@ -11,14 +11,11 @@ from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.cluster.store import writer
 from aspenfs.cluster.store.disk_space import DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.state_machine import commands, types
 from aspenfs.state_machine.types import absent, append, delete, merge, put
 from tests.support.cluster.driver import hash_of
 from tests.support.cluster.store_cluster import SECONDS_MAX, store_cluster
-from tests.support.waiting import until
-
-BOUND_S = PROPOSAL_TIMEOUT_MS / 1000 - 1  # sooner than by the setting that it replaces
+from tests.support.waiting import trio_pause, until
 
 
 def followers(cluster: object) -> list[NodeStore]:
@@ -80,7 +77,7 @@ def test_requests_in_flight_survive_the_leader(tmp_path: Path) -> None:
                         leader = cluster.leader()
                         assert leader is not None
                         await cluster.stop(leader.node_id)
-                    await trio.sleep(0.001)
+                    await trio_pause(0.001)
             record = store.get(b"k/log")
             assert record is not None
             # Each of them once: neither lost nor applied twice by being proposed again.
@@ -101,7 +98,7 @@ def test_lossy_network_neither_loses_nor_repeats(tmp_path: Path) -> None:
             async with trio.open_nursery() as writers:
                 for number in range(90):
                     writers.start_soon(write, cluster.stores[1 + number % 3], number)
-                    await trio.sleep(0.002)
+                    await trio_pause(0.002)
             cluster.loss = 0.0
             store = cluster.stores[1]
             await store.barrier()
@@ -120,9 +117,9 @@ def test_without_majority_calls_fail_after_a_bounded_time_and_stale_reads_go_on(
             timeout_ns = store.consensus.replica._timeout_ns
             store.consensus.replica._timeout_ns = 10**9
             cluster.isolate(store.node_id)
-            with trio.fail_after(BOUND_S), pytest.raises(errors.NoQuorum):
+            with trio.fail_after(SECONDS_MAX), pytest.raises(errors.NoQuorum):
                 await store.txn([], [put(b"k/a", b"2")])
-            with trio.fail_after(BOUND_S), pytest.raises(errors.NoQuorum):
+            with trio.fail_after(SECONDS_MAX), pytest.raises(errors.NoQuorum):
                 await store.barrier()
             store.consensus.replica._timeout_ns = timeout_ns  # on a busy machine a second is soon over
             assert store.get(b"k/a") is not None
@@ -214,7 +211,7 @@ def test_a_node_that_meets_what_a_newer_release_wrote_stops_and_says_so(tmp_path
             command, _ = newer.engine.txn_command([], [put(b"k/a", b"new")])
             unknown = commands.encode(command._replace(body=((), [(types.UPDATE + 1, b"k/a", b"new")], ())))
             await newer.consensus.propose(command, unknown, None)
-            await trio.sleep(100)  # the node's task ends it
+            await trio.sleep_forever()  # the node's task ends it
 
     with pytest.raises(BaseExceptionGroup) as raised:
         trio.run(main)
@@ -235,7 +232,7 @@ def test_a_node_that_hears_of_lost_entries_stops_and_serves_nothing(tmp_path: Pa
             store.consensus.receive(other.node_id, [lost._replace(type=MessageType.VOTE, term=term + 1)])
             with pytest.raises(errors.EntriesLost):
                 store.get(b"k")
-            await trio.sleep(0.01)
+            await trio_pause(0.01)
             assert store.node_id not in {sender for sender, *_ in sent}
 
     with pytest.raises(BaseExceptionGroup) as caught:

@@ -14,6 +14,7 @@ from aspenfs.cluster.transfer.server import digest_of_state
 from aspenfs.state_machine import keys
 from aspenfs.state_machine.types import append, delete, get, merge, put
 from tests.support.cluster.driver import open_store, running
+from tests.support.waiting import DEADLINE_S
 
 
 def damage(directory: Path, key: bytes, at: int = TAIL - 1) -> None:
@@ -91,7 +92,7 @@ def test_the_nodes_own_chores_live_with_a_damaged_row(tmp_path: Path, key: bytes
         damage(tmp_path, key)
         store = open_store(tmp_path)
         async with running(store):
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 for number in range(3):
                     await store.txn([], [put(b"k/%d" % number, b"new")])
                     await store.applied(await store.committed())
@@ -110,7 +111,7 @@ async def _maintenance_has_run(store: NodeStore) -> None:
         await expire()
 
     store.maintenance.expire_leases = noted  # type: ignore[method-assign]
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         await again.wait()
 
 

@@ -13,7 +13,7 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.state_machine.types import append, merge, put
 from tests.support.cluster.compared import ComparedCluster, compared_cluster
 from tests.support.cluster.driver import hash_of
-from tests.support.waiting import until
+from tests.support.waiting import trio_pause, until
 
 Found = Callable[[ComparedCluster, NodeStore], Coroutine[Any, Any, None]]
 
@@ -67,7 +67,7 @@ def test_a_damaged_row_comes_from_another_node(
                         seen.add(record.value if record is not None else None)
                     except errors.AspenError as error:
                         assert error.errno == errors.Corrupt.errno  # noqa: PT017 – it may be one, or not
-                    await trio.sleep(0.001)
+                    await trio_pause(0.001)
             assert seen <= {right}
             await until(lambda: store.get(b"k/7").value == right)  # type: ignore[union-attr]
             assert not store.damage.rows

@@ -14,7 +14,7 @@ from aspenfs.limits import MIB, SYNC_INTERVAL_MS
 from aspenfs.state_machine.types import delete, put
 from tests.support.cluster.driver import running, until_it_accepts
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
-from tests.support.waiting import until
+from tests.support.waiting import trio_pause, until
 
 
 def blocks(directory: Path) -> int:
@@ -82,7 +82,7 @@ def test_who_gives_space_back_may_have_the_reserve_until_that_is_done(tmp_path: 
             assert blocks(tmp_path) >= 4 * MIB
             store.space.note_collection(NoSpace("no room to move to"))
             assert blocks(tmp_path) == 0
-            await trio.sleep(5 * SYNC_INTERVAL_MS / 1000)  # several looks at it
+            await trio_pause(5 * SYNC_INTERVAL_MS / 1000)  # several looks at it
             assert blocks(tmp_path) == 0
             with pytest.raises(NoSpace, match="no room to move to"):
                 await store.txn([], [put(b"f/b", b"")])

@@ -17,7 +17,7 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.state_machine.types import append, merge, put
 from tests.support.cluster.compared import ComparedCluster, compared_cluster
 from tests.support.cluster.driver import hash_of
-from tests.support.waiting import until
+from tests.support.waiting import trio_pause, until
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
 
@@ -58,7 +58,7 @@ def test_states_are_compared_at_one_entry_while_all_write(tmp_path: Path) -> Non
             grown = cluster.stores[1].revision
             with trio.fail_after(30):
                 while len(seen) < 5:
-                    await trio.sleep(0.01)
+                    await trio_pause(0.01)
                     latest = [parts.divergence.latest for parts in cluster.parts.values()]
                     if None not in latest and len({verdict.index for verdict in latest if verdict}) == 1:
                         assert latest[0] is not None
@@ -207,7 +207,7 @@ def test_without_a_majority_there_is_an_alarm_and_nothing_is_touched(tmp_path: P
             assert not verdict.digest
             assert verdict.differing == tuple(range(1, count + 1))
             await until(lambda: all(parts.divergence.latest == verdict for parts in cluster.parts.values()))
-            await trio.sleep(0.1)
+            await trio_pause(0.1)
             for store in cluster.stores.values():
                 assert store.quarantine is None
                 assert store.get(b"k/7") is not None
@@ -335,7 +335,7 @@ def test_what_it_had_proposed_is_answered_and_applied_at_most_once(tmp_path: Pat
                     while store.quarantine is None:
                         number += 1
                         writers.start_soon(write, number)
-                        await trio.sleep(0.001)
+                        await trio_pause(0.001)
                 await store.health.wait_recovered()
                 for number in range(10_000, 10_020):
                     await write(number)

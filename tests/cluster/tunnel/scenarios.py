@@ -18,6 +18,7 @@ import trio
 from aspenfs.cluster.peers import addresses
 from aspenfs.errors import PeerUnreachable
 from aspenfs.limits import MIB, PEER_UNAUTHENTICATED_MAX
+from tests.support.waiting import trio_pause
 
 ALPN = b"aspen-tunnel/1"
 
@@ -83,7 +84,7 @@ async def closing(where, listener, key_file) -> None:
         while True:
             await near.send_all(b"more")
             await near.receive_some(1)
-            await trio.sleep(0.01)
+            await trio_pause(0.01)
 
 
 async def failures(where, listener, key_file) -> None:

@@ -23,7 +23,7 @@ from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.host.disk import RealDisk, RealFile
 from aspenfs.state_machine.types import put
 from tests.support.cluster.driver import open_store, running
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 CLUSTER = b"c" * 16
 
@@ -264,7 +264,7 @@ def test_a_store_whose_kernel_refuses_goes_on_with_the_thread(
             with caplog.at_level(logging.WARNING):
                 for number in range(5):
                     revision = (await store.txn([], [put(b"k", b"%d" % number)])).revision
-                    with trio.fail_after(10):
+                    with trio.fail_after(DEADLINE_S):
                         await store.committed(revision)
             assert noted[0].asked >= 1
             assert "made by the thread from now on" in caplog.text
@@ -379,7 +379,7 @@ def test_a_sync_that_somebody_else_makes_is_waited_for_by_the_thread(tmp_path: P
                     await store.committed(second)
                 assert store.engine.committed_revision < revision
                 go_on.set()
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 assert await store.committed(second) >= second
         store.close()
 

@@ -16,6 +16,7 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from aspenfs.sim.disk import SimDisk
 from tests.support.cluster.wal_driver import CLUSTER, SEGMENT_BYTES, open_wal
+from tests.support.waiting import DEADLINE_S, pause
 from tools.inspect_wal import main as inspect
 
 
@@ -286,11 +287,11 @@ def test_appends_syncs_and_trims_go_on_beside_each_other(real: bool, tmp_path: P
     for thread in threads:
         thread.start()
     _fill(wal, total)
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + DEADLINE_S
     while wal.first_index == 1 and not failures and time.monotonic() < deadline:  # the threads were late
         _fill(wal, 10)
         total += 10
-        time.sleep(0.001)
+        pause(0.001)
     finished.set()
     for thread in threads:
         thread.join()

@@ -27,6 +27,7 @@ from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.types import delete, delete_range, exists, put
 from tests.support.events.event_world import ALL, World, in_world
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.waiting import trio_pause
 
 
 @in_world
@@ -102,7 +103,7 @@ async def test_beyond_the_size_a_follower_gets_one_gap_and_a_guest_an_error(worl
         txn = world.store.txn
 
         async def slow(*arguments: Any) -> Any:
-            await trio.sleep(0.01)
+            await trio_pause(0.01)
             return await txn(*arguments)
 
         world.store.txn = slow  # type: ignore[method-assign, assignment]

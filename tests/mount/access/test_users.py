@@ -26,6 +26,7 @@ from aspenfs.host.paths import choose_socket, users_socket
 from aspenfs.state_machine.types import prefix_end
 from tests.mount.access import entrances
 from tests.support.mount.mounting import BIN, ROOT, Mount
+from tests.support.waiting import DEADLINE_S
 
 OWNER, MEMBER, NOBODY, GROUP = 4001, 4002, 65534, 4100
 
@@ -444,7 +445,7 @@ def test_user_at_a_bound_is_refused_and_others_are_served(mount):
             with acting_as(4004):
                 one.connect(str(users_socket(mount.state, 0)))
             one.sendall((1 << 20).to_bytes(protocol.HEADER_BYTES))
-        assert b"bytes of requests" in select.select(begun, [], [], 8)[0][0].recv(1000)
+        assert b"bytes of requests" in select.select(begun, [], [], DEADLINE_S)[0][0].recv(1000)
         stack.enter_context(connect(mount, NOBODY)).call("lease.grant", ttl_ms=60_000)
 
 

@@ -12,7 +12,6 @@ import signal
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -32,7 +31,7 @@ from tests.support.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -253,7 +252,7 @@ def test_files_that_a_client_has_just_read_free_their_space_when_removed(cluster
         if number >= 8:
             assert here[number - 8].read_text() == "x"
             there[number - 8].unlink()
-        time.sleep(0.1)
+        pause(0.1)
     assert wait_for(lambda: orphans(member) == 0, ORPHANS_S)
 
 
@@ -369,7 +368,7 @@ def test_a_name_replaced_between_two_connections_is_never_absent_inside_a_client
         client.served_by.aspen("client", "evict", client.name)
         there.with_name("next").rename(there)
         assert wait_for(lambda: not orphans(client.served_by), ORPHANS_S)
-        time.sleep(1)  # until the attributes in the client's daemon have expired
+        pause(1)  # until the attributes in the client's daemon have expired
     finally:
         os.close(directory)
         os.kill(client.pid, signal.SIGCONT)

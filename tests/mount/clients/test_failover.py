@@ -513,11 +513,13 @@ def test_without_a_member_calls_time_out_and_nothing_hangs_until_one_admits(scen
 
 
 def test_df_does_not_wait_for_the_next_member(scene: Scene) -> None:
+    scene.host.restart("-o", "hard")  # so a call that waits for a member waits for ever
+    scene.host.wait_connected()
     caller = scene.caller(scene.host, "files").prepare("f = new('a')")
     scene.cluster.isolate(scene.host)
     caller.begin("fstatvfs(f) and None")
     assert wait_for(lambda: scene.host.member() is None, WAIT_S)
-    assert wait_for(caller.has_result, 10)
+    assert wait_for(caller.has_result, WAIT_S)
     assert caller.result() == "ok"
     scene.cluster.mend()
 

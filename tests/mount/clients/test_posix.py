@@ -10,7 +10,7 @@ import pytest
 from tests.support.mount.clients import ClientHost, add_client, make_export
 from tests.support.mount.fleets import Fleet, catch_up, exporting_cluster
 from tests.support.mount.mounting import ROOT
-from tests.support.mount.scripts import GRACE_S, KEPT_S, holding
+from tests.support.mount.scripts import SOON_S, holding
 from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
@@ -74,6 +74,6 @@ def test_a_single_node_that_has_cached_for_an_hour_shares_its_files_with_clients
                     f"{CHANGE.format('333')}; touch files/d/new kv/d/new; printf 'client ' >> files/log"
                 )
                 assert member.sh("cat files/d/f kv/d/f files/d/new kv/d/new") == "333333"
-                assert wait_for(lambda: member.sh("stat -c %s files/log") == "14\n", KEPT_S + GRACE_S)
+                assert wait_for(lambda: member.sh("stat -c %s files/log") == "14\n", SOON_S)
                 assert (eval(step()), eval(step())) == ([(True, 3)] * 2, [("333", ["f", "new"])] * 2)
                 assert {host.sh("cat files/log") for host in (member, fleet[1])} == {"member client member "}

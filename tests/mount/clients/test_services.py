@@ -2,7 +2,6 @@
 watches reach beyond the export. tests/mount/events/test_inotify.py has the events.
 """
 
-import time
 from contextlib import closing
 
 import pytest
@@ -13,7 +12,7 @@ from tests.support.mount.bare_client import BareClient, running_loop, top
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 ROLE = "secrets/pki/roles/web"
 
@@ -76,7 +75,7 @@ def test_a_certificate_renews_itself_and_belongs_to_one_export(member, connect):
 
     member.aspen("export", "delete", "web")
     assert connect(make_export(member, "web", ROLE)).call("listing", top(ROLE), None, None).result[1] == ()
-    time.sleep(3)  # a renewal would end the warning that dates from the time without any export
+    pause(3)  # a renewal would end the warning that dates from the time without any export
     assert wait_for(lambda: "its owner may not issue it" in str(member.call("status")["warnings"]))
 
 

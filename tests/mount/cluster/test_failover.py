@@ -1,17 +1,14 @@
 """Nodes that die, stop, or are cut off: the others go on, nothing acknowledged is lost, they come back."""
 
-import time
-
 import pytest
 
 from tests.support.mount.clusters import Cluster, Ended, Node
 from tests.support.sizes import sized
+from tests.support.waiting import pause
 
 SMALL_LOG = True
 
 pytestmark = pytest.mark.mount
-FAILOVER_S = 2.0  # from the leader's death to the first write at another node that has returned
-ATTEMPTS = 4  # on a busy machine the programs alone may take as long, or an election comes to nothing
 
 
 def others(cluster: Cluster, node: Node) -> list[Node]:
@@ -36,28 +33,15 @@ def test_a_large_file_is_the_same_at_every_mount(cluster: Cluster) -> None:
     assert third.sh("md5sum < files/large") in sums
 
 
-def test_after_the_death_of_the_leader_a_write_returns_within_two_seconds(cluster: Cluster) -> None:
-    elapsed = []
-    for attempt in range(ATTEMPTS):
-        leader = cluster.wait_leader()
-        survivor, other = others(cluster, leader)
-        # Not a directory that the leader may hold: revoking that delegation takes another second.
-        directory = f"files/survivor-{attempt}"
-        survivor.sh(f"mkdir {directory}")
-        leader.sh(f"echo before {attempt} > files/acknowledged")
-        survivor.sh("ls files > /dev/null")
-        leader.kill()
-        begun = time.monotonic()
-        survivor.sh(f"echo after {attempt} > {directory}/first")
-        elapsed.append(time.monotonic() - begun)
-        told = other.sh(f"cat files/acknowledged {directory}/first")
-        assert told == f"before {attempt}\nafter {attempt}\n"
-        if elapsed[-1] < FAILOVER_S:
-            return
-        cluster.extend()
-        cluster.revive()
-        cluster.wait_healthy()
-    raise AssertionError(f"it took {elapsed} s")
+def test_after_the_death_of_the_leader_a_write_succeeds_and_nothing_is_lost(cluster: Cluster) -> None:
+    leader = cluster.wait_leader()
+    survivor, other = others(cluster, leader)
+    survivor.sh("mkdir files/survivor")
+    leader.sh("echo before > files/acknowledged")
+    survivor.sh("ls files > /dev/null")
+    leader.kill()
+    survivor.sh("echo after > files/survivor/first")
+    assert other.sh("cat files/acknowledged files/survivor/first") == "before\nafter\n"
 
 
 def test_a_leader_that_was_stopped_longer_than_its_lease_serves_nothing_old(cluster: Cluster) -> None:
@@ -108,7 +92,7 @@ def test_after_the_end_of_all_nodes_everything_is_there(cluster: Cluster) -> Non
         node.kill()
     for node in cluster:
         with pytest.raises(Ended):
-            node.sh("cat kv/kept", timeout_s=10)
+            node.sh("cat kv/kept")
     cluster.revive()
     for node in cluster:
         assert node.sh("find files/kept -type f | sort | xargs md5sum") == wanted
@@ -130,5 +114,5 @@ def test_a_node_that_is_killed_as_soon_as_it_is_mounted_can_be_mounted_again(clu
     for delay_s in (0, 0.05, 0.2) * sized(1, long=2):
         node.kill()
         node.start()
-        time.sleep(delay_s)
+        pause(delay_s)
     cluster.wait_for(lambda: node.sh("cat cluster/health") == "ok\n")

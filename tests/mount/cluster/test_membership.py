@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 import sys
-import time
 
 import pytest
 
@@ -13,6 +12,7 @@ from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
 from tests.support.mount.clusters import NAME, Cluster, Node
 from tests.support.sizes import cases, long_only
+from tests.support.waiting import pause
 
 SMALL_LOG = True
 
@@ -106,7 +106,7 @@ def test_a_join_that_ended_before_it_was_a_node_is_ended_by_the_same_command(
 
 def test_expired_ticket_is_refused(cluster: Cluster, stranger: Node) -> None:
     ticket = cluster.ticket("--ttl", "1s")
-    time.sleep(1.2)  # it is what is tested
+    pause(1.2)  # it is what is tested
     assert "the ticket is over" in refused_join(stranger, ticket)
 
 

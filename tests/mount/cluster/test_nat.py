@@ -1,6 +1,5 @@
 """Members behind NAT, each with a router of its own, and all with the same private address."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import NatNetwork
 from tests.support.sizes import long_only
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 
@@ -67,12 +67,18 @@ def test_a_member_behind_nat_catches_up_after_its_address_has_changed_under_load
             name: pool.submit(node.sh, WRITER.format(stop=stop, name=name), timeout_s=120)
             for name, node in (("first", first), ("home", home))
         }
+
+        def await_writes():
+            for name in writers:
+                wanted = int(first.sh(f"ls files | grep -c ^{name}- || true")) + 10
+                assert wait_for((first.mountpoint / f"files/{name}-{wanted}").exists)
+
         try:
-            time.sleep(2)
+            await_writes()
             network.renumber(3)
             first.sh("echo moved > files/news")
             home.sh("until grep -q moved files/news; do sleep 0.1; done")
-            time.sleep(2)
+            await_writes()
         finally:
             stop.touch()
         for name, writer in writers.items():

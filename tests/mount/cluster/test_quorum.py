@@ -2,13 +2,11 @@
 
 import errno
 import os
-import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.refusals import refusal
 
@@ -16,8 +14,6 @@ SMALL_LOG = True
 
 pytestmark = pytest.mark.mount
 TIMED_OUT = os.strerror(errno.ETIMEDOUT)
-PATIENCE_S = PROPOSAL_TIMEOUT_MS / 1000
-SPARE_S = 8.0  # a few round trips, and the start of the programs on a busy machine
 
 
 def test_a_minority_refuses_writes_and_fresh_reads_and_stale_mounts_go_on_reading(cluster: Cluster) -> None:
@@ -33,7 +29,6 @@ def test_a_minority_refuses_writes_and_fresh_reads_and_stale_mounts_go_on_readin
     for node in cluster:
         node.wait_leaderless()
     with ThreadPoolExecutor() as pool:
-        begun = time.monotonic()
         waiting = [
             pool.submit(refusal, lambda: third.sh("echo new > files/elsewhere/new")),
             pool.submit(refusal, lambda: second.sh("cat files/there")),
@@ -41,11 +36,10 @@ def test_a_minority_refuses_writes_and_fresh_reads_and_stale_mounts_go_on_readin
             pool.submit(first.refused, "kv", "put", "there", "new"),
         ]
         assert third.sh("cat files/there kv/there; ls files | grep -c there") == "there\nthere\n1\n"
-        assert time.monotonic() - begun < SPARE_S
+        assert not waiting[0].done()  # the reads have not waited for the write
         for each in waiting[:-1]:
             assert TIMED_OUT in each.result()
         told = waiting[-1].result()
-        assert time.monotonic() - begun < 2 * PATIENCE_S + SPARE_S  # bash looks the name up, then opens it
     assert "quorum" in told
     assert "`aspen status` shows which voters are missing" in told
     status = third.status()

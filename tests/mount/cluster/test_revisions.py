@@ -1,6 +1,5 @@
 """The revision of a linearizable read never goes back, whichever member answers."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.delegations import held_directory
 from tests.support.sizes import long_only
+from tests.support.waiting import pause
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -25,14 +25,14 @@ def test_a_follower_that_misses_the_commit_of_its_own_write_reports_no_older_rev
             path = held_directory(cluster, writer)
             for node in (writer, other) * 20:  # both get a read lease
                 revision(node)
-                time.sleep(0.02)
+                pause(0.02)
             other.pause()  # so the commit waits
             (writer.mountpoint / path / "new").mkdir()
-            time.sleep(0.06)
+            pause(0.06)
             cluster.network.cut(leader.number, writer.number)
             other.resume()
-            time.sleep(0.04)
+            pause(0.04)
             first, second = revision(leader), pool.submit(revision, writer)
-            time.sleep(0.1)
+            pause(0.1)
             cluster.mend()
             assert second.result() >= first

@@ -4,7 +4,6 @@ happens to the cluster, unless another host removes what it is mounted on."""
 import errno
 import os
 import subprocess
-import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ from tests.support.mount.refusals import refusal
 from tests.support.mount.scripts import KEPT_S, at_once
 from tests.support.mount.state_transfer import WHOLE_STATE, outrun_log
 from tests.support.sizes import cases, long_only
+from tests.support.waiting import pause
 
 SMALL_LOG = True
 
@@ -84,7 +84,7 @@ def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster)
         second.sh("echo more > files/there/other")
         pair.isolate(second)
         second.wait_leaderless()
-        time.sleep(KEPT_S)  # cached names expire, so that the kernel looks them up again
+        pause(KEPT_S)  # cached names expire, so that the kernel looks them up again
         assert container.look() == MOUNTED
         commands = ("cat files/there/other", "stat files/there/other", "ls files/there")
         for said in at_once(*(partial(refusal, partial(second.sh, command)) for command in commands)):

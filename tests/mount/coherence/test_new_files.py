@@ -11,6 +11,7 @@ import pytest
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.scripts import at_once, holding, python
 from tests.support.sizes import sized
+from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 
@@ -28,12 +29,15 @@ def leader(cluster: Cluster) -> Node:
 
 def lead(cluster: Cluster, node: Node) -> Node:
     """Makes the node the leader."""
-    for _ in range(20):
+
+    def leads() -> bool:
         if cluster.wait_leader() is node:
-            return node
+            return True
         node.aspen("leader", "transfer", f"n{node.number}", check=False)  # it may have to catch up first
-        time.sleep(0.2)
-    raise AssertionError("leadership does not move")
+        return False
+
+    assert wait_for(leads), "leadership does not move"
+    return node
 
 
 def test_others_see_a_file_that_is_open_and_not_closed(cluster: Cluster, leader: Node) -> None:

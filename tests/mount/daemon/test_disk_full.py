@@ -4,7 +4,6 @@ import errno
 import os
 import random
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest
 from tests.support.mount.calls import EXCHANGE, renameat2
 from tests.support.mount.mounting import Mount, alive
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 pytestmark = pytest.mark.mount
 CHUNK = 1 << 20
@@ -144,7 +143,7 @@ def test_a_disk_that_is_filled_whenever_there_is_room_recovers_by_deleting_files
     for turn in range(4):
         small.extend()
         there |= fill(files, first=turn * 1000)
-        time.sleep(4)  # two rounds of housekeeping
+        pause(4)  # two rounds of housekeeping
     delete_most(there)
     until_it_writes(files / f"{CHUNK}-7000", content(7000))
     assert_lives(small)

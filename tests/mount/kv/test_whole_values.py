@@ -12,7 +12,6 @@ import sqlite3
 import subprocess
 import sys
 import termios
-import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
 
@@ -28,7 +27,7 @@ from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.mounting import Mount
 from tests.support.mount.releases import THIRD, upgrade
 from tests.support.sizes import cases, long_only, sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"
 BIG = "".join(f"{number}\n" for number in range(100_000, 120_000)).encode()
@@ -290,7 +289,7 @@ def test_a_new_key_has_a_name_only_on_its_host_until_it_is_stored(site, hosts):
     assert (site.history(moved), site.history(removed), removed.exists()) == ([A, AB], [], False)
     assert (moved.stat().st_ino, (other / moved.name).stat().st_mode & 0o777) == (number, 0o600)
     sh("sh -c 'echo a; kill -9 $$' > $f", path)
-    assert wait_for(lambda: not path.exists(), 10)
+    assert wait_for(lambda: not path.exists())
 
 
 @on("member")
@@ -418,7 +417,7 @@ def test_a_reader_keeps_its_value_and_its_size_and_a_key_is_read_anew_from_its_s
     with opened(path) as file:
         head = os.read(file, 5)
         site.put(path, A)
-        assert wait_for(lambda: sh("stat -c %s $f", path) == b"2\n", 10)
+        assert wait_for(lambda: sh("stat -c %s $f", path) == b"2\n")
         assert os.fstat(file).st_size == len(BIG)
         os.close(os.open(path, os.O_PATH))  # a LOOKUP without a GETATTR
         assert os.fstat(file).st_size == len(BIG)
@@ -488,7 +487,7 @@ def test_edits_mappings_and_a_bind_mount_show_the_key(site, tmp_path):
         mapped.flush()
         assert site.history(path)[-1] == b"YbXdef"
         path.write_bytes(b"second")
-        assert wait_for(lambda: mapped[:] == b"second", 10)
+        assert wait_for(lambda: mapped[:] == b"second")
     with opened(path, os.O_RDWR | os.O_TRUNC) as file:
         os.ftruncate(file, 3)
         with mmap.mmap(file, 3) as mapped:
@@ -536,9 +535,9 @@ def test_drafts_and_readers_of_keys_go_on_under_a_successor(site, whose, event):
 
 
 def freeze(host):
-    time.sleep(0.1)
+    pause(0.1)
     os.kill(host.pid, signal.SIGSTOP)
-    time.sleep(2.5)
+    pause(2.5)
     os.kill(host.pid, signal.SIGCONT)
 
 
@@ -560,7 +559,7 @@ def test_a_truncation_waits_for_a_sendfile_that_waits_for_the_daemon(site, whose
         while not disturbance.done():
             with opened(path) as reader:
                 truncation = pool.submit(os.open, path, REPLACE)
-                time.sleep(0.25)
+                pause(0.25)
                 os.listxattr(reader)  # no cache answers it
                 sent = os.sendfile(sink, reader, 0, 99)
             with open(truncation.result(), "wb") as writer:
@@ -670,4 +669,4 @@ def test_one_users_open_values_are_bounded_and_readers_of_one_value_share_it(sit
         results = [site.put(path, b"%8d" % n * (MIB // 8)) or error(open_another) for n in range(256)]
         assert results == [""] * 255 + ["ENFILE"]
         assert sh("cat $f | wc -c", path, user=NOBODY) == b"%d\n" % MIB
-    assert wait_for(lambda: not error(path.read_bytes), 10)
+    assert wait_for(lambda: not error(path.read_bytes))

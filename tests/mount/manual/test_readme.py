@@ -27,7 +27,7 @@ from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.support.mount.networks import PORT, HostNetwork, Network, usable_network
 from tests.support.mount.sessions import pattern
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 pytestmark = pytest.mark.mount
 MEMBERS = {"a": 1, "b": 2, "c": 3}
@@ -211,7 +211,7 @@ def typed(place: Place, command: str, expected: str) -> str:
             return printed
         if command.endswith("/cluster/leader"):  # on a busy machine another may have been elected
             place.run(f"aspen leader transfer {expected.strip()} || true")
-        time.sleep(0.1)
+        pause(0.1)
 
 
 def builds_through(places: dict[str, Place], kill: Callable[[], object]) -> None:

@@ -5,7 +5,6 @@ import fcntl
 import os
 import signal
 import struct
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -135,15 +134,15 @@ def test_who_waits_gets_the_lock_of_a_killed_process(here: Path) -> None:
         fcntl.flock(mine, fcntl.LOCK_EX)
         fcntl.lockf(mine, fcntl.LOCK_EX)
         (here / "held").touch()
-        time.sleep(60)
+        signal.pause()
 
     with another(hold) as holder:
-        assert wait_for((here / "held").exists, 10)
+        assert wait_for((here / "held").exists)
         with another(lambda: fcntl.flock(file, fcntl.LOCK_EX)) as waiter:
-            assert wait_for(lambda: waits(waiter), 10)
+            assert wait_for(lambda: waits(waiter))
             os.kill(holder, signal.SIGKILL)
             assert wait_for(
-                lambda: os.waitid(os.P_PID, waiter, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None, 10
+                lambda: os.waitid(os.P_PID, waiter, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
             )
         fcntl.lockf(file, fcntl.LOCK_EX)
     os.close(file)
@@ -182,7 +181,7 @@ def test_of_two_processes_that_wait_for_each_other_one_is_refused(here: Path) ->
         fcntl.lockf(theirs, fcntl.LOCK_EX, 1, 0)
 
     with another(second_and_first) as pid:
-        assert wait_for((here / "held").exists, 10)
+        assert wait_for((here / "held").exists)
         if error(fcntl.lockf, file, fcntl.LOCK_EX, 1, 1) == "":
             # The other one was the last to wait.
             ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
@@ -200,6 +199,6 @@ def test_a_reader_that_another_one_waits_for_becomes_a_writer(here: Path) -> Non
         fcntl.lockf(os.open(here / "file", os.O_RDWR), fcntl.LOCK_EX)
 
     with another(write) as pid:
-        assert wait_for(lambda: waits(pid), 10)
+        assert wait_for(lambda: waits(pid))
         fcntl.lockf(file, fcntl.LOCK_EX)
     os.close(file)

@@ -5,7 +5,6 @@ import os
 import socket
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -363,9 +362,7 @@ def test_umount_does_not_wait_for_clients() -> None:
             ):
                 connection.connect(str(mount.state / "http.sock"))
                 connection.sendall(text)
-            began = time.monotonic()
-            mount.stop()
-            assert time.monotonic() - began < 10
+            mount.stop()  # it fails long before HTTP_HEAD_S would end these connections
         assert not (mount.state / "http.sock").exists()
     finally:
         mount.close()

@@ -56,7 +56,7 @@ def test_locks_and_unlinked_files_stay_and_changes_in_the_pause_show(cluster: Cl
             replace(node)
             if replace is Node.restart:
                 change()
-            assert wait_for(lambda: os.pread(changed, 9, 0) == b"new\n", 10)
+            assert wait_for(lambda: os.pread(changed, 9, 0) == b"new\n")
         finally:
             os.close(changed)
         assert is_locked(other, "lock")
@@ -65,7 +65,7 @@ def test_locks_and_unlinked_files_stay_and_changes_in_the_pause_show(cluster: Cl
         lock.write(b"under the lock")
         lock.flush()
         os.fsync(lock.fileno())
-    assert wait_for(lambda: not is_locked(other, "lock"), 10)
+    assert wait_for(lambda: not is_locked(other, "lock"))
     assert other.sh("cat files/lock") == "under the lock"
 
 
@@ -93,9 +93,7 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
             return False
 
         assert any(is_reported() for _ in range(5))
-        assert wait_for(
-            lambda: [row["paths"] for row in node.call("status")["losses"]] == [["files/lost"]], 10
-        )
+        assert wait_for(lambda: [row["paths"] for row in node.call("status")["losses"]] == [["files/lost"]])
         node.restart()
         os.fsync(lost.fileno())  # each loss is reported once
         assert [row["paths"] for row in node.call("status")["losses"]] == [["files/lost"]]

@@ -100,7 +100,7 @@ def test_a_restart_waits_neither_for_a_full_cache_nor_for_a_cold_read(scene: Sce
     appender.begin(f"sum(write(f, urandom({MIB})) for _ in range(64))")
     assert not appender.has_result(5)
     scene.restart(member)
-    assert member.sh("flock files/lock echo locked", timeout_s=10) == "locked\n"
+    assert member.sh("flock files/lock echo locked") == "locked\n"
     assert not reader.has_result()
     scene.mend()
     assert reader.result() == appender.result() == int(member.sh("stat -c %s files/log")) == 64 * MIB

@@ -22,7 +22,7 @@ from tests.support.mount import forking
 from tests.support.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in
 from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 FAULTY = f"{Path(__file__).with_name('crashing')}:{ROOT}"
 # So that the daemon keeps the locks, not the kernel. Nothing connects to it.
@@ -134,7 +134,7 @@ def test_descriptors_mappings_locks_and_mounts_stay(kept: Mount, here: Path, rep
         )
         contained = child("unshare", "-m", "sh", "-ec", script)
         contained.stdout.readline()
-        assert wait_for(lambda: all(sleeps_in(one.pid, "request_wait") for one in (waiting, killed)), 10)
+        assert wait_for(lambda: all(sleeps_in(one.pid, "request_wait") for one in (waiting, killed)))
         numbers = {path.name: path.stat().st_ino for path in here.iterdir()}
 
         replace(kept)
@@ -147,17 +147,17 @@ def test_descriptors_mappings_locks_and_mounts_stay(kept: Mount, here: Path, rep
         assert contents == [b"before after", b"BEfore", b"before"]
         assert (os.pread(unlinked, 9, 0), os.fstat(removed).st_nlink) == (b"before", 0)
         assert numbers.items() <= {path.name: path.stat().st_ino for path in here.iterdir()}.items()
-        assert contained.communicate("\n", 10)[0] == f"tmpfs\n{here}\n"
+        assert contained.communicate("\n", DEADLINE_S)[0] == f"tmpfs\n{here}\n"
         assert (here / "bound/file").read_text() == "bound\n"
         assert is_locked(here / "flocked")
         assert is_locked(here / "ranged", fcntl.lockf)
         killed.terminate()
-        assert killed.wait(10) == -signal.SIGTERM
+        assert killed.wait(DEADLINE_S) == -signal.SIGTERM
         assert waiting.poll() is None
         fcntl.flock(flocked, fcntl.LOCK_UN)
-        assert waiting.communicate(timeout=10)[0] == "granted\n"
+        assert waiting.communicate(timeout=DEADLINE_S)[0] == "granted\n"
     assert not is_locked(here / "ranged", fcntl.lockf)
-    assert wait_for(lambda: figure(kept, "handles") == 0, 10)
+    assert wait_for(lambda: figure(kept, "handles") == 0)
 
 
 def test_no_call_of_busy_programs_fails_at_a_restart(kept: Mount, here: Path) -> None:
@@ -242,9 +242,9 @@ def test_a_restart_leaves_a_slow_lookup_to_the_successor(kept: Mount, here: Path
     with ThreadPoolExecutor() as pool:
         arm(kept, "lookup wait")
         looking = pool.submit(failure, os.stat, here / "absent")
-        assert wait_for(lambda: not (kept.base / "fault").exists(), 10)
+        assert wait_for(lambda: not (kept.base / "fault").exists())
         kept.restart()
-        assert looking.result(10) == errno.ENOENT
+        assert looking.result(DEADLINE_S) == errno.ENOENT
     assert "given up" not in kept.new_log()
 
 
@@ -269,7 +269,7 @@ def test_a_rename_under_way_gives_eio_and_then_shows_what_has_happened(kept: Mou
     arm(kept, "rename after")
     assert failure(os.rename, here / "old", here / "other/new") == errno.EIO
     kept.await_successor()
-    assert wait_for(lambda: (here / "other/new").exists() and not (here / "old").exists(), 10)
+    assert wait_for(lambda: (here / "other/new").exists() and not (here / "old").exists())
 
 
 @pytest.mark.parametrize("fault", ["open after", "release before", "forget before"])
@@ -279,14 +279,14 @@ def test_a_repeated_request_leaks_no_file(kept: Mount, here: Path, fault: str) -
         return found.f_files - found.f_ffree
 
     (here / "file").write_bytes(b"text")
-    assert wait_for(lambda: figure(kept, "handles") == 0, 10)
+    assert wait_for(lambda: figure(kept, "handles") == 0)
     before = inodes()
     arm(kept, fault)
     with (here / "file").open("rb") as file:
         (here / "file").unlink()
         assert file.read() == b"text"
     kept.await_successor()
-    assert wait_for(lambda: inodes() < before and figure(kept, "handles") == 0, 10)
+    assert wait_for(lambda: inodes() < before and figure(kept, "handles") == 0)
 
 
 def test_a_request_that_kills_two_daemons_gets_eio_and_a_bug_is_survived(kept: Mount, here: Path) -> None:
@@ -329,7 +329,7 @@ def test_the_first_mount_command_after_a_crash_waits_for_the_successor(kept: Mou
 
 def test_a_command_waits_for_the_successor_and_the_state_is_sound(kept: Mount, here: Path) -> None:
     os.kill(kept.pid, signal.SIGKILL)
-    assert wait_for(lambda: not alive(kept.pid), 10)
+    assert wait_for(lambda: not alive(kept.pid))
     kept.aspen("check")
     kept.await_successor()
     assert b"the daemon crashed or was killed" in kept.aspen("status")
@@ -389,7 +389,7 @@ def test_umount_during_the_pause_frees_the_state() -> None:
 def test_a_mount_without_its_keeper_goes_on_and_says_so() -> None:
     with started() as mount:
         assert kill_keeper(mount.state)
-        assert wait_for(lambda: b"keeper of this mount has exited" in mount.aspen("status"), 10)
+        assert wait_for(lambda: b"keeper of this mount has exited" in mount.aspen("status"))
         refused = run(mount, str(BIN / "aspen"), "restart")
         assert (refused.returncode, "has no keeper" in refused.stderr) == (1, True)
         mount.stop()
@@ -404,9 +404,9 @@ def test_a_killed_daemon_whose_invalidation_is_held_up_is_replaced() -> None:
         (mount.mountpoint / "kv/key").write_text("value")
         arm(mount, "lookup wait")
         looking = pool.submit(os.path.exists, mount.mountpoint / "kv/other")
-        assert wait_for(lambda: not (mount.base / "fault").exists(), 10)
+        assert wait_for(lambda: not (mount.base / "fault").exists())
         mount.aspen("kv", "delete", "key")
-        assert wait_for(lambda: sleeps_in(mount.pid, "fuse_reverse_inval_entry"), 10)
+        assert wait_for(lambda: sleeps_in(mount.pid, "fuse_reverse_inval_entry"))
         mount.crash()
-        assert not looking.result(10)
-        assert wait_for(lambda: not (mount.mountpoint / "kv/key").exists(), 10)
+        assert not looking.result(DEADLINE_S)
+        assert wait_for(lambda: not (mount.mountpoint / "kv/key").exists())

@@ -13,6 +13,7 @@ from aspenfs.errors import NoSpace
 from aspenfs.state_machine.apply import state_hash
 from aspenfs.state_machine.types import Operation, append, delete, merge, put
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.waiting import trio_pause
 
 SEGMENT_BYTES = 1 << 16
 SECONDS_MAX = 30
@@ -66,7 +67,7 @@ async def until_it_accepts(store: NodeStore) -> None:
                 await store.txn([], [put(b"f/again", b"x" * 3000)])
                 return
             except NoSpace:
-                await trio.sleep(0.01)
+                await trio_pause(0.01)
 
 
 def hash_of(store: NodeStore) -> bytes:

@@ -20,6 +20,7 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.sim.consistency.history import CallHistory, HistoryCall
 from aspenfs.state_machine.types import prefix_end
+from tests.support.waiting import pause
 
 KEYS: Final = 4  # of an epoch
 PREFIX: Final = b"chaos/"
@@ -110,7 +111,7 @@ class Workload(ABC):
                 with self.gate:
                     if not self.over.is_set():
                         self.step()
-                time.sleep(_PAUSE_S * 2 * self.rng.random())
+                pause(_PAUSE_S * 2 * self.rng.random())
         except Exception as error:
             self.failure = f"{self.name} at node {self.job.number}: {error!r}"
 
@@ -166,7 +167,7 @@ class Directories:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
         self._open.clear()
-        time.sleep(0.05)
+        pause(0.05)
 
 
 def read_whole(path: str | bytes, directory: int) -> bytes:
@@ -224,7 +225,7 @@ class Keys(Workload):
             self.client.close()
             # Another identity: the store takes the numbers of one in order.
             self.client = _OnceClient(self.job.socket, timeout_s=_CALL_S)
-            time.sleep(0.05)
+            pause(0.05)
             return
         self.history.returns(call, result)
         self._note(call, name, key, values, result, revision)

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from tests.support.faults.tearing import environment, tear
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 # Of the node that has a disk of its own, sparse. A node that is started again within two minutes collects no
 # chunk (docs/dev/design/chunks.md), so under these faults the load leaves some 1 MiB/s of garbage.
@@ -136,7 +136,7 @@ class Nemesis:
         return self.rng.choice(list(self.cluster))
 
     def _last(self, shortest_s: float, longest_s: float) -> None:
-        time.sleep(self.rng.uniform(shortest_s, longest_s) / self.hurry)
+        pause(self.rng.uniform(shortest_s, longest_s) / self.hurry)
 
     # --- the faults ---
 
@@ -149,7 +149,7 @@ class Nemesis:
     def _kill_all(self) -> Fault:
         for node in self.rng.sample(list(self.cluster), len(self.cluster)):
             node.kill()
-            time.sleep(self.rng.uniform(0, 0.3))
+            pause(self.rng.uniform(0, 0.3))
         return Fault("kill all", tuple(self.cluster.nodes), 0)
 
     def _pause(self) -> Fault:
@@ -215,9 +215,9 @@ class Nemesis:
         end = time.monotonic() + self.rng.uniform(2, 6) / self.hurry
         while time.monotonic() < end:
             victim.pause()
-            time.sleep(_SLOW_OFF_S * self.rng.uniform(0.5, 2))
+            pause(_SLOW_OFF_S * self.rng.uniform(0.5, 2))
             victim.resume()
-            time.sleep(_SLOW_ON_S * self.rng.uniform(0.5, 2))
+            pause(_SLOW_ON_S * self.rng.uniform(0.5, 2))
         return Fault("slow", (victim.number,), 0)
 
     def _transfer(self) -> Fault:

@@ -21,6 +21,7 @@ from typing import Final
 
 from tests.support.faults.chaos_clients import Damage, Gate, Job, Workload
 from tests.support.faults.chaos_files import content
+from tests.support.waiting import pause
 
 STEPS: Final = 40  # of a series
 _VISITS_APART_S: Final = 5.0  # at most; a node takes no delegation for 2 s after another's change
@@ -101,7 +102,7 @@ class Builder(Workload):
             if self._journal is not None:
                 self.counts[f"series ended by {error.strerror}"] += 1
             self._end()
-        time.sleep(0.01)
+        pause(0.01)
 
     def _begin(self) -> None:
         series = Series(self._home / self.token(), self.job.is_nowsync)

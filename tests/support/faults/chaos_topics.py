@@ -24,7 +24,7 @@ from aspenfs.client.connection import ControlClient
 from tests.support.faults.chaos import Broken
 from tests.support.faults.chaos_faults import Nemesis
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 TOPIC: Final = "chaos"
 PARTITIONS: Final = 5
@@ -131,7 +131,7 @@ class Load:
                 try:
                     step()
                 except (*_OUTAGES, errors.Stale):
-                    time.sleep(_PAUSE_S)
+                    pause(_PAUSE_S)
                 except Exception:
                     self.failures.append(traceback.format_exc())
                     return
@@ -144,7 +144,7 @@ class Load:
         return [len(self.history.published), *(len(self.history.acks[group]) for group in GROUPS)]
 
     def _messages(self, producer: bytes) -> list[dict[str, bytes]]:
-        time.sleep(_PAUSE_S)
+        pause(_PAUSE_S)
         if len(self.history.published) > min(map(len, self._seen.values())) + _AHEAD_MAX:
             raise errors.Overloaded("the consumers lag")
         keys = [b"%s-%d" % (producer, self._rng.randrange(KEYS)) for _ in range(self._rng.randint(1, 4))]
@@ -163,7 +163,7 @@ class Load:
                 for one, (partition, offset) in zip(messages, answer.result["places"], strict=True):
                     self.history.published[one["payload"]] = partition, offset
                 return
-            time.sleep(_PAUSE_S)
+            pause(_PAUSE_S)
 
     def _write(self, node: Node) -> None:
         messages = self._messages(b"file%d" % node.number)
@@ -284,7 +284,7 @@ def run(seed: int, seconds: float, say: Callable[[str], object]) -> dict[str, in
         try:
             kinds: list[str] = []
             while time.monotonic() < end_s:
-                time.sleep(rng.uniform(0.5, 3))
+                pause(rng.uniform(0.5, 3))
                 kinds = kinds or rng.sample(list(nemesis.kinds), len(nemesis.kinds))
                 faults[kinds[-1]] += 1
                 say(_strike(nemesis, load, kinds.pop()))

@@ -18,6 +18,8 @@ from typing import TypeVar
 
 import trio
 
+from tests.support.waiting import DEADLINE_S, trio_pause
+
 T = TypeVar("T")
 
 _CHUNK = 64 * 1024
@@ -51,7 +53,7 @@ class Way:
     async def let_through(self, due: float, size: int) -> None:
         await trio.sleep_until(due)
         if self.bytes_per_s:
-            await trio.sleep(size / self.bytes_per_s)
+            await trio_pause(size / self.bytes_per_s)
         while not self._open.is_set():
             await self._open.wait()
         self.bytes += size
@@ -169,10 +171,10 @@ def running_proxy(host: str, port: int) -> Iterator[FaultProxy]:
 
     thread = threading.Thread(target=trio.run, args=(main,), daemon=True)
     thread.start()
-    assert started.wait(10)
+    assert started.wait(DEADLINE_S)
     try:
         yield made[0]
     finally:
         made[0].call(scope.cancel)
-        thread.join(10)
+        thread.join(DEADLINE_S)
         assert not thread.is_alive()

@@ -24,7 +24,7 @@ from tests.support.faults.load import Job, look
 from tests.support.faults.load_model import Model, Operation, Seen
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, ROOT, Mount, alive
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 WORKERS: Final = 4
 JOURNAL_BYTES_MIN, JOURNAL_BYTES_MAX = 10_000, 200_000  # written by all workers before the kill
@@ -171,7 +171,7 @@ class Torture:
             return (self.mount.state / "daemon.pid").read_text() != before or starting.poll() is not None
 
         assert wait_for(has_begun, WAIT_S)
-        time.sleep(self.rng.random() * 0.2)  # no wait for anything: the moment of the kill is the lot drawn
+        pause(self.rng.random() * 0.2)  # no wait for anything: the moment of the kill is the lot drawn
         self.mount.pid = int((self.mount.state / "daemon.pid").read_text())
         if not alive(self.mount.pid):
             told = starting.communicate(timeout=WAIT_S)[1].decode()

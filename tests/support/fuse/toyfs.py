@@ -38,6 +38,7 @@ from aspenfs.fuse import idle, loop, mounts, raw, session
 from aspenfs.fuse.handshake import ASYNC_DIO, PARALLEL_DIROPS, Handshake
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import FOPEN_NOFLUSH, OPEN_FLAGS_AT, WRITE_IN
+from tests.support.waiting import trio_pause
 
 TICK_S = 0.01
 BLOCK_S_MAX = 600.0  # who is not woken shows
@@ -102,7 +103,7 @@ class ToyOperations(pyfuse3.Operations):
 
     async def _wait(self, how: bytes, number: bytes = b"0") -> None:
         if how == b"sleep":
-            await trio.sleep(float(number) / 1000)
+            await trio_pause(float(number) / 1000)
         elif how == b"hold":
             self.held += 1
             await self.released.wait()
@@ -169,17 +170,19 @@ class ToyOperations(pyfuse3.Operations):
         assert (tap.header().opcode, handle, offset, size) == (WRITE, fh, off, len(buf))
         self.writes.append((size, open_flags & os.O_DSYNC))
         if buf.startswith(b"slow"):
-            await trio.sleep(0.5)
+            await trio_pause(0.5)
         node = self.nodes[fh]
         node.data[off : off + len(buf)] = buf
         node.attributes.st_size = len(node.data)
         return len(buf)
 
     async def fallocate(self, request: raw.RawRequest) -> bytes:
-        """Sleeps for `offset` ms, then ends as `length` says."""
+        """Sleeps for `offset` ms, then ends as `length` says. With 5, it waits for `offset` such requests."""
         _, offset, length, _, _ = FALLOCATE_IN.unpack(request.arguments)
+        if length == 5:
+            await self._wait(b"meet", b"%d" % offset)
         with trio.CancelScope(shield=length == 2):  # the signal comes too late
-            await trio.sleep(offset / 1000)
+            await trio_pause(offset / 1000)
         if length == 3:
             raise pyfuse3.FUSEError(errno.EDQUOT)
         if length == 4:
@@ -231,7 +234,7 @@ class Lateness:
                 self.echo_ms = max(self.echo_ms, late_s * 1e3)
                 busy_s = min(late_s, time.thread_time() - used_s)
                 self.echo_busy_ms = max(self.echo_busy_ms, busy_s * 1e3)
-                await trio.sleep(TICK_S)
+                await trio_pause(TICK_S)
 
     async def _reflect(self, far: trio.socket.SocketType) -> None:
         while True:
@@ -334,9 +337,7 @@ def _command(operations: ToyOperations, notifier: Notifier, command: Sequence[by
             _answer(finished=notifier.is_finished(notifier.mark()), **notifier.statistics()._asdict())
             return
         case [b"stop-notifier"]:
-            began_s = time.monotonic()
-            stopped = notifier.stop(timeout_s=0.3)
-            _answer(stopped=stopped, took_s=time.monotonic() - began_s)
+            _answer(stopped=notifier.stop(timeout_s=0.3))
             return
         case _:
             raise ValueError(command)

@@ -21,6 +21,7 @@ from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX, ID_BYTE
 from aspenfs.features.client_mounts.service import dial
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
 from aspenfs.vfs.tree import Attr
+from tests.support.waiting import trio_pause
 
 WAIT_S: Final = 60.0
 _AUTHORITIES: dict[tuple[bytes, ...], list[bytes]] = {}  # by their fingerprints
@@ -122,7 +123,7 @@ class BareClient:
 
     async def _ping(self) -> None:
         while True:
-            await trio.sleep(0.5)
+            await trio_pause(0.5)
             await self._send(frames.encode(PeerFrameType.PING, (0,)))
 
     async def _send(self, data: bytes) -> None:

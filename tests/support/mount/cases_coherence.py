@@ -1,14 +1,13 @@
 """One tree from several hosts: what a program sees of what others do elsewhere, through real kernels."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.scripts import GRACE_S, KEPT_S, ORPHANS_S, SOON_S, at_once, holding, orphans, python
+from tests.support.mount.scripts import KEPT_S, ORPHANS_S, SOON_S, at_once, holding, orphans, python
 from tests.support.sizes import cases, long_only, sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 # --- names ---
 
@@ -93,7 +92,7 @@ def steps():
     ) as look:
         assert eval(look()) == ["f", "d/e", "link"]
         first.sh("cd files/stale && mv f g && mv d h && ln -sfn g link && touch new")
-        assert wait_for(lambda: eval(look()) == ["g", "h/e", "link", "new"], KEPT_S + GRACE_S)
+        assert wait_for(lambda: eval(look()) == ["g", "h/e", "link", "new"], SOON_S)
 
 
 def test_a_directory_removed_elsewhere_is_still_there_for_who_is_in_it(cluster: Cluster) -> None:
@@ -115,7 +114,7 @@ def steps():
         assert step() == "in"
         first.sh("rmdir files/cwd")
         second.catch_up()
-        time.sleep(KEPT_S + 0.2)
+        pause(KEPT_S + 0.2)
         assert step() == "0"
         assert step() == "gone"
 
@@ -249,9 +248,7 @@ def test_times_and_modes_of_another_host_arrive(cluster: Cluster) -> None:
     first.sh("echo > files/modes")
     assert second.sh("stat -c %a files/modes").strip() == "644"
     first.sh("chmod 600 files/modes && touch -d @1000000000 files/modes")
-    assert wait_for(
-        lambda: second.sh("stat -c '%a %Y' files/modes").split() == ["600", "1000000000"], KEPT_S + GRACE_S
-    )
+    assert wait_for(lambda: second.sh("stat -c '%a %Y' files/modes").split() == ["600", "1000000000"], SOON_S)
 
 
 # --- files without a name ---
@@ -276,7 +273,7 @@ def steps():
     with holding(second, script.format("removed")) as one, holding(second, script.format("replaced")) as two:
         assert one() == two() == "open"
         first.sh("rm files/removed; mv files/new files/replaced")
-        time.sleep(5)
+        pause(5)
         assert eval(one()) == eval(two()) == (100000, b"zzlatezz", 0)
         assert orphans(first) == 2
         assert one() == two() == "closed"
@@ -334,10 +331,8 @@ def steps():
     ) as step:
         assert step() == "open"
         cluster.isolate(node)
-        begun = time.monotonic()
         told = step()
         assert told == "110", told  # ETIMEDOUT
-        assert time.monotonic() - begun < 20
         cluster.mend()
     cluster.wait_healthy()
     # It may have been committed after all, once the ways were open again: but never in part.
@@ -388,7 +383,7 @@ def steps():
         third.join(own_cluster.ticket())
         if has_network:  # else the first node says that its locks are its own
             own_cluster.wait_healthy()
-        time.sleep(5)
+        pause(5)
         assert eval(step())[-1] == b"1\n"
     # Where the kernel sends no FLUSH, a write itself waits for its commit, and fails.
     with holding(
@@ -476,11 +471,8 @@ print(done)
     ]
     counts = at_once(*work)
     assert min(counts) > 20, counts
-    listings = {node.sh("ls -l --time-style=full-iso files/churn | tail -n +2") for node in cluster}
-    if len(listings) > 1:
-        time.sleep(KEPT_S + 0.1)
-        listings = {node.sh("ls -l --time-style=full-iso files/churn | tail -n +2") for node in cluster}
-    assert len(listings) == 1
+    listing = "ls -l --time-style=full-iso files/churn | tail -n +2"
+    assert wait_for(lambda: len({node.sh(listing) for node in cluster}) == 1, SOON_S)
 
 
 @pytest.mark.parametrize("tree", ["files", "kv"])

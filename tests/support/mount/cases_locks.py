@@ -4,7 +4,6 @@ import errno
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -12,21 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.limits import SESSION_TTL_MS
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.fleets import FleetClient
 from tests.support.mount.locking import KINDS
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.scripts import ORPHANS_S, holding, orphans
 from tests.support.sizes import sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
 TIMES = sized(15, long=1000)  # of each host
 # The mounts of a test that takes too long are aborted, so it extends its deadline after each part.
 PARTS = sized(1, long=5)
-GONE_S = SESSION_TTL_MS / 1000  # after which others get the locks of a host that is gone
-SPARE_S = 10.0  # to notice that, and for the start of programs on a busy machine
 
 
 def everywhere(cluster: Cluster, *arguments: str) -> None:
@@ -190,13 +186,11 @@ def test_the_locks_and_nameless_files_of_a_killed_daemon_end_with_its_session(cl
         assert says(holder) == "locked"
         assert step() == "b'held\\n'"
         second.sh("rm files/held")
-        time.sleep(4)
+        pause(4)
         assert orphans(second) == 1
         first.kill()
-        begun = time.monotonic()
         with running(second, "hold", "fcntl", "files/f") as waiter:
             assert says(waiter) == "locked"
-            assert time.monotonic() - begun < GONE_S + SPARE_S
         assert wait_for(lambda: orphans(second) == 0, ORPHANS_S)
 
 

@@ -28,7 +28,7 @@ from aspenfs.fuse import mounts
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, Mount, alive, kill_with_keeper, send
 from tests.support.mount.networks import Network, usable_network
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 NAME: Final = "demo"
 MODES: Final = ("wsync", "nowsync", "mixed")  # mixed: `nowsync` on the nodes with even numbers
@@ -423,7 +423,7 @@ class Cluster:
             if len({one["index"] for one in told.values()}) == 1:
                 return {number: one["digest"] for number, one in told.items()}
             assert time.monotonic() < end, f"no common index: {told}"
-            time.sleep(0.1)
+            pause(0.1)
 
     def describe(self) -> str:
         """For whoever has to find out why something did not happen."""

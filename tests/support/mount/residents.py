@@ -43,7 +43,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tests.support.mount.mounting import ROOT
-from tests.support.waiting import wait_for
+from tests.support.waiting import pause, wait_for
 
 # What a call is, as far as the promises of a takeover tell calls apart.
 PLAIN, NAME, APPEND, WRITE = "other", "name", "append", "write"
@@ -123,7 +123,7 @@ class Program:
             is_last = os.path.exists(f"{self.job.base}/stop")
             self.since, previous = previous, time.monotonic()
             state = self._step(state)
-            time.sleep(self.rng.choice([0, 0, 0.01, 0.1]))
+            pause(self.rng.choice([0, 0, 0.01, 0.1]))
 
     def _step(self, state: Any) -> Any:
         possible, has_failed = [state], False
@@ -144,7 +144,7 @@ class Program:
             except Failed:
                 if os.path.exists(f"{self.job.base}/stop"):
                     raise  # it does not know its state, and so can make no last step
-                time.sleep(0.05)
+                pause(0.05)
         if found not in possible and not (has_failed and may_lose and self.has_gap(found, possible)):
             after = "an error" if has_failed else "no error"
             self.wrong(f"after {after} it finds {found!r:.300}, and expects {possible[-1]!r:.300}")
@@ -337,7 +337,7 @@ class Holder(Program):
 
     def change(self, state: tuple[bool, bool]) -> Iterator[tuple[bool, bool]]:
         yield True, True
-        time.sleep(0.1)
+        pause(0.1)
 
     def look(self) -> tuple[bool, bool]:
         asked = _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)
@@ -366,7 +366,7 @@ class Contender(Program):
         if _inside[0]:
             self.wrong("two processes have one exclusive lock")
         _inside[0] = 1
-        time.sleep(0.1)
+        pause(0.1)
         _inside[0] = 0
         self.call(PLAIN, fcntl.flock, self.file, fcntl.LOCK_UN)
 
@@ -436,7 +436,7 @@ class Drafter(Program):
         with self.opened(self.path, os.O_WRONLY | os.O_TRUNC, MEMORY, MEMORY) as descriptor:
             for _ in range(2):
                 self.call(MEMORY, os.write, descriptor, half)
-                time.sleep(0.1)
+                pause(0.1)
 
     def look(self) -> bytes:
         return self.read(self.path, SECRET)
@@ -486,7 +486,7 @@ class Pusher(Program):
         commit = git("commit-tree", git("mktree"), "-m", str(self.rng.random()), *["-p", state] * bool(state))
         yield commit
         self.call(MEMORY, git, "push", self.repository, f"{commit}:{self.branch}")
-        time.sleep(0.3)
+        pause(0.3)
 
     def look(self) -> str:
         return str(self.call(PLAIN, git, "ls-remote", self.repository, self.branch)).partition("\t")[0]

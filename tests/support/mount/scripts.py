@@ -11,7 +11,6 @@ from aspenfs.limits import SESSION_TTL_MS
 from tests.support.mount.clusters import Node
 
 KEPT_S = 1.0  # names and attributes in another host's kernel
-GRACE_S = 1.5  # and what two busy cores may add
 SOON_S = 30.0  # where a kernel must be told: it takes ms, but who tells may have to wait for a processor
 ORPHANS_S = SESSION_TTL_MS / 1000 + 30  # until those of a host that is gone have ended
 

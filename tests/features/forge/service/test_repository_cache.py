@@ -200,7 +200,7 @@ async def test_a_fetch_of_unknown_size_ends_at_the_last_room(small_disk: Path) -
 
     async def fetch() -> None:
         await trio.Path(small_disk / "pack").write_bytes(bytes(5 * MIB))
-        await trio.sleep(30)
+        await trio.sleep_forever()
 
     with pytest.raises(errors.NoSpace, match="free some space"):
         await while_room_lasts(small_disk, fetch)

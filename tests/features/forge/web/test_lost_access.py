@@ -13,6 +13,7 @@ from tests.features.forge.served import Served
 from tests.support.forge.packs import pack_of
 from tests.support.forge.teams import MAIN, in_team
 from tests.support.secrets.people import rule
+from tests.support.waiting import until
 
 PUSH = "/forge/r.git/git-receive-pack"
 LOSSES = {
@@ -94,8 +95,7 @@ async def test_a_begun_transfer_ends_with_its_access(team, tmp_path, monkeypatch
     served.is_stalled, core = True, served.secrets.core
 
     async def disable():
-        while not (any(tmp_path.rglob("incoming")) if address == PUSH else served.answered.is_set()):  # noqa: ASYNC110
-            await trio.sleep(0.01)
+        await until(lambda: any(tmp_path.rglob("incoming")) if address == PUSH else served.answered.is_set())
         await served.secrets("update", *LOSSES["disabled"])
         await rechecks.recheck(core)
         served.gone.set()

@@ -27,6 +27,7 @@ from tests.features.forge.paths import Paths
 from tests.features.forge.served import Served
 from tests.support.forge.packs import entry, pack_of
 from tests.support.forge.teams import ADMIN, MAIN, Team, in_team
+from tests.support.waiting import trio_pause
 
 
 def raising(failure: Any) -> Any:
@@ -288,7 +289,7 @@ async def test_only_a_push_may_be_silent_for_long(
         await client.send_all(f"{head}Connection: close\r\n\r\n".encode() + body[:-10])
         await is_reading.wait()
         if service == "receive":
-            await trio.sleep(0.3)  # thirty times the pause of other requests
+            await trio_pause(0.3)  # thirty times the pause of other requests
             await client.send_all(body[-10:])
         async for piece in client:
             answer += piece

@@ -35,6 +35,7 @@ from tests.support.forge.packs import pack_of
 from tests.support.forge.teams import ADMIN, MAIN, in_team
 from tests.support.mount.releases import COMPAT, THIRD
 from tests.support.secrets.cores import Secrets
+from tests.support.waiting import DEADLINE_S, NEVER_S
 
 SSH = """#!/bin/sh
 for SSH_ORIGINAL_COMMAND; do :; done
@@ -160,6 +161,7 @@ async def test_the_relay_of_either_release_takes_the_arguments_in_a_hosts_sshd_c
 @in_team
 async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monkeypatch):
     monkeypatch.setattr("aspenfs.features.forge.web.ssh.transfers._LAST_FLUSH_S", 0)
+    monkeypatch.setattr("aspenfs.features.forge.web.ssh.session.HELLO_S", NEVER_S)
     await team.forge.create("closed", ADMIN, readers=["bob"])
     await team.forge.rename("closed", "hidden", ADMIN)
     await team.forge.create("theirs", ADMIN)
@@ -207,7 +209,7 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
         host.socket.configure(SshSettings(4001))
         assert await rest(waiting) == ""
         async with await trio.open_unix_socket(host.socket.path) as stream:
-            with trio.fail_after(5):
+            with trio.fail_after(DEADLINE_S):
                 assert await stream.receive_some() == b""  # it is closed before it is asked anything
 
 
