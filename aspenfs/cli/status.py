@@ -32,10 +32,10 @@ from aspenfs.console.table import print_table
 from aspenfs.features.client_mounts.core.export import paths_text, users_text
 from aspenfs.fuse import mounts
 from aspenfs.host import installation_guard, installed
+from aspenfs.host.disk import is_nearly_full
 from aspenfs.host.display import loss_text
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.limits import FREE_SHARE_MIN
 
 _TIMEOUT_S: Final = 10.0  # unless --timeout is given; short, because the daemon may be hanging
 _MEMBERS_SHOWN: Final = 9  # on the first screen
@@ -155,7 +155,7 @@ def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[Clus
             case mounts.MountState.SERVED:
                 pass
     disk = os.statvfs(directory.path)
-    is_low = disk.f_bavail < disk.f_blocks * FREE_SHARE_MIN
+    is_low = is_nearly_full(disk.f_blocks, disk.f_bavail)
     if is_low and daemon.get("state") != "full" and "client" not in daemon:
         problems.append(
             ClusterProblem(

@@ -18,9 +18,8 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.garbage_collection import GarbageCollection
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.status.cluster import ChunkFacts
-from aspenfs.host.disk import RealDisk
+from aspenfs.host.disk import RealDisk, is_nearly_full
 from aspenfs.host.system import SystemEntropy
-from aspenfs.limits import FREE_SHARE_MIN
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.vfs.tree import Usage
 
@@ -93,7 +92,7 @@ class ChunkParts:
 
     def _room(self) -> int:
         total, free = self._disk_size()
-        is_tight = free < total * FREE_SHARE_MIN or self._store.space.is_full
+        is_tight = is_nearly_full(total, free) or self._store.space.is_full
         return free + self._store.space.reserve_bytes if is_tight else 0
 
     def _disk_size(self) -> tuple[int, int]:

@@ -12,6 +12,8 @@ import errno
 import os
 from typing import Final
 
+from aspenfs.limits import FREE_SHARE_MIN
+
 FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT
 _ZEROS: Final = bytes(1 << 20)
 
@@ -124,6 +126,14 @@ class RealDisk:
     def free_bytes(self) -> int:
         stat = os.statvfs(self._root)
         return stat.f_bavail * stat.f_frsize
+
+
+def is_nearly_full(total: int, free: int) -> bool:
+    """Returns whether a disk counts as nearly full. Both sizes have the same unit.
+
+    The rule AspenDiskFull in `system/alerts.yml` must agree.
+    """
+    return free < total * FREE_SHARE_MIN
 
 
 def sync_directory(path: str | os.PathLike[str]) -> None:

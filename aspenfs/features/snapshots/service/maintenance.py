@@ -14,9 +14,9 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.host.disk import is_nearly_full
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.limits import FREE_SHARE_MIN
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.snapshots import KEYSPACE
 from aspenfs.state_machine.types import Event
@@ -77,7 +77,7 @@ class SnapshotsMonitor:
                 ClusterProblem(f"the {period} snapshot that was due at {due} has not been taken", advice)
             )
         usage = self._resources.usage()
-        if count and usage.blocks_free < usage.blocks * FREE_SHARE_MIN:
+        if count and is_nearly_full(usage.blocks, usage.blocks_free):
             some = "1 snapshot keeps" if count == 1 else f"{count:,} snapshots keep"
             found.append(
                 ClusterProblem(
