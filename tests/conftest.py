@@ -13,6 +13,7 @@ from typing import Final
 
 import pytest
 
+from tests.support.host_isolation import isolate_from_host
 from tests.support.object_store.isolation import isolate_from_aws
 from tests.support.sizes import sized
 
@@ -50,6 +51,7 @@ def _is_worker(config: pytest.Config) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    isolate_from_host(config)
     isolate_from_aws()
     gc.set_threshold(20_000)  # by default, every 700th new object starts a collection
     if any(value for name, value in vars(config.option).items() if name.startswith("hypothesis_")):
