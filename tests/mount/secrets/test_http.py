@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import socket
 import subprocess
 import threading
@@ -21,13 +22,15 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from tests.mount.secrets.vault_api import Api
 from tests.support.control.calling import Aspen
+from tests.support.host_isolation import environment_for_downloads
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 from tests.support.web.self_signed import make
 
-NODE_VAULT: Final = "node-vault@0.12.0"
+# After a change of its package.json: npm install --package-lock-only --omit-lockfile-registry-resolved
+NODE_VAULT: Final = Path(__file__).with_name("node_vault")
 
 
 @pytest.fixture(scope="module")
@@ -280,17 +283,9 @@ def test_curl_is_enough(api: Api) -> None:
 @pytest.fixture(scope="module")
 def node_modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
     place = tmp_path_factory.mktemp("node")
-    command = [
-        "npm",
-        "install",
-        "--no-audit",
-        "--no-fund",
-        "--ignore-scripts",
-        "--prefix",
-        str(place),
-        NODE_VAULT,
-    ]
-    subprocess.run(command, check=True, capture_output=True, timeout=120)
+    shutil.copytree(NODE_VAULT, place, dirs_exist_ok=True)
+    command = ["npm", "ci", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund"]
+    subprocess.run(command, cwd=place, env=environment_for_downloads(), check=True, timeout=240)
     return place / "node_modules"
 
 
