@@ -43,6 +43,12 @@ def _no_other_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_diagnosis, "running_nodes", list)
 
 
+@pytest.fixture(autouse=True)
+def _enough_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk of this host may be nearly full."""
+    monkeypatch.setattr("aspenfs.cli.status.is_nearly_full", lambda total, free: False)
+
+
 def status(directory: Path, *arguments: str, code: int) -> Result:
     runner = CliRunner()
     result = runner.invoke(aspen, ["--state-dir", str(directory), "--timeout", "30", "status", *arguments])
