@@ -470,9 +470,10 @@ def test_service_of_the_manual_follows_its_key_as_nobody_through_a_restart(mount
     assert subprocess.check_output(command, timeout=60, **options).strip().isdigit()
 
 
-def test_user_without_a_node_finds_that_of_root(mount, monkeypatch, tmp_path):
+def test_user_without_a_node_finds_that_of_root(mount, monkeypatch):
     monkeypatch.setattr("aspenfs.host.paths.ROOT_STATE_DIR", mount.state)
-    home, own = {"HOME": str(tmp_path)}, tmp_path / ".local/state/aspenfs"
+    directory = mount.base / "home"  # below tmp_path, the path of the socket may be too long
+    home, own = {"HOME": str(directory)}, directory / ".local/state/aspenfs"
     assert choose_socket({}, NOBODY) == choose_socket(home, NOBODY) == users_socket(mount.state, 0)
     assert choose_socket({}, 0) == mount.state / "ctl.sock"
     own.mkdir(parents=True)
