@@ -38,8 +38,9 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.fixture(autouse=True)
-def _no_other_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Other tests run nodes on this host."""
+def _no_other_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other tests run nodes on this host, and root may have one."""
+    monkeypatch.setattr(status_diagnosis, "ROOT_STATE_DIR", tmp_path / "absent")
     monkeypatch.setattr(status_diagnosis, "running_nodes", list)
 
 
@@ -224,6 +225,7 @@ def test_who_has_no_node_is_told_of_the_one_that_runs(
         run = CliRunner().invoke(aspen, shlex.split(problem["advice"])[1:])
         assert run.output.startswith("healthy\n")
         monkeypatch.setattr(os, "geteuid", lambda: 65534)
+        monkeypatch.setattr(status_diagnosis, "_owner", lambda path: 0)  # whoever runs the tests
         (problem,) = json.loads(status(none, "--json", code=NOT_RUNNING).output)["problems"]
     assert "one of another user runs on this host" in problem["cause"]
     assert problem["advice"].startswith(f"only root may ask it: sudo aspen --state-dir {directory} status")

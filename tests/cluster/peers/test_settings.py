@@ -77,7 +77,8 @@ def test_mount_options_override_the_file(tmp_path: Path) -> None:
     assert effective(tmp_path, "*:1", ["x:1"]) == PeerSettings("db1", "*:1", ("x:1",), False)
 
 
-def test_addresses_that_nobody_chose_are_looked_up_again() -> None:
+def test_addresses_that_nobody_chose_are_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_settings, "_interface_addresses", lambda: ["192.0.2.8"])  # there may be none
     now = decide("a")
     moved = now._replace(advertise=("192.0.2.9:7420",))
     assert current(moved) == now
