@@ -202,6 +202,7 @@ fill_environment() {
 set_up() {
     local part=$1 python filling
     shift
+    umask 022 # other users run the commands too
     if [ -e "$CONDA/complete" ]; then
         # pip's cache may hold a pyfuse3 that was compiled against the system's libfuse.
         local -x PYTHON=$CONDA/bin/python PKG_CONFIG_PATH=$CONDA/lib/pkgconfig LD_RUN_PATH=$CONDA/lib PIP_NO_CACHE_DIR=1
