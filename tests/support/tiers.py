@@ -29,7 +29,7 @@ def is_quick(test_id: str) -> bool:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=["quick", "rest"], help="only the tests of quick.toml, or the others")
-    parser.addoption("--shuffle", type=int, metavar="SEED", help="run files and tests in a random order")
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="run the files in a random order")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -54,12 +54,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     files: dict[Path, list[pytest.Item]] = defaultdict(list)
     for item in sorted(items, key=lambda item: item.path):
         files[item.path].append(item)
-    if config.option.shuffle is not None:
-        chance = random.Random(config.option.shuffle)
+    if (seed := config.option.shuffle) is not None:  # a file's tests keep their order: many share a cluster
         items[:] = [
-            item
-            for tests in chance.sample(list(files.values()), len(files))
-            for item in chance.sample(tests, len(tests))
+            item for tests in random.Random(seed).sample([*files.values()], len(files)) for item in tests
         ]
     elif hasattr(config, "workerinput"):
         starts = _starts(files)

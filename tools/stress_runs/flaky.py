@@ -4,8 +4,8 @@
     tools/stress flaky --tier all --rounds 2
     tools/stress flaky --rounds 20 tests/cluster/peers    these tests; it takes pytest's arguments
 
-Every second round runs beside busy processes. No test is retried. Each failure gets a file in dist/flaky/,
-and the run names the command that repeats its order. The exit code is 1 if anything has failed.
+Each round has another order of the files, and every second one runs beside busy processes. No test is
+retried. Each failure gets a file in dist/flaky/. The exit code is 1 if anything has failed.
 """
 
 import argparse

@@ -353,20 +353,20 @@ path "etcd/leases" { capabilities = ["update"] }
 """
 
 
-def test_with_a_certificate_policies_decide(etcd, tmp_path):
+def test_with_a_certificate_policies_decide(etcd):
     mount = etcd.mount
     lease = etcd("lease/grant", TTL=600)["ID"]
     etcd.put("other", lease=lease)
-    make(tmp_path / "a", "localhost")
+    make(mount.base / "a", "localhost")
     mount.aspen("secrets", "init")
     mount.aspen("secrets", "policy", "put", "app", "-", stdin=POLICY.encode())
     mount.aspen("secrets", "write", "sys/auth/userpass", "type=userpass")
     mount.aspen("secrets", "write", "auth/userpass/users/ann", "password=word", "token_policies=app")
-    mount.restart("-o", f"etcd_cert={tmp_path}/a.crt,etcd_key={tmp_path}/a.key,etcd_mode=private")
+    mount.restart("-o", f"etcd_cert={mount.base}/a.crt,etcd_key={mount.base}/a.key,etcd_mode=private")
     where = etcd.where.replace("127.0.0.1", "localhost")
-    context = ssl.create_default_context(cafile=tmp_path / "a.crt")
+    context = ssl.create_default_context(cafile=mount.base / "a.crt")
     etcd.connect = partial(http.client.HTTPSConnection, where, timeout=30, context=context)
-    etcd.command = ["etcdctl", f"--endpoints=https://{where}", f"--cacert={tmp_path}/a.crt"]
+    etcd.command = ["etcdctl", f"--endpoints=https://{where}", f"--cacert={mount.base}/a.crt"]
 
     assert etcd("kv/range", key="app/a")["message"] == "etcdserver: user name is empty"
     assert etcd.ctl("--user=ann:word", "put", "app/private", "1") == "OK\n"
@@ -453,14 +453,14 @@ def test_a_certificate_logs_in_until_it_is_revoked(etcd, tmp_path):
 
 
 @long_only
-def test_a_renewed_certificate_is_served_by_the_same_process(etcd, tmp_path):
-    make(tmp_path / "a", "localhost")
-    etcd.mount.restart("-o", f"etcd_cert={tmp_path}/a.crt,etcd_key={tmp_path}/a.key")
+def test_a_renewed_certificate_is_served_by_the_same_process(etcd):
+    make(etcd.mount.base / "a", "localhost")
+    etcd.mount.restart("-o", f"etcd_cert={etcd.mount.base}/a.crt,etcd_key={etcd.mount.base}/a.key")
     served = partial(ssl.get_server_certificate, tuple(etcd.where.split(":")), timeout=30)
-    assert served() == (tmp_path / "a.crt").read_text()
+    assert served() == (etcd.mount.base / "a.crt").read_text()
     pid = server_pid(etcd.mount)
-    make(tmp_path / "a", "localhost")
-    assert wait_for(lambda: served() == (tmp_path / "a.crt").read_text(), 40)
+    make(etcd.mount.base / "a", "localhost")
+    assert wait_for(lambda: served() == (etcd.mount.base / "a.crt").read_text(), 40)
     assert server_pid(etcd.mount) == pid
 
 
