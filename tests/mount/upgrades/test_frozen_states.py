@@ -1,4 +1,4 @@
-"""What releases 0.2.0 and 0.3.0 have stored in every tree opens whole, from their states and their backups.
+"""What the releases from 0.2.0 on have stored in every tree opens whole, from their states and backups.
 
 The manifests are `tests/compat/state-COMMIT.txt`. Each function that looks at a mount returns its findings
 under the manifest's names.
@@ -12,8 +12,10 @@ import os
 import re
 import stat
 import subprocess
+import sys
 import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -22,13 +24,15 @@ import pytest
 
 from aspenfs.features.client_mounts.core import credentials
 from tests.support.mount import releases
-from tests.support.mount.mounting import BIN, Mount
+from tests.support.mount.calls import as_user, error
+from tests.support.mount.forking import forked
+from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.sizes import cases
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes.world import git
 
-SECOND, THIRD = "d8a8600", "909ee45"
+SECOND, THIRD, FOURTH = "d8a8600", "909ee45", "801300d"
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -47,17 +51,19 @@ LISTINGS = {
     "patch from a branch": "patch show team/art 1",
     "threads": "review threads team/art 1",
     "schedule": "snapshot schedule",
+    "draft": "patch show team/bare 1",
 }
 # Commands whose JSON the manifests lack, with their arguments.
 UNLISTED = {
     **dict.fromkeys(("status", "check", "sync", "member list", "chunks status", "secrets status"), ""),
     **dict.fromkeys(("hook list", "snapshot list", "identity list"), ""),
+    **dict.fromkeys(("version", "backup schedule", "secrets exposed"), ""),
     **dict.fromkeys(("secrets get", "secrets history"), "secret/app/db"),
     **dict.fromkeys(("forge show", "issue list"), "team/app"),
-    **dict.fromkeys(("hook history", "hook dead"), "failing"),
-    "topic groups": "jobs",
+    **dict.fromkeys(("hook show", "hook history", "hook dead"), "failing"),
+    **dict.fromkeys(("topic show", "topic groups"), "jobs"),
     "snapshot diff": "first second",
-    "identity show": "author",
+    **dict.fromkeys(("identity show", "access show"), "author"),
 }
 # The manifest names other routes by their paths.
 ROUTES = {
@@ -65,7 +71,14 @@ ROUTES = {
     "secret metadata": "secret/metadata/app/db",
     "policy": "sys/policies/acl/app",
     "transit key": "transit/keys/orders",
+    "root key": "sys/root-key",
+    "secret under the new root key": "secret/data/app/later",
+    "entity of the first user": "identity/entity/name/renamed",
+    "entity of the second user": "identity/entity/name/taken",
+    "entity of the third user": "identity/entity/name/dropped",
 }
+# Certificates that renew themselves. The second has expired whenever the state is opened.
+LASTING, BRIEF = "secrets/pki/roles/web/www.example.com", "secrets/pki/roles/brief/brief.example.com"
 
 
 def manifest(commit: str, kind: str) -> dict[str, Any]:
@@ -169,14 +182,17 @@ def files(mountpoint: Path) -> dict[str, Any]:
     return found | {"names in files": len(found)}
 
 
+def checked_refs(repository: Path) -> list[str]:
+    git(repository, "fsck", "--full")
+    return git(repository, "for-each-ref", "--format=%(objectname) %(refname)").splitlines()
+
+
 def listings(node: FrozenNode) -> dict[str, Any]:
     found = {name: node.listing(command) for name, command in LISTINGS.items() if name in node.expected}
     # A hook publishes a gap there once the stored events are a week old.
     for topics in (found["topics"], node.expected["topics"]):
         topics[:] = [one for one in topics if one["topic"] != "changes"]
-    repository = node.mountpoint / "forge/team/app.git"
-    git(repository, "fsck", "--full")
-    found["refs"] = git(repository, "for-each-ref", "--format=%(objectname) %(refname)").splitlines()
+    found["refs"] = checked_refs(node.mountpoint / "forge/team/app.git")
     found["large message"] = hashlib.sha256(node.aspen("topic", "consume", "large", "--raw")).hexdigest()
     found["dead letters"] = node.aspen("topic", "dead", "jobs", "pool").decode()
     for hook in ("changes", "failing", "paused"):
@@ -185,8 +201,8 @@ def listings(node: FrozenNode) -> dict[str, Any]:
 
 
 def secrets(node: FrozenNode) -> dict[str, Any]:
-    routes = ROUTES | {name: name for name in node.expected if re.match(r"\w+/", name)}
-    found = {name: node.vault(path) for name, path in routes.items()}
+    routes = ROUTES | {name: name for name in node.expected if re.match(r"(?!secrets/)\w+/", name)}
+    found = {name: node.vault(path) for name, path in routes.items() if name in node.expected}
     found["authority"] = node.vault("pki/cert/ca")["certificate"]
     signed = {"input": base64.b64encode(b"signed").decode(), "signature": node.facts["signature"]}
     found["signature"] = node.vault("transit/verify/signing", **signed)
@@ -272,6 +288,68 @@ def snapshots_and_lfs(node: FrozenNode) -> dict[str, Any]:
     return found
 
 
+def remote_draft_and_large_key(node: FrozenNode) -> dict[str, Any]:
+    bare, patch = node.mountpoint / "forge/team/bare.git", node.mountpoint / "forge/team/bare/patches/1"
+    large = node.mountpoint / "kv/large"
+    revision = next(one["mod_revision"] for one in node.expected["keys"] if one["key"] == "large")
+    before = node.aspen("kv", "get", "large", "--revision", str(revision - 1))
+    return {
+        "remote": git(bare, "config", "--get-regexp", r"^remote\.").splitlines(),
+        "refs of the bare repository": checked_refs(bare),
+        "draft as files": [
+            *((patch / name).read_text() for name in ("draft", "base")),
+            sorted(os.listdir(patch / "reviewers")),
+        ],
+        "large key": [digest(large), oct(large.stat().st_mode), large.stat().st_mtime_ns],
+        "large key before chmod": hashlib.sha256(before).hexdigest(),
+    }
+
+
+def check_the_draft_is_merged_once_it_is_ready(node: FrozenNode) -> None:
+    bare = node.mountpoint / "forge/team/bare.git"
+    node.aspen("patch", "merge", "team/bare", "1", check=False)
+    assert git(bare, "rev-parse", "next") != node.expected["draft"][0]["head"]
+    (node.mountpoint / "forge/team/bare/patches/1/draft").write_text("no\n")
+    node.aspen("patch", "merge", "team/bare", "1")
+    assert git(bare, "rev-parse", "next") == node.expected["draft"][0]["head"]
+
+
+def check_former_names(node: FrozenNode) -> None:
+    """The first user's entity was renamed, the second has got its name, and the third's was deleted."""
+    routes = {
+        "clone": "forge/team/owned.git/info/refs?service=git-upload-pack",
+        "template": "v1/secret/data/people/taken",
+    }
+    for user in ("first", "second", "third"):
+        token = node.facts[f"{user}_token"]
+        rights = {name: node.request(route, token)["status"] for name, route in routes.items()}
+        node.check({f"rights of the {user} user": rights})
+    node.aspen("identity", "inherit", "taken")
+    assert node.request(routes["template"], node.facts["second_token"])["status"] == 200
+
+
+def check_certificates_renew(node: FrozenNode) -> None:
+    top = node.mountpoint
+
+    def verdict(path: str) -> str:
+        issuer = "-CAfile", top / "secrets/pki/ca.pem", "-CRLfile", top / "secrets/pki/crl.pem"
+        done = subprocess.run(["openssl", "verify", "-crl_check", *issuer, top / path], capture_output=True)
+        return done.stderr.decode() if done.returncode else "ok"
+
+    node.check({path: verdict(path) for path in (f"{LASTING}/cert.pem", "secrets/pki/roles/web/csr/db.pem")})
+    before = {LASTING: (top / LASTING / "cert.pem").read_text(), BRIEF: node.facts["brief_certificate"]}
+    os.utime(top / LASTING)
+    for place, text in before.items():
+        assert wait_for(lambda: (top / place / "cert.pem").read_text() != text), place  # noqa: B023 – called here
+        assert verdict(f"{place}/cert.pem") == "ok"
+    node.check({"keys of certificates": [digest(top / place / "key.pem") for place in before]})
+
+
+def check_backup_schedule(node: FrozenNode) -> None:
+    (shown,) = node.listing("backup schedule")
+    assert {"every": "week", "at": "03:00", "keep": 3}.items() <= shown["schedule"].items()
+
+
 def check_work_goes_on(node: FrozenNode) -> None:
     """Hooks, producers, groups and quotas go on from where they were."""
 
@@ -288,28 +366,58 @@ def check_work_goes_on(node: FrozenNode) -> None:
         (node.mountpoint / "files/home/ada/more").write_bytes(bytes(3 << 20))
 
 
-def check_saved_client_mounts(node: FrozenNode) -> None:
-    word = node.facts["client_credentials"]
+@contextmanager
+def client_mount(node: FrozenNode, text: str) -> Iterator[Path]:
+    """Mounts a client whose file has `text`, with the node's present address in its credentials."""
+    (word,) = re.findall(r"aspenclient1-\S+", text)
     moved = credentials.decode(word.encode())._replace(addresses=(node.address,)).encode()
-    assert word in node.facts["client_file"]
     with closing(Mount()) as client:
-        file = node.saved("client", node.facts["client_file"].replace(word, moved))
-        options = f"client={file},state_dir={client.state}"
-        subprocess.run(
-            [BIN / "mount.aspen", node.facts["cluster"], client.mountpoint, "-o", options], check=True
-        )
+        options = f"client={node.saved('client', text.replace(word, moved))},state_dir={client.state}"
+        command = [sys.executable, "-m", "aspenfs.cli.mount", node.facts["cluster"], str(client.mountpoint)]
+        environment = os.environ | client.environment
+        subprocess.run(forked([*command, "-o", options], environment), env=environment, check=True)
+        yield client.mountpoint
+
+
+def check_saved_client_mounts(node: FrozenNode) -> None:
+    with client_mount(node, node.facts["client_file"]) as top:
         artifact = "files/builds/artifact"
-        assert digest(client.mountpoint / artifact) == node.expected[f"file {artifact}"]["sha256"]
-        assert os.listdir(client.mountpoint / "files") == ["builds"]
+        assert digest(top / artifact) == node.expected[f"file {artifact}"]["sha256"]
+        assert os.listdir(top / "files") == ["builds"]
+
+
+def check_client_with_several_users(node: FrozenNode) -> None:
+    with client_mount(node, node.facts["users_credentials"]) as top:
+        home = top / "files/users/1001"
+        assert as_user(1001, (home / "note").read_text) == "of 1001\n"
+        assert error(as_user, 1002, (home / "note").read_text) == "EACCES"
+        as_user(1001, (home / "new").touch)
+        assert (node.mountpoint / "files/users/1001/new").stat().st_uid == 1001
+        assert digest(top / "files/docs/100000") == node.expected["file files/docs/100000"]["sha256"]
+        assert error((top / "files/docs/new").touch) == "EROFS"
+
+
+def check_what_level_5_stores(node: FrozenNode, *, is_restored: bool) -> None:
+    """`listings` and `secrets` have compared the draft's fields, the entities and the replaced root key."""
+    node.check(remote_draft_and_large_key(node))
+    check_the_draft_is_merged_once_it_is_ready(node)
+    if IS_UNEXPIRED:
+        check_former_names(node)
+        check_certificates_renew(node)
+    if not is_restored:  # a backup has neither the CA nor the schedule
+        check_backup_schedule(node)
+        if IS_UNEXPIRED:
+            check_client_with_several_users(node)
 
 
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
+        (FOURTH, "state"),
+        (FOURTH, "encrypted_backup"),
         (THIRD, "state"),
-        (THIRD, "encrypted_backup"),
         (SECOND, "state"),
-        long=[(THIRD, "backup"), (SECOND, "backup")],
+        long=[(FOURTH, "backup"), (THIRD, "encrypted_backup"), (THIRD, "backup"), (SECOND, "backup")],
     ),
 )
 def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None:
@@ -320,24 +428,26 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check(access_of_programs(node) | {"trash": node.listing("trash list")})
             node.aspen("trash", "restore", str(node.mountpoint / "files/gone"))
             assert digest(node.mountpoint / "files/gone/deep/file") == node.facts["trashed_sha256"]
-        if commit == THIRD:
+        if commit != SECOND:
             node.check(snapshots_and_lfs(node))
             node.aspen("snapshot", "restore", "first", str(node.mountpoint / "files/site"), "--overwrite")
             assert digest(node.mountpoint / "files/site/page") == node.expected["snapshot first"]["page"]
-        if commit == THIRD and IS_UNEXPIRED:
+        if commit != SECOND and IS_UNEXPIRED:
             node.check(access_of_identities(node))
             if source == "state":  # a restored cluster has another CA
                 check_saved_client_mounts(node)
+        if commit == FOURTH:
+            check_what_level_5_stores(node, is_restored=source != "state")
         check_work_goes_on(node)
-        if commit == THIRD and IS_UNEXPIRED and source == "state":
+        if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
         assert node.aspen("check").endswith(b"clean\n")
         assert "Traceback" not in node.new_log()
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.3.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(THIRD)) as node:
+    """The rest of `surface-0.4.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(FOURTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount

@@ -11,14 +11,20 @@ from pathlib import Path
 from typing import Final
 
 from tests.support.mount.mounting import ROOT, Mount
+from tests.support.sizes import cases
 
 COMPAT: Final = ROOT / "tests" / "compat"
 
 
 class Release:
-    """An earlier release, unpacked. Close it."""
+    """An earlier release, unpacked. Close it.
 
-    def __init__(self, wheel: str) -> None:
+    `version` is what it calls itself, such as 0.4.0.dev0, and `name` is that without the suffix.
+    """
+
+    def __init__(self, wheel: str | Path) -> None:
+        self.version = Path(wheel).name.split("-")[1]
+        self.name = self.version.partition(".dev")[0]
         self.path = Path(tempfile.mkdtemp(prefix="aspen-release-"))
         with zipfile.ZipFile(COMPAT / wheel) as archive:
             archive.extractall(self.path)
@@ -38,6 +44,15 @@ class Release:
 FIRST: Final = functools.partial(Release, "aspenfs-0.1.0-py3-none-any.whl")
 SECOND: Final = functools.partial(Release, "aspenfs-0.2.0.dev0-py3-none-linux_x86_64.whl")
 THIRD: Final = functools.partial(Release, "aspenfs-0.3.0.dev0-py3-none-linux_x86_64.whl")
+FOURTH: Final = functools.partial(Release, "aspenfs-0.4.0.dev0-py3-none-linux_x86_64.whl")
+# The releases that have a keeper and clients, by name, with the newest last.
+RECENT: Final = {"0.3.0": THIRD, "0.4.0": FOURTH}
+
+
+def recent_cases() -> list[str]:
+    """Returns the names in `RECENT` that this run tests: the newest, and with `--long` all."""
+    *older, last = RECENT
+    return cases(last, long=older)
 
 
 def upgrade(node: Mount) -> None:
@@ -55,7 +70,7 @@ def unpack_state(directory: Path, commit: str = "61cef80") -> None:
 
 
 def surface(kind: str) -> list[str]:
-    """Returns the items of one kind, such as `option`, that release 0.3.0 offers to scripts."""
-    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.3.0.txt").read_text())
+    """Returns the items of one kind, such as `option`, that release 0.4.0 offers to scripts."""
+    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.4.0.txt").read_text())
     assert items
     return items
