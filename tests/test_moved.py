@@ -1,6 +1,5 @@
 """Imports that were written against a release. If one fails here, add a line to aspenfs/moved.txt."""
 
-import ast
 import importlib
 import re
 import subprocess
@@ -13,19 +12,19 @@ import pytest
 from aspenfs import moved
 
 COMPAT = Path(__file__).parent / "compat"
-WHEELS = [COMPAT / f"aspenfs-{release}.dev0-py3-none-linux_x86_64.whl" for release in ("0.2.0", "0.3.0")]
+RELEASES = "0.2.0", "0.3.0", "0.4.0"
+WHEELS = [COMPAT / f"aspenfs-{release}.dev0-py3-none-linux_x86_64.whl" for release in RELEASES]
+# It finds the same names in these wheels as `ast` does, which takes seconds.
+DEFINITION = re.compile(r"^(?:class|def|async def) ([A-Za-z]\w*)[(:]", re.MULTILINE)
 
 
 def released(file):
     """Returns the public classes and functions of each module of the release."""
     with zipfile.ZipFile(file) as wheel:
         return {
-            path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): [
-                node.name
-                for node in ast.parse(wheel.read(path)).body
-                if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
-                and not node.name.startswith("_")
-            ]
+            path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): DEFINITION.findall(
+                wheel.read(path).decode()
+            )
             for path in wheel.namelist()
             if path.endswith(".py")
         }

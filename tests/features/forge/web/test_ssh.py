@@ -33,7 +33,7 @@ from aspenfs.features.secrets.core.ssh import keys
 from tests.support.forge.gits import commit, git, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.teams import ADMIN, MAIN, in_team
-from tests.support.mount.releases import COMPAT, THIRD
+from tests.support.mount.releases import COMPAT, RECENT
 from tests.support.secrets.cores import Secrets
 from tests.support.waiting import DEADLINE_S, NEVER_S
 
@@ -147,12 +147,13 @@ async def test_git_clones_pushes_and_reads_the_reason_of_a_refusal(team, tmp_pat
 
 
 @in_team
-async def test_the_relay_of_either_release_takes_the_arguments_in_a_hosts_sshd_config(team, tmp_path):
-    released = zipfile.Path(COMPAT / THIRD.args[0], "aspenfs/cli/git_shell.py").read_text()
+async def test_the_relay_of_each_release_takes_the_arguments_in_a_hosts_sshd_config(team, tmp_path):
+    wheels = [COMPAT / release.args[0] for release in RECENT.values()]
+    released = [["-c", zipfile.Path(wheel, "aspenfs/cli/git_shell.py").read_text()] for wheel in wheels]
     async with serving(team, tmp_path) as host:
         variables = {"SSH_USER_AUTH": f"{tmp_path}/key", "SSH_ORIGINAL_COMMAND": "git-upload-pack 'r.git'"}
         start = partial(trio.run_process, capture_stdout=True, stdin=pkt_line.FLUSH)
-        for program in (["-m", "aspenfs.cli.git_shell"], ["-c", released]):
+        for program in (["-m", "aspenfs.cli.git_shell"], *released):
             relay = [sys.executable, "-I", *program, str(host.socket.path), str(os.geteuid())]
             assert (await start([*relay, host.key.split()[1]])).stdout.decode() == f"restrict {host.key}\n"
             assert f"{team.first} refs/heads/main" in (await start(relay, env=variables)).stdout.decode()
