@@ -635,7 +635,7 @@ def test_a_daemon_that_cannot_look_into_processes_stores_whole_values_too(own_mo
 
 
 @long_only
-def test_with_the_option_sync_each_write_is_stored_and_the_last_release_refuses_a_draft():
+def test_with_the_option_sync_each_write_is_stored_and_release_0_3_0_refuses_a_draft():
     with closing(Mount("sync")) as mount, closing(THIRD()) as release:
         release.used_by(mount)  # its state has a feature level that allows going back
         mount.start()

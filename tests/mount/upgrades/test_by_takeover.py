@@ -1,4 +1,4 @@
-"""Members and clients of release 0.3.0 are upgraded under their keepers, while programs use the mounts.
+"""Members and clients of a release are upgraded under their keepers, while programs use the mounts.
 
 Each `hold_` generator takes hold of something under the old daemon, yields, and checks it under the new one.
 """
@@ -7,6 +7,7 @@ import fcntl
 import mmap
 import os
 import re
+import socket
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
@@ -17,28 +18,27 @@ import pytest
 from aspenfs.host import installed
 from aspenfs.state_machine import levels
 from tests.support.forge.gits import commit, git, make
-from tests.support.mount import forking, releases
-from tests.support.mount.calls import error
+from tests.support.mount import forking, holders, releases
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster
-from tests.support.mount.holders import ask, hold_keys, hold_status, is_locked, start
+from tests.support.mount.holders import ask, is_locked, start
 from tests.support.mount.mounting import ROOT, find_keeper, sleeps_in
 from tests.support.mount.networks import usable_network
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
+from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
-EXAMPLES = releases.COMPAT / "client-0.3.0.py.txt"
 
 # Each program makes rounds until its input ends, and prints their numbers. Any error ends it.
 ROUNDS = """
 import itertools, os, pathlib, select, sqlite3, sys
 name = sys.argv[1]
-def rounds():
+def rounds(pause_s=0.1):
     for number in itertools.count():
         yield str(number)
         print(number, flush=True)
-        if select.select([0], [], [], 0.1)[0]:
+        if select.select([0], [], [], pause_s)[0]:
             return
 """
 ON_THE_MOUNT = """
@@ -52,6 +52,17 @@ for number in rounds():
         with open(f"{tree}/{name}.log", "a") as log:
             print(number, file=log)
 """
+# A key's draft is stored a second after its first byte. So a takeover meets one only if new ones keep coming.
+WITH_A_DRAFT = """
+key, draft = pathlib.Path(f"kv/{name}.whole"), None
+for number in rounds(pause_s=0.5):
+    if draft:
+        draft.write(b"second")
+        draft.close()
+        assert key.read_text() == "first second"
+    draft = key.open("wb", buffering=0)
+    draft.write(b"first ")
+"""
 ON_THE_SOCKET = """
 from aspenfs.client import Client, Op
 with Client(timeout_s=120) as aspen, aspen.lock(name, ttl_s=600) as lock:
@@ -62,16 +73,10 @@ with Client(timeout_s=120) as aspen, aspen.lock(name, ttl_s=600) as lock:
 """
 
 
-@pytest.fixture(scope="module")
-def release():
-    with closing(releases.THIRD()) as release, forking.serving(release.path):
+@pytest.fixture(scope="module", params=releases.recent_cases())
+def release(request):
+    with closing(releases.RECENT[request.param]()) as release, forking.serving(release.path):
         yield release
-
-
-def open_until_exit(stack, path, flags):
-    descriptor = os.open(path, flags)
-    stack.callback(error, os.close, descriptor)
-    return descriptor
 
 
 def hold_files(here, there, stack, opened):
@@ -83,11 +88,11 @@ def hold_files(here, there, stack, opened):
     new, directory = opened(here / "new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), opened(here, os.O_RDONLY)
     mapping = stack.enter_context(mmap.mmap(opened(here / "mapped", os.O_RDWR), 0))
     locks = {"flock": fcntl.flock, "lockf": fcntl.lockf, "kept": fcntl.flock}
-    holders = {name: opened(here / name, os.O_RDWR) for name in locks}
+    locked = {name: opened(here / name, os.O_RDWR) for name in locks}
     for name, lock in locks.items():
-        lock(holders[name], fcntl.LOCK_EX)
+        lock(locked[name], fcntl.LOCK_EX)
     for operation in (fcntl.LOCK_UN, fcntl.LOCK_EX) * 10:  # the last ones are in memory only
-        fcntl.flock(holders["kept"], operation)
+        fcntl.flock(locked["kept"], operation)
     waiting = stack.enter_context(subprocess.Popen(["flock", here / "flock", "true"]))
     stack.callback(waiting.kill)
     assert wait_for(lambda: sleeps_in(waiting.pid, "request_wait"), WAIT_S)
@@ -107,7 +112,7 @@ def hold_files(here, there, stack, opened):
     assert waiting.poll() is None
     for name, lock in locks.items():
         assert is_locked(there / name, lock), name
-        lock(holders[name], fcntl.LOCK_UN)
+        lock(locked[name], fcntl.LOCK_UN)
     assert waiting.wait(WAIT_S) == 0
     assert wait_for(lambda: not any(is_locked(there / name, lock) for name, lock in locks.items()), WAIT_S)
 
@@ -138,6 +143,18 @@ def hold_forge(node, stack):
     assert git(bare, "fsck", "--full", "--strict") == ""
 
 
+def hold_forge_text(node, opened):
+    """`hold_forge` has made the repository."""
+    issues = node.mountpoint / "forge/app/issues"
+    node.aspen("issue", "create", "app", "Held", "-m", "before")
+    text = opened(issues / "1/body.md", holders.REPLACE)
+    os.write(text, b"first")
+    yield
+    os.write(text, b" second\n")
+    os.fsync(text)
+    assert b"first second" in node.aspen("issue", "show", "app", "1")
+
+
 def hold_topic(node, opened):
     topic = node.mountpoint / "topics/held"
     topic.mkdir()
@@ -159,30 +176,52 @@ def hold_snapshot(node, opened):
     assert os.read(reader, 99) == b"before\n"
 
 
-@contextmanager
-def holding(member, other, *clients):
-    """Holds every tree of `member` and the files and keys of `clients`; `other` must see their changes."""
-    with ExitStack() as stack:
-        opened, top = partial(open_until_exit, stack), member.mountpoint
-        steps = [hold_forge(member, stack), hold_topic(member, opened), hold_snapshot(member, opened)]
-        steps += [
-            hold_keys(member, top / "kv/keys", stack, opened, keeps_unlinked=False),  # 0.3.0 leaves neither
-            hold_status(top / "cluster", stack, opened, is_handed_over=False),
-        ]
-        for host in (member, *clients[:1]):  # a client that restarts after its member loses its open secrets
-            secret = host.mountpoint / f"secrets/secret/{host.number}"
-            steps.append(hold_former_content(secret, lambda path: path.write_text("after"), opened))
-        for host in (member, *clients):
-            steps.append(
-                hold_former_content(host.mountpoint / f"files/gone-{host.number}", os.unlink, opened)
-            )
-            for name in (f"files/{host.number}", f"kv/{host.number}"):
-                steps.append(hold_files(host.mountpoint / name, other.mountpoint / name, stack, opened))
-        for step in steps:
-            next(step)
-        yield
-        for step in steps:
-            next(step, None)
+def holding(release, member, other, *clients, crashes=False):
+    """Holds every tree of `member` and of `clients`; `other` must see their changes."""
+    is_third = release.name == "0.3.0"  # it keeps no drafts, and leaves less to its successor
+    is_handed_over, top = not (is_third or crashes), member.mountpoint
+
+    def of_member(stack, opened):
+        yield from (hold_forge(member, stack), hold_topic(member, opened), hold_snapshot(member, opened))
+        yield holders.hold_status(top / "cluster", stack, opened, is_handed_over=is_handed_over)
+        if not is_third:  # a client loses these when its member restarts
+            yield holders.hold_directories_of_secrets(top / "secrets/secret/directories", opened)
+        if is_handed_over:
+            yield hold_forge_text(member, opened)
+            yield holders.hold_topic_files(top / "topics/files", opened)
+            yield holders.hold_transit_request(top / "secrets/transit/held", opened)
+
+    def places(host, name):
+        return [one.mountpoint / f"{name}-{host.number}" for one in (host, other)]
+
+    def of_files(host, stack, opened):
+        yield hold_former_content(places(host, "files/gone")[0], os.unlink, opened)
+        for tree in ("files", "kv"):
+            yield hold_files(*places(host, f"{tree}/held"), stack, opened)
+
+    def of_values_and_names(host, stack, opened):
+        # A client of 0.3.0 that restarts after its member loses its open secrets.
+        if not is_third or host not in clients[1:]:
+            secret = places(host, "secrets/secret/read")[0]
+            yield hold_former_content(secret, lambda path: path.write_text("after"), opened)
+        if not is_third or host is member:
+            keys = places(host, "kv/keys")[0]
+            yield holders.hold_keys(member, keys, stack, opened, keeps_unlinked=not is_third)
+        if is_third:
+            return
+        yield holders.hold_key_drafts(*places(host, "kv/drafts"), opened)
+        yield holders.hold_key_readers(*places(host, "kv/readers"), opened, is_handed_over=is_handed_over)
+        # After its member's restart, a client stores the draft of a renamed secret under the former name.
+        secrets, renames = places(host, "secrets/secret/held"), host is member
+        yield holders.hold_secrets(*secrets, opened, is_handed_over=is_handed_over, renames=renames)
+        for tree in ("files", "kv"):
+            yield holders.hold_names(*places(host, f"{tree}/names"), stack)
+        yield holders.hold_directories(*places(host, "files/directories"), opened)
+        if "inotify" in host.options:
+            yield holders.hold_watch(*places(host, "files/watched"), stack)
+
+    of_hosts = [partial(one, host) for one in (of_files, of_values_and_names) for host in (member, *clients)]
+    return holders.held_by_processes([of_member, *of_hosts])
 
 
 @contextmanager
@@ -201,7 +240,7 @@ def running(host, program, name):
 @contextmanager
 def working_on_the_mount(host, other):
     name = f"by-{host.number}"
-    with running(host, ON_THE_MOUNT, name) as rounds:
+    with running(host, ON_THE_MOUNT, name) as rounds, running(host, WITH_A_DRAFT, name):
         yield
     assert other.sh(f"sqlite3 files/{name}.db 'select * from rounds'").split() == rounds
     for tree in ("files", "kv"):
@@ -222,9 +261,9 @@ def release_of(host):
 
 
 @contextmanager
-def changing_release(host):
+def changing_release(release, host):
     keeper = find_keeper(host.state)
-    assert release_of(host) == "0.3.0.dev0"
+    assert release_of(host) == release.version != installed.release()
     yield
     assert (release_of(host), find_keeper(host.state)) == (installed.release(), keeper)
 
@@ -238,15 +277,21 @@ def test_programs_go_on_while_each_member_and_client_is_restarted(release):
         hosts = early, member, other, late
         for host in hosts:
             release.used_by(host)
+        if release.name != "0.3.0":
+            member.options = late.options = "inotify"
         open_secrets(cluster.start())
         make_export(member)
         for client in (early, late):
             client.attach(add_client(member, "all", f"c{client.number}", member))
-        with holding(member, other, early, late), working_on_the_socket(member), ExitStack() as programs:
+        with (
+            holding(release, member, other, early, late),
+            working_on_the_socket(member),
+            ExitStack() as programs,
+        ):
             for host in hosts:
                 programs.enter_context(working_on_the_mount(host, other))
             for host in hosts:
-                with changing_release(host):
+                with changing_release(release, host):
                     releases.upgrade(host)
                     host.restart()
                 if host is other:
@@ -258,27 +303,66 @@ def test_programs_go_on_while_each_member_and_client_is_restarted(release):
         assert not [log for host in hosts if "Traceback" in (log := host.new_log())]
 
 
+@contextmanager
+def member_and_client(network=usable_network):
+    """Yields a cluster of one node and a host for a client. Neither is started."""
+    with Cluster(1, network=network(2)) as cluster, closing(ClientHost(2, cluster.network)) as client:
+        yield cluster, client
+
+
 @long_only
 def test_a_daemon_that_crashes_after_the_installation_has_a_successor_of_the_new_release(release):
-    with Cluster(1) as cluster:
-        node = cluster[1]
-        installation = node.base / "installation"
-        installation.symlink_to(release.path)
-        node.environment["PYTHONPATH"] = str(installation)
+    with member_and_client() as (cluster, client):
+        member = cluster[1]
+        for host in (member, client):
+            (host.base / "installation").symlink_to(release.path)
+            host.environment["PYTHONPATH"] = str(host.base / "installation")
         open_secrets(cluster.start())
-        with holding(node, node), working_on_the_socket(node), changing_release(node):
-            node.pause()
-            installation.unlink()
-            installation.symlink_to(ROOT)
-            node.crash()
-            node.resume()
-            open_secrets(cluster)
-        assert "Traceback" not in node.new_log()
+        clients = [] if release.name == "0.3.0" else [client.attach(make_export(member))]
+        with holding(release, member, member, *clients, crashes=True), working_on_the_socket(member):
+            for host in (*clients, member):
+                with changing_release(release, host):
+                    host.pause()
+                    (host.base / "installation").unlink()
+                    (host.base / "installation").symlink_to(ROOT)
+                    host.crash()
+                    host.resume()
+                    open_secrets(cluster)
+        assert "Traceback" not in member.new_log() + client.new_log()
+
+
+@long_only
+@pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
+def test_the_old_release_takes_the_mount_back_from_a_successor_that_fails(release):
+    """So a successor must leave the ledger in a form that the old release can read."""
+    with member_and_client(Loopback) as (cluster, client), socket.create_server(("127.0.0.1", 0)) as taken:
+        member = cluster[1]
+        for host in (member, client):
+            release.used_by(host)
+        open_secrets(cluster.start())
+        client.attach(make_export(member))
+        with holding(release, member, member, client):
+            releases.upgrade(member)
+            assert "in use" in member.refused("restart", "-o", f"http=127.0.0.1:{taken.getsockname()[1]}")
+            member.await_successor()
+            assert release_of(member) == release.version
+        assert "Traceback" not in client.new_log()
+
+
+def check_service_follows(member, command):
+    environment = os.environ | member.environment
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as service:
+        try:
+            assert service.stdout.readline() == "the greeting is hello\n"
+            member.sh("mkdir kv/svc; printf hi > kv/svc/greeting")
+            assert "the greeting is hi\n" in service.stdout
+        finally:
+            service.kill()
 
 
 @pytest.mark.parametrize("old", ["member", "clients"])
 def test_a_client_mount_and_the_python_client_work_with_a_member_of_the_other_release(release, old):
-    with Cluster(1, network=usable_network(2)) as cluster, closing(ClientHost(2, cluster.network)) as client:
+    with member_and_client() as (cluster, client):
         member = cluster[1]
         release.used_by(member if old == "member" else client)
         open_secrets(cluster.start())
@@ -291,5 +375,8 @@ def test_a_client_mount_and_the_python_client_work_with_a_member_of_the_other_re
 
         member.aspen("topic", "create", "jobs")
         python = "env", f"PYTHONPATH={client.environment['PYTHONPATH']}", sys.executable, "-"
-        printed = member.run(*python, stdin=EXAMPLES.read_bytes()).stdout
+        examples = releases.COMPAT / f"client-{release.name}.py.txt"
+        printed = member.run(*python, stdin=examples.read_bytes()).stdout
         assert printed.endswith(b"b'resize 1.png' {'from': b'web'} 1\nb'stop' {'from': b'web'} 1\n")
+        if release.name != "0.3.0":
+            check_service_follows(member, [*python[:-1], releases.COMPAT / f"service-{release.name}.py.txt"])
