@@ -1,4 +1,4 @@
-"""The commands of this release work on a daemon of release 0.3.0, and grant no more than they name."""
+"""The commands of this release work on a daemon of an earlier one, and grant no more than they name."""
 
 import json
 import os
@@ -12,12 +12,18 @@ from tests.support.mount import releases
 from tests.support.mount.mounting import Mount
 
 
+@pytest.fixture(scope="module", params=releases.recent_cases())
+def release(request):
+    with closing(releases.RECENT[request.param]()) as release:
+        yield release
+
+
 @pytest.fixture(scope="module")
-def old():
-    with closing(releases.THIRD()) as release, closing(Mount()) as node:
+def old(release):
+    with closing(Mount()) as node:
         release.used_by(node)
         aspen = Aspen(node.start().state)
-        assert "release 0.3.0" in aspen("status")
+        assert f"release {release.version}" in aspen("status")
         aspen("secrets init")
         yield node
 
@@ -52,7 +58,7 @@ def test_a_grant_stays_on_its_hosts(old, aspen):
     assert readable() == ["b", "c"]
 
 
-def test_guard_closes_the_named_directory_and_follows_no_link(old, aspen, tmp_path):
+def test_guard_closes_the_named_directory_and_follows_no_link(release, old, aspen, tmp_path):
     aspen("kv put /service/password hidden")
     os.chown(directory := old.mountpoint / "kv/%empty/service", 4711, 4711)
     assert "no longer belongs to uid 4711" in aspen("secrets guard /service/")
@@ -62,11 +68,11 @@ def test_guard_closes_the_named_directory_and_follows_no_link(old, aspen, tmp_pa
     assert "kv/new/below/ is closed" in aspen("secrets guard new/below")
     assert "is a key" in aspen("secrets guard /service/password", REFUSED)
     (old.mountpoint / "kv/link").symlink_to(tmp_path)
-    aspen("secrets guard link/outside", REFUSED)
+    aspen("secrets guard link/outside", REFUSED if release.name == "0.3.0" else 0)  # later ones take a prefix
     assert not (tmp_path / "outside").exists()
 
 
-def test_logins_are_linked_and_groups_edited(aspen):
+def test_logins_are_linked_and_groups_edited(release, aspen):
     aspen("secrets write sys/auth/userpass type=userpass")
     for path in ("users", "login"):
         aspen(f"secrets write auth/userpass/{path}/ann password=sesame")
@@ -74,7 +80,8 @@ def test_logins_are_linked_and_groups_edited(aspen):
     assert "belongs to ann" in aspen("identity link bob unix:4721", REFUSED)
     assert [one["name"] for one in json.loads(aspen("identity list --json"))] == ["ann"]
     aspen("identity link bob unix:4722")
-    assert "aspen restart" in aspen("identity inherit bob", REFUSED)
+    if release.name == "0.3.0":
+        assert "aspen restart" in aspen("identity inherit bob", REFUSED)
     assert "no group" in aspen("identity group team --remove ann", REFUSED)
     aspen("identity group team --add ann --policies default")
     assert "ann, bob" in aspen("identity group team --add bob")

@@ -263,7 +263,24 @@ def test_old_release_is_refused_once_the_level_has_risen(own_cluster: Cluster, o
     assert stranger.sh("cat files/note") == "without it\n"
 
 
-@pytest.mark.parametrize(("unpack", "old_level"), cases((releases.THIRD, 4), long=[(releases.SECOND, 3)]))
+def check_level_5_is_shared(maker: Node, user: Node) -> None:
+    """A large key is touched, and an owner is renamed; the other release must evaluate both alike."""
+    name = f"of-{maker.number}"
+    maker.sh(f"head -c 70000 /dev/urandom > kv/{name}; touch kv/{name}")
+    maker.aspen("forge", "create", name, "--writer", name)
+    entity = write(maker, "identity/entity", name=name)["data"]["id"]
+    write(maker, f"identity/entity/id/{entity}", name=f"renamed-{name}")
+    assert user.sh(f"md5sum kv/{name}") == maker.sh(f"md5sum kv/{name}")
+    assert f'writers = ["renamed-{name}"]' in user.sh(f"cat forge/{name}/policy.toml")
+
+
+@pytest.mark.parametrize(
+    ("unpack", "old_level"),
+    cases(
+        pytest.param(releases.FOURTH, 5, id="0.4.0"),
+        long=[pytest.param(releases.THIRD, 4, id="0.3.0"), pytest.param(releases.SECOND, 3, id="0.2.0")],
+    ),
+)
 def test_a_cluster_is_upgraded_one_host_at_a_time(own_cluster: Cluster, unpack, old_level: int) -> None:
     first, second, last = cluster = own_cluster
     with closing(unpack()) as release, forking.serving(release.path):
@@ -285,8 +302,12 @@ def test_a_cluster_is_upgraded_one_host_at_a_time(own_cluster: Cluster, unpack, 
             assert read.split() == ["files", "kv", "secrets/secret"]
         check_events_work(first, last)
         assert share_locks(first, last)
+        if old_level >= levels.FORMER_NAMES:
+            check_level_5_is_shared(first, last)
+            check_level_5_is_shared(last, first)
         assert len(set(cluster.digests().values())) == 1
-        assert (level(first), to_upgrade(first)) == (old_level, ["n2", "n3"])
+        outdated = ["n2", "n3"] if old_level < levels.KNOWN else []
+        assert (level(first), to_upgrade(first)) == (old_level, outdated)
         write(first, "sys/auth/approle", type="approle")
         write(first, "auth/approle/role/job", role_id="job")
         secret_id = write(first, "auth/approle/role/job/secret-id")["data"]["secret_id"]
