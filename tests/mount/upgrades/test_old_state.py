@@ -6,6 +6,7 @@ import os
 import stat
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +22,16 @@ from aspenfs.state_machine import commands, levels
 from aspenfs.state_machine.commands import Command
 from tests.support.mount import releases
 from tests.support.mount.mounting import Mount
+from tests.support.mount.releases import Release
 from tests.support.waiting import wait_for
 
 KINDS = {"d": stat.S_ISDIR, "l": stat.S_ISLNK, "p": stat.S_ISFIFO, "-": stat.S_ISREG}
+
+
+@pytest.fixture(scope="module")
+def release() -> Iterator[Release]:
+    with closing(releases.FIRST()) as release:
+        yield release
 
 
 @pytest.fixture
@@ -110,23 +118,19 @@ def raise_level(directory: Path) -> None:
 
 
 def test_release_0_1_0_refuses_a_log_that_has_raised_the_level_and_leaves_it_as_it_is(
-    old_state: Mount,
+    old_state: Mount, release: Release
 ) -> None:
     raise_level(old_state.state)
-    release = releases.FIRST()
-    try:
-        release.used_by(old_state)
-        with pytest.raises(RuntimeError, match="a newer release of aspenfs wrote it; upgrade this node"):
-            old_state.start("acl", spec="reference")
-    finally:
-        release.close()
+    release.used_by(old_state)
+    with pytest.raises(RuntimeError, match="a newer release of aspenfs wrote it; upgrade this node"):
+        old_state.start("acl", spec="reference")
     releases.upgrade(old_state)
     old_state.start("acl", spec="reference")
     check_contents(old_state)
     assert f"feature_level: {levels.KNOWN}\n" in (old_state.mountpoint / "cluster" / "status").read_text()
 
 
-def test_its_rows_get_checksums_when_the_way_back_has_ended(old_state: Mount) -> None:
+def test_its_rows_get_checksums_when_the_way_back_has_ended(old_state: Mount, release: Release) -> None:
     """In the background, whoever kills the node meanwhile; then release 0.1.0 refuses the state."""
 
     def is_sealed() -> bool:
@@ -148,29 +152,23 @@ def test_its_rows_get_checksums_when_the_way_back_has_ended(old_state: Mount) ->
     check_contents(old_state)
     assert b"clean" in old_state.aspen("check")
     old_state.stop()
-    release = releases.FIRST()
-    try:
-        release.used_by(old_state)
-        with pytest.raises(RuntimeError, match="use the version of aspenfs that wrote it"):
-            old_state.start("acl", spec="reference")
-    finally:
-        release.close()
+    release.used_by(old_state)
+    with pytest.raises(RuntimeError, match="use the version of aspenfs that wrote it"):
+        old_state.start("acl", spec="reference")
     releases.upgrade(old_state)
     old_state.start("acl", spec="reference")
     check_contents(old_state)
 
 
-def test_state_that_was_opened_can_still_be_mounted_by_release_0_1_0(old_state: Mount) -> None:
+def test_state_that_was_opened_can_still_be_mounted_by_release_0_1_0(
+    old_state: Mount, release: Release
+) -> None:
     old_state.start("acl", spec="reference")
     old_state.aspen("kv", "put", "new", "written by this release")
     old_state.stop()
-    release = releases.FIRST()
-    try:
-        release.used_by(old_state)
-        old_state.start("acl", spec="reference")
-        assert old_state.aspen("kv", "get", "new") == b"written by this release"
-        old_state.aspen("kv", "delete", "new")
-        check_contents(old_state)
-        old_state.stop()
-    finally:
-        release.close()
+    release.used_by(old_state)
+    old_state.start("acl", spec="reference")
+    assert old_state.aspen("kv", "get", "new") == b"written by this release"
+    old_state.aspen("kv", "delete", "new")
+    check_contents(old_state)
+    old_state.stop()
