@@ -3,8 +3,8 @@
 `mounts` has a cluster of one node. Its clients and sshfs connect directly, and through a relay that delays
 each direction by half of each of --delays. Round trips are the time that a delay adds, divided by the delay.
 `fleet` has three members, whose sessions each read a key and a secret every second, as `cat` would.
-`warm` counts the calls of real clients with warm caches, and runs that fleet: with release 0.3.0, with this
-one, and with `--cached-reads`. It takes one round.
+`warm` counts the calls of real clients with warm caches, and runs that fleet: with each release that has
+clients, with this code, and with `--cached-reads`. It takes one round.
 """
 
 import argparse
@@ -433,8 +433,10 @@ def warm_release(source: Path, names: list[str], arguments: argparse.Namespace) 
 
 
 def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
-    with closing(releases.THIRD()) as release:
-        columns = warm_release(release.path, ["0.3.0"], arguments)
+    columns = {}
+    for name, unpack in releases.RECENT.items():
+        with closing(unpack()) as release:
+            columns |= warm_release(release.path, [name], arguments)
     columns |= warm_release(ROOT, ["now", "cached reads"], arguments)
     if not arguments.without_sshfs:
         with ExitStack() as stack:
@@ -447,8 +449,8 @@ def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
     for column, figures in columns.items():
         for name, figure in figures.items():
             rows[name][column] = figure
-    cpu = rows["members' CPU for a session, ms/s"]
-    rows["that CPU, to 0.3.0"] = {column: figure / cpu["0.3.0"] for column, figure in cpu.items()}
+    cpu, last = rows["members' CPU for a session, ms/s"], [*releases.RECENT][-1]
+    rows[f"that CPU, to {last}"] = {column: figure / cpu[last] for column, figure in cpu.items()}
     return {"warm": rows}
 
 
