@@ -20,6 +20,7 @@ from aspenfs import errors
 from aspenfs.cluster.peers import addresses
 from aspenfs.control.command import Call, Command
 from aspenfs.control.server import ControlServer
+from aspenfs.daemon import callers
 from aspenfs.daemon.cache_expiry import TICK_S
 from aspenfs.daemon.client_users import name_callers
 from aspenfs.daemon.inotify import Inotify
@@ -219,7 +220,8 @@ class Client:
             nursery.start_soon(inotify.run, echo, self._stop)
         progress.mounted()
         self._is_kept = self._takeover is not None
-        progress.ready({"ready": True})
+        warning = "\n".join(map(": ".join, callers.warnings(self._options.allow_other)))
+        progress.ready({"ready": True, "warning": warning} if warning else {"ready": True})
 
     async def _tick(self) -> None:
         self._filesystem.coherence.tick()
@@ -349,6 +351,8 @@ class Client:
             )
             warnings.append((cause, self._new_line()))
         warnings += *remote.warnings(), *self._value_failures.warnings()
+        has_hidden_callers = self._filesystem.coherence.has_hidden_callers
+        warnings += callers.warnings(options.allow_other, has_hidden_callers=has_hidden_callers)
         warnings += (warning for source in self._warnings for warning in source())
         lost_files, lost_locks, lost_at_s = self._losses()
         if time.time() - lost_at_s < _LOSS_WARNING_S:

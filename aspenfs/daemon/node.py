@@ -30,7 +30,7 @@ from aspenfs.control.command import Call
 from aspenfs.control.command import Command as ControlCommand
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.control.server import ControlServer
-from aspenfs.daemon import last_mount, start_reserve
+from aspenfs.daemon import callers, last_mount, start_reserve
 from aspenfs.daemon.cache_expiry import CacheExpiry
 from aspenfs.daemon.check.node import OnlineCheck
 from aspenfs.daemon.check.object_stores import ObjectsCheck
@@ -297,6 +297,9 @@ class Node:
         assert filesystem.values is not None
         self._value_failures = filesystem.values.failures
         status.warnings.append(self._value_failures.warnings)
+        status.warnings.append(
+            lambda: callers.warnings(options.allow_other, has_hidden_callers=coherence.has_hidden_callers)
+        )
         self._steps = LoopSteps()
         status.series.extend((trees.series, self._steps.figures))
         if outage is not None:
@@ -579,6 +582,7 @@ class Node:
             await trio.to_thread.run_sync(start_reserve.fill, self.directory.path)
             warnings += [*await self.trees.ready(), *map(": ".join, self.cluster.acl_problems())]
             warnings += map(": ".join, self.listeners.problems())
+            warnings += map(": ".join, callers.warnings(self.options.allow_other))
         if self._announcing.cancel_called:  # unmounted meanwhile
             return
         if self._facts.pop("ended a backup", False):

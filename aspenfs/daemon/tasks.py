@@ -4,7 +4,7 @@ import logging
 import signal
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -13,7 +13,6 @@ from aspenfs.state_machine.watch import Signal
 log = logging.getLogger(__name__)
 
 MOMENT_S: Final = 0.001
-T = TypeVar("T")
 
 
 async def pause() -> None:
@@ -54,11 +53,6 @@ class BackgroundTasks:
     async def wait(self, signal: Signal, timeout_s: float) -> None:
         with trio.move_on_after(timeout_s):
             await signal.wait()
-
-    async def in_thread(self, work: Callable[[], T], timeout_s: float) -> T:
-        with trio.move_on_after(timeout_s):
-            return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
-        raise TimeoutError
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         """Starts `work` in the background, and logs any exception from it.

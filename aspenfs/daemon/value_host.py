@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from aspenfs.daemon.callers import DaemonCallers
 from aspenfs.daemon.tasks import BackgroundTasks
 from aspenfs.fuse import handshake, mounts, tap
 from aspenfs.host.system import SystemClock
@@ -73,7 +74,9 @@ def value_host(
     check = None if store is None else partial(_check_store, store)
     maps_direct_io = handshake.kernel_release() >= handshake.DIRECT_IO_MMAP_SINCE
     try_barrier = None if store is None else store.try_barrier
-    return ValueHost(tasks, clock, check, is_paused, device, sees_locks, maps_direct_io, try_barrier)
+    return ValueHost(
+        tasks, clock, check, is_paused, device, sees_locks, maps_direct_io, try_barrier, DaemonCallers()
+    )
 
 
 async def _check_store(store: "NodeStore") -> None:

@@ -15,18 +15,14 @@ These rules keep the echo process from changing anything:
 
 import errno
 import itertools
-import marshal
 import os
 import secrets
-import socket
 import stat
 import struct
-import subprocess
 import time
 from contextlib import suppress
 from typing import Any, Final
 
-import trio
 from pyfuse3 import FUSEError
 
 from aspenfs import errors
@@ -47,7 +43,6 @@ _OPEN_OUT: Final = struct.pack("=QI4x", 0, FOPEN_KEEP_CACHE | FOPEN_NOFLUSH)  # 
 _ATTR_AT: Final = 40  # in struct fuse_entry_out; struct fuse_attr_out has 16 bytes before it
 _HIDDEN: Final = 2  # the inode of a directory in the root that only the echo process sees
 _MOUNTS_S: Final = 0.05  # for which the mount table is not read again
-_EXIT_S: Final = 1.0  # for the killed process to end
 
 
 class Echo:
@@ -55,7 +50,7 @@ class Echo:
 
     def __init__(self, operations: Operations, mountpoint: str) -> None:
         self._operations, self._inodes, self._mountpoint = operations, operations.fs.inodes, mountpoint
-        self._process: tuple[subprocess.Popen[bytes], trio.SocketStream] | None = None
+        self._process = children.Answerer(self._prepare)
         self._device: int | None = None
         self._mounts: tuple[float, list[str]] = 0, []  # inside this one, valid until that time
         self._hidden = secrets.token_hex(16).encode()
@@ -69,40 +64,20 @@ class Echo:
 
     async def search(self) -> tuple[set[int], float]:
         """Returns the watched inodes, and the CPU time that it took to find them. Raises OSError."""
-        found: tuple[set[int], float] = await self._request(None)
+        found: tuple[set[int], float] = await self._process.request(None)
         self._mounts = 0, []
         return found
 
-    async def _request(self, request: Any) -> Any:
-        self._process = _, stream = self._process or self._start()
-        try:
-            await stream.send_all(marshal.dumps(request))
-            length = int.from_bytes(await children.receive(stream, echo.LENGTH_BYTES))
-            return marshal.loads(await children.receive(stream, length))
-        except (EOFError, trio.BrokenResourceError):
-            await self.stop()
-            raise ChildProcessError(errno.ECHILD, "the echo process has exited") from None
-
-    def _start(self) -> tuple[subprocess.Popen[bytes], trio.SocketStream]:
-        """Starts the process from the main thread, since it dies with the thread that has started it."""
+    def _prepare(self) -> dict[str, Any]:
         if self._device is None:
             if (mount := mounts.find_mount(self._mountpoint)) is None:
                 raise OSError(errno.ENODEV, f"nothing is mounted at {self._mountpoint}")
             self._device = mount.minor
         arguments = os.getpid(), self._mountpoint, self._device, self._hidden.decode()
-        options = python_child.prepare_bare(echo.__name__, *arguments, imports=[echo.__name__])
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            process = subprocess.Popen(**options, stdin=theirs.fileno(), stdout=theirs.fileno())
-            return process, trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup()))
+        return python_child.prepare_bare(echo.__name__, *arguments, imports=[echo.__name__])
 
     async def stop(self) -> None:
-        if self._process is not None:
-            (process, stream), self._process = self._process, None
-            process.kill()
-            stream.socket.close()
-            with trio.CancelScope(shield=True), suppress(subprocess.TimeoutExpired):
-                await trio.to_thread.run_sync(process.wait, _EXIT_S)
+        await self._process.stop()
 
     # --- calls ---
 
@@ -134,7 +109,7 @@ class Echo:
             call = "forget" if is_directory else call
         self._call = call
         try:
-            failure = await self._request((call, route, second, bool(self._names.get(route[1:]))))
+            failure = await self._process.request((call, route, second, bool(self._names.get(route[1:]))))
         finally:
             self._call = ""
         if failure:

@@ -7,12 +7,10 @@ Waits for locks and streams end at any signal instead (`raw.py`).
 
 import errno
 import logging
-import re
 import signal
 import struct
 from contextlib import suppress
 from itertools import pairwise
-from pathlib import Path
 from typing import Final
 
 import pyfuse3
@@ -23,6 +21,7 @@ from aspenfs.fuse import tap, waiting
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
 from aspenfs.fuse.waiting import FLUSH, LOOKUP, NAME_CHANGES, OPEN, OPENDIR, SETLKW, Request
+from aspenfs.host.callers import CALLERS
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import REQUESTS_IN_FLIGHT_MAX
 from aspenfs.vfs.values.writer import WriterHandle
@@ -35,23 +34,13 @@ _LOOK_S, _EXITING_S = 0.5, 0.01  # between two looks; the latter while a killed 
 _REPEATABLE: Final = frozenset({LOOKUP, OPEN, OPENDIR, 3, 5, 17, 22, 23, 44, 52})
 _TMPFILE: Final = 51
 _TMPFILE_OUT: Final = struct.Struct("=Q120xQ")  # inode, handle
-_MASKS: Final = re.compile(rb"^(?:SigPnd|ShdPnd|SigBlk|SigIgn|SigCgt):\t(\w+)$", re.MULTILINE)
-_NOT_FATAL: Final = sum(
-    1 << signal.Signals[f"SIG{name}"] - 1
-    for name in ("CHLD", "CONT", "URG", "WINCH", "STOP", "TSTP", "TTIN", "TTOU")
-)
 
 
 def _must_end(request: Request) -> bool:
     """Whether the caller has a signal that kills it, or a SIGINT in a call that changes nothing."""
-    try:
-        status = Path(f"/proc/{request.header.pid}/status").read_bytes()
-        own, shared, blocked, ignored, caught = (int(mask, 16) for mask in _MASKS.findall(status))
-    except (OSError, ValueError):
-        return False
-    pending = (own | shared) & ~(blocked | ignored)
+    pending, fatal = CALLERS.pending_signals(request.header.pid) or ((), ())
     is_repeatable = request.opcode in _REPEATABLE and not request.is_change
-    return bool(pending & ~(caught | _NOT_FATAL) or (is_repeatable and pending >> signal.SIGINT - 1 & 1))
+    return bool(fatal) or (is_repeatable and signal.SIGINT in pending)
 
 
 def _may_have_signals() -> bool:

@@ -13,8 +13,8 @@ from typing import Any, Final
 import trio
 
 from aspenfs.fuse import tap
+from aspenfs.host.callers import CALLERS
 from aspenfs.host.echo import GID as ECHO_GID
-from aspenfs.vfs.values.descriptors import Thread
 
 LOOKUP, OPEN, WRITE, RELEASE, FLUSH, OPENDIR, RELEASEDIR, SETLKW = 1, 14, 16, 18, 25, 27, 29, 33
 # SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, CREATE, RENAME2
@@ -58,7 +58,7 @@ class Request:
             return False
         if self.inodes & earlier.inodes:
             return self.is_change or self.opcode in _BEHIND_CHANGES
-        return self.opcode == FLUSH and Thread(self.header.pid).is_being_killed()
+        return self.opcode == FLUSH and bool(CALLERS.is_killed(self.header.pid))
 
 
 suspended: Final[dict[trio.lowlevel.Task, bytes]] = {}  # the start of the request that each task serves

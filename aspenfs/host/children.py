@@ -1,14 +1,20 @@
 """Starts and kills child processes from the event loop, and reads and writes their pipes."""
 
+import errno
+import marshal
 import os
 import signal
-from collections.abc import Sequence
+import socket
+import subprocess
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 import trio
 
 _RECEIVE_BYTES: Final = 1 << 16  # the size of a pipe
+_LENGTH_BYTES: Final = 4
+_EXIT_S: Final = 1.0  # for a killed process to end
 
 
 async def start(args: Sequence[str | bytes], **options: Any) -> trio.Process:
@@ -44,3 +50,43 @@ async def receive(stream: trio.abc.ReceiveStream, size: int) -> bytes:
             raise EOFError("the process has exited")
         size -= len(parts[-1])
     return b"".join(parts)
+
+
+class Answerer:
+    """A child process that answers requests one at a time, and starts at the first. Both are marshalled, and
+    four bytes with its length precede each answer. `prepare` returns the arguments of `subprocess.Popen`.
+    """
+
+    def __init__(self, prepare: Callable[[], dict[str, Any]]) -> None:
+        self._prepare = prepare
+        self._process: tuple[subprocess.Popen[bytes], trio.SocketStream] | None = None
+
+    async def request(self, request: Any) -> Any:
+        """Raises OSError. After that, or a cancellation, the next request starts a new process."""
+        self._process = _, stream = self._process or self._start()
+        try:
+            await stream.send_all(marshal.dumps(request))
+            length = int.from_bytes(await receive(stream, _LENGTH_BYTES))
+            return marshal.loads(await receive(stream, length))
+        except (EOFError, trio.BrokenResourceError):
+            await self.stop()
+            raise ChildProcessError(errno.ECHILD, "a child process has exited") from None
+        except trio.Cancelled:
+            await self.stop()
+            raise
+
+    def _start(self) -> tuple[subprocess.Popen[bytes], trio.SocketStream]:
+        """Starts the process from the main thread, since it dies with the thread that has started it."""
+        options = self._prepare()
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            process = subprocess.Popen(**options, stdin=theirs.fileno(), stdout=theirs.fileno())
+            return process, trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup()))
+
+    async def stop(self) -> None:
+        if self._process is not None:
+            (process, stream), self._process = self._process, None
+            process.kill()
+            stream.socket.close()
+            with trio.CancelScope(shield=True), suppress(subprocess.TimeoutExpired):
+                await trio.to_thread.run_sync(process.wait, _EXIT_S)

@@ -232,6 +232,14 @@ class Coherence:
         """Whether the kernel may still cache names for as long as on a node alone."""
         return bool(self._facts["has long timeouts"])
 
+    @property
+    def has_hidden_callers(self) -> bool:
+        """Whether a program outside the daemon's PID namespace has used the mount."""
+        return "has hidden callers" in self._facts
+
+    def note_hidden_caller(self) -> None:
+        self._facts.setdefault("has hidden callers", True)
+
     # --- timeouts ---
 
     def timeouts(self, tree: Tree) -> CacheTimeouts:

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from aspenfs.vfs.directory_moves import DirectoryMoves, Name
 from aspenfs.vfs.inodes import MountInodes
-from aspenfs.vfs.values.host import Tasks
+from aspenfs.vfs.tasks import Tasks
 
 
 class DirectoryNames:

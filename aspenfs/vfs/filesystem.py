@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
+from aspenfs.host.callers import CALLERS
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
@@ -115,6 +116,7 @@ class FileSystem:
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.values = None if value_host is None else WholeValues(self.inodes, value_host)
         self._tasks = None if value_host is None else value_host.tasks
+        self.callers = CALLERS if value_host is None else value_host.callers
         self.quick_opens = None if self.values is None else QuickOpens(self.values, self.paths, ledger)
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger

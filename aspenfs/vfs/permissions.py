@@ -5,12 +5,11 @@ repeat the check with the stored ones, where the cached attributes may be older 
 """
 
 import os
-import re
 import stat
-from pathlib import Path
 from typing import Final, Protocol
 
 from aspenfs import errors
+from aspenfs.host.callers import CALLERS
 from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs import acl
 from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree
@@ -121,9 +120,4 @@ def in_group(caller: ProcessIds, gid: int) -> bool:
 
 def groups_of(pid: int) -> tuple[int, ...]:
     """Returns the supplementary groups of a thread; none if /proc does not show it."""
-    try:
-        status = Path(f"/proc/{pid}/status").read_bytes()
-    except OSError:
-        return ()
-    groups = re.search(rb"^Groups:(.*)$", status, re.MULTILINE)
-    return () if groups is None else tuple(map(int, groups[1].split()))
+    return CALLERS.groups(pid) or ()

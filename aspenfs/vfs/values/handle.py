@@ -6,7 +6,6 @@ from typing import Any
 
 from aspenfs import errors
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.vfs.values.descriptors import Thread
 from aspenfs.vfs.values.files import KeyFile, Value, ValueFile
 from aspenfs.vfs.values.kernel_view import CLAIM_NS, KernelView
 from aspenfs.vfs.values.reader import Reader
@@ -44,7 +43,8 @@ class ValueHandle(OpenFile):
 
     @cached_property
     def process(self) -> int:
-        return Thread(self.thread).process
+        """Its opener's process, or 0 if that is unknown."""
+        return self.shared.process_of(self.thread)
 
     @property
     def draft_size(self) -> int | None:
@@ -145,7 +145,7 @@ class ValueHandle(OpenFile):
         if not (offset or self.shared.host.sees_locks):
             is_behind = reader.start < 0 and (await self.target.load()).content != reader.content
             has_draft = len(view.handles) > 1 and view.may_have_unlocked_draft
-            if (is_behind or has_draft) and await view.notice_lock(self.thread):
+            if (is_behind or has_draft) and await view.notice_lock():
                 self.loosen()
             elif reader.start < 0 and not (is_behind or reader.is_loose or wants_newest):
                 return reader

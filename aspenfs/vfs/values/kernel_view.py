@@ -25,22 +25,19 @@ way.
 """
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, Generic, TypeVar
 
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tree import Attr, Invalidation
-from aspenfs.vfs.values.descriptors import Search
 from aspenfs.vfs.values.shared import SMALL_BYTES, OpenValue, Shared
 
-T = TypeVar("T")
 H = TypeVar("H", bound=OpenValue)
 
 CLAIM_NS: Final = 10**9
 WAIT_NS_MAX: Final = 2 * CLAIM_NS  # of one call, for all claims together
 _WAIT_NS_MIN: Final = 10**7  # the clock may stand still
-_SEARCH_S: Final = 2.0
 _WALK_NS: Final = 10**8  # from the LOOKUP of a stat(2) to its GETATTR
 _WALKERS_MAX: Final = 64
 
@@ -122,16 +119,16 @@ class KernelView(Generic[H]):
             self.queue.remove(ticket)
             self.changed()
 
-    async def wait_for_readers(self, thread: int, end_ns: int = 0) -> None:
+    async def wait_for_readers(self, end_ns: int = 0) -> None:
         if self.claimed_ns(_only_reads):
-            await self.notice_lock(thread, stores=False)
+            await self.notice_lock(stores=False)
             await self.wait_for(_only_reads, end_ns)
 
-    async def notice_lock(self, thread: int, *, stores: bool = True) -> bool:
-        """Returns whether a thread's process has a lock that the kernel keeps to itself, and makes up for the
-        requests that have not come: other readers may wait for it, and its last holder may have left a draft.
+    async def notice_lock(self, *, stores: bool = True) -> bool:
+        """Returns whether the inode has a lock that the kernel keeps to itself, and makes up for the requests
+        that have not come: other readers may wait for it, and its last holder may have left a draft.
         """
-        if self._host.sees_locks or not await self.search(lambda search: search.has_lock(thread)):
+        if self._host.sees_locks or not self._host.callers.has_kernel_lock(self.inode):
             return False
         for handle in list(self.handles):
             if not handle.writes:
@@ -144,19 +141,6 @@ class KernelView(Generic[H]):
     def may_have_unlocked_draft(self) -> bool:
         """Whether an unlock that the kernel has kept to itself may have left a draft; see `notice_lock`."""
         return not self._host.sees_locks and any(one.is_reused for one in self.handles)
-
-    async def search(self, find: Callable[[Search], T], closer: int = 0) -> T | None:
-        """Runs a search of /proc for the inode. Returns None if it has no answer. `closer` is a process that
-        waits in close(2), and is often the only one to look at.
-        """
-        if closer:
-            with suppress(OSError):
-                return find(Search(self.inode, self._host.device(), closer))
-        search = Search(self.inode, self._host.device())
-        try:
-            return await self._host.tasks.in_thread(lambda: find(search), _SEARCH_S)
-        except OSError:
-            return None
 
     # --- values ---
 

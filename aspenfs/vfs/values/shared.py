@@ -95,6 +95,11 @@ class Shared:
         while self.new_timers:
             tasks.spawn(self.new_timers.popitem()[1])
 
+    def process_of(self, thread: int) -> int:
+        """Returns the process of a thread, or 0 if it is unknown."""
+        process = self.host.callers.process(thread)
+        return 0 if process is None else process.pid
+
     async def check_store(self) -> None:
         """Raises NoQuorum or NoSpace if this member could not store a value now."""
         if self.host.check_store is not None:

@@ -7,10 +7,10 @@ from itertools import chain
 from typing import TypeVar
 
 from aspenfs import errors
+from aspenfs.host.callers import Search
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, request_of
-from aspenfs.vfs.values.descriptors import Thread
 from aspenfs.vfs.values.files import O_DRAFT, Value, ValueFile
 from aspenfs.vfs.values.handle import ValueHandle
 from aspenfs.vfs.values.host import ValueHost
@@ -124,7 +124,7 @@ class WholeValues:
 
         value = await handle.newest(value)
         may_be_locked = view.claimed_ns(is_in_the_way) or view.may_have_unlocked_draft
-        if may_be_locked and await view.notice_lock(handle.thread):
+        if may_be_locked and await view.notice_lock():
             value = await handle.newest(value)
         while await view.wait_for(is_in_the_way, end_ns):
             value = await handle.newest(value)
@@ -134,17 +134,17 @@ class WholeValues:
     async def _open_writer(self, handle: WriterHandle, request: int, end_ns: int) -> None:
         view, flags, mtime_ns = handle.view, handle.flags, 0
         if any(other.writes for other in view.handles):
-            found = await view.search(lambda search: list(search.descriptors(handle.process)))
-            handle.earlier = [one.number for one in found or () if one.flags & os.O_ACCMODE]
+            search = Search(view.inode, self.host.device(), (handle.process,), handle.process)
+            handle.earlier = (handle.process and await self.host.callers.writers(search)) or ()
             if view.may_have_unlocked_draft:
-                await view.notice_lock(handle.thread)
+                await view.notice_lock()
         if flags & os.O_TRUNC:
             if handle.is_key:
                 tree, ino = self.inodes.locate(view.inode)
                 mtime_ns = (await tree.getattr(ino)).mtime_ns
             else:
                 await self.shared.check_store()
-            await view.wait_for_readers(handle.thread, end_ns)
+            await view.wait_for_readers(end_ns)
         elif handle.is_key:
             await view.wait_for(lambda other: other.is_written, end_ns)
         if handle.is_key and flags & os.O_ACCMODE == os.O_RDWR:
@@ -215,7 +215,7 @@ class WholeValues:
         elif all(one.size in (None, attr.size) and not one.writes for one in view.handles):
             own = []
         else:
-            own = [*await self._handles_of(view, thread, is_by_path=is_by_path)]
+            own = [*self._handles_of(view, thread, is_by_path=is_by_path)]
             if not (own or attr.size):  # for `test -s` of a new pid file; an open will wait for its draft
                 own = [one for one in view.handles if one.is_key and one.is_written]
         sizes = []
@@ -251,18 +251,18 @@ class WholeValues:
         view.resized()
         return _with_size(Attr(ino, mode, 1, uid, gid, 0, 0, 0, 0, 0, 0), size)
 
-    async def _handles_of(
+    def _handles_of(
         self, view: KernelView[ValueHandle], thread: int, *, is_by_path: bool
     ) -> list[ValueHandle]:
-        """Returns the open files that a thread's GETATTR may be about. fstat(2) sends no handle."""
-        process, sized = Thread(thread).process, [one for one in view.handles if one.size is not None]
+        """Returns the open files that a thread's GETATTR may be about. fstat(2) sends no handle, so a process
+        that is unknown or has opened none of them may have any.
+        """
+        process, sized = self.shared.process_of(thread), [one for one in view.handles if one.size is not None]
         if is_by_path:  # a read under way still counts, since the LOOKUP may have been another call's
             sized = [one for one in sized if one.draft_size is not None or _is_reading(one)]
+        if not (process and (is_by_path or any(one.process == process for one in view.handles))):
+            return sized
         own = [one for one in sized if one.process == process]
-        if not (own or is_by_path or any(one.process == process for one in view.handles)):
-            inherited = await view.search(lambda search: list(search.descriptors(process)))
-            modes = {one.flags & os.O_ACCMODE for one in inherited or ()}
-            own = [one for one in sized if one.flags & os.O_ACCMODE in modes]
         return [one for one in own if one.writes or not (one.reader and one.reader.is_finished)] or own
 
     # --- other calls on an open value ---
@@ -276,10 +276,10 @@ class WholeValues:
         view, sets_time = self.views[inode], wanted.mtime_ns is not None
         if wanted.size is not None:
             await view.store_drafts()
-            await view.wait_for_readers(thread)
+            await view.wait_for_readers()
         for writer in self._writers_of(inode):
             is_due = writer.is_key and (writer.is_written or (sets_time and writer.draft_size is not None))
-            if is_due and writer.process == Thread(thread).process:
+            if is_due and writer.process == self.shared.process_of(thread):
                 await writer.store()
 
     def has_unstored(self, tree: Tree) -> bool:

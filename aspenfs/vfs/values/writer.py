@@ -25,9 +25,9 @@ from functools import cached_property, partial
 from typing import Any, Final, cast
 
 from aspenfs import errors
+from aspenfs.host.callers import Process, Search
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tree import Caller, request_of
-from aspenfs.vfs.values.descriptors import Search, Thread
 from aspenfs.vfs.values.failures import NOT_STORED
 from aspenfs.vfs.values.files import Draft, KeyFile
 from aspenfs.vfs.values.handle import ValueHandle
@@ -55,7 +55,7 @@ class WriterHandle(ValueHandle):
     _authors: tuple[int, ...] = ()
     _last_thread = 0
     _killed_closers: tuple[int, ...] = ()
-    _is_killed = is_busy = False
+    _is_killed = _is_unknown = is_busy = False
     _is_editor = False  # it began with an edit, as for a database's journal, whose truncation is a commit
     _error: errors.AspenError | None = None
     _timer: Signal | None = None
@@ -149,7 +149,7 @@ class WriterHandle(ValueHandle):
         """Implements ftruncate(2). Returns False, and does nothing, if that is an edit in place."""
         thread, request = caller.pid, request_of(caller)
         if not size and self.view.may_have_unlocked_draft:
-            await self.view.notice_lock(thread)
+            await self.view.notice_lock()
         async with self:
             if size and self._error is not None:
                 raise self._error.with_traceback(None)
@@ -205,7 +205,7 @@ class WriterHandle(ValueHandle):
             shared.reserve(self, size)
             if not self.is_written:
                 self.claim_ends_ns = shared.host.clock.monotonic_ns() + WAIT_NS_MAX
-                await self.view.wait_for_readers(thread)
+                await self.view.wait_for_readers()
         except errors.AspenError as error:
             self._fail(error)
             raise
@@ -225,9 +225,9 @@ class WriterHandle(ValueHandle):
     def _note_author(self, thread: int) -> None:
         """Records a process that writes, and the script that may have started it."""
         if thread not in (0, self.thread, self._last_thread):
-            self._last_thread, author = thread, Thread(thread)
-            if author.process not in (0, self.process):
-                family = (author.process, author.parent) if author.parent > 1 else (author.process,)
+            self._last_thread, author = thread, self.shared.host.callers.process(thread)
+            if author is not None and author.pid != self.process:
+                family = (author.pid, author.parent) if author.parent > 1 else (author.pid,)
                 self._authors = tuple(dict.fromkeys((*family, *self._authors)))[:_AUTHORS_MAX]
 
     def _mark_written(self) -> None:
@@ -307,11 +307,16 @@ class WriterHandle(ValueHandle):
 
     async def flush(self, thread: int = 0) -> None:
         self.end_truncation()
-        async with self:
-            if self._error is not None or (self.draft_size is not None and await self._is_last_close(thread)):
-                if not self.is_written:
-                    await self._wait_for_written()
-                await self._store()
+        is_due = self.draft_size is not None or self.is_busy
+        closer = self.shared.host.callers.process(thread) if is_due else None
+        # A search may be waiting for this execve(2), and the caller gets no error of its close(2).
+        if closer is None or not closer.is_in_exec:
+            async with self:
+                has_draft = self._error is None and self.draft_size is not None
+                if self._error is not None or (has_draft and await self._is_last_close(thread, closer)):
+                    if not self.is_written:
+                        await self._wait_for_written()
+                    await self._store()
         await self.target.flush(thread)
 
     async def _wait_for_written(self) -> None:
@@ -329,36 +334,36 @@ class WriterHandle(ValueHandle):
 
     def note_closer(self, thread: int) -> None:
         """Looks at a thread whose FLUSH is interrupted, since it may be gone when its turn comes."""
-        if self._is_killed_writer(Thread(thread)):
+        if self._is_killed_writer(thread, self.shared.host.callers.process(thread)):
             self._killed_closers += (thread,)
 
-    def _is_killed_writer(self, closer: Thread) -> bool:
-        is_known = closer.process in (self.process, *self._authors)
-        return (is_known or not self.is_written) and closer.is_being_killed()
+    def _is_killed_writer(self, thread: int, closer: Process | None) -> bool:
+        if closer is None or not closer.is_exiting:
+            return False
+        is_known = closer.pid in (self.process, *self._authors)
+        return (is_known or not self.is_written) and bool(self.shared.host.callers.is_killed(thread))
 
-    async def _is_last_close(self, thread: int) -> bool:
-        """Whether no descriptor is left that could add to the draft. It also notices a killed writer."""
-        closer = Thread(thread)
-        process, known = closer.process, (self.process, *self._authors)
-        if thread in self._killed_closers or self._is_killed_writer(closer):
+    async def _is_last_close(self, thread: int, closer: Process | None) -> bool:
+        """Whether certainly no descriptor is left that could add to the draft. It also notices a killed
+        writer, and a caller of whom that is unknown.
+        """
+        host, process = self.shared.host, 0 if closer is None else closer.pid
+        if thread in self._killed_closers or self._is_killed_writer(thread, closer):
             self._is_killed = True  # until another process goes on writing
             self._end_draft()
         elif self._is_killed and process == self.process:  # its script goes on, and may ask with `sync`
             self.shared.failures.note(self.view.inode, stops_rename=False)
         if self._is_killed:
             return False
-        is_held = None
+        held = None
         if process and self.process:
-            holders = list(dict.fromkeys((self.process, process, *known)))
-            find = partial(
-                Search.is_held, processes=holders, ignored=self.earlier, is_written=self.is_written
+            holders = tuple(dict.fromkeys((process, self.process, *self._authors)))
+            search = Search(
+                self.view.inode, host.device(), holders, process, True, self.earlier, self.is_written
             )
-            is_held = await self.view.search(find, 0 if closer.is_in_exec else process)
-        siblings = sum(one.writes and one.process == self.process for one in self.view.handles) - 1
-        if is_held is None or (is_held and siblings > len(self.earlier)):
-            # /proc does not tell. A shell closes a copy before it writes, and each child closes its own.
-            return self.is_written and process == self.process
-        return not is_held
+            held = await host.callers.writers(search)
+        self._is_unknown = held is None
+        return held == []
 
     async def sync(self, data_only: bool) -> None:
         async with self:

@@ -15,7 +15,6 @@ import ctypes
 import errno
 import logging
 import os
-from collections import OrderedDict
 from contextlib import suppress
 from json.encoder import encode_basestring_ascii as quoted
 from pathlib import Path
@@ -28,6 +27,7 @@ from aspenfs.access.core.audit.acts import SECRETS
 from aspenfs.access.core.audit.chain import ChainLink, read_link
 from aspenfs.access.core.audit.records import OK, AuditRecord, HashedPath, TrailHead, TrailHeads
 from aspenfs.access.core.fields import show_time
+from aspenfs.host.callers import CALLERS
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX, KIB
 from aspenfs.seams import Clock
@@ -42,7 +42,6 @@ HEAD_S: Final = 60  # between two publications of the trail's head
 _LAST_BYTES: Final = 256 * KIB  # kept free in each file, for accesses that have begun; far more than a line
 _BATCHES_MAX: Final = 50  # that wait for a slow audit device: 10 s of records
 _KEEP_SIZE: Final = 1  # fallocate(2): blocks for what comes, and the file ends where its bytes do
-_NO_LOGIN: Final = 2**32 - 1
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 # The results of failures that can have had an effect. A batch has an error status if one item has failed.
 _MAYBE_DONE: Final = (errors.OutcomeUnknown.__name__, trio.Cancelled.__name__, "status ")
@@ -83,7 +82,6 @@ class AuditTrail:
         self._link, self._first = ChainLink(), 1
         self.synced = self._published = TrailHead(ChainLink(), 1)
         self._written = trio.Event()
-        self._names = _ProcessNames()
         # For `copies.py`: the records since the last sync, those of earlier syncs, and its failures.
         self._uncopied: list[bytes] = []
         self._to_copy, self.batches = trio.open_memory_channel[bytes](_BATCHES_MAX)
@@ -157,7 +155,7 @@ class AuditTrail:
 
     def _fields(self, access: AuditRecord, encrypted: str) -> str:
         operation, path, result, version, revision, uid, gid, pid, token, remote, client = access[:11]
-        name = quoted(self._names.find(pid)) if pid else '""'
+        name = quoted(CALLERS.command_name(pid)) if pid else '""'
         return (
             f'"time":"{self._time()}","uid":{_number(uid)},"gid":{_number(gid)},"pid":{_number(pid or None)},'
             f'"command":{name},"token":{quoted(token)},"remote":{quoted(remote)},"operation":"{operation}",'
@@ -351,41 +349,10 @@ class _RateLimit:
         return True
 
 
-class _ProcessNames:
-    """Looks up the command names of processes in /proc.
-
-    It keeps the files open: a descriptor never refers to a later process with the same pid, and reading it is
-    ten times faster.
-    """
-
-    _KEPT: Final = 64
-
-    def __init__(self) -> None:
-        self._open: OrderedDict[int, int] = OrderedDict()
-
-    def find(self, pid: int) -> str:
-        """Returns the command name of a process, with invalid UTF-8 escaped; "" if the process has exited."""
-        for _ in range(2):
-            descriptor = self._open.get(pid)
-            try:
-                if descriptor is None:
-                    descriptor = self._open[pid] = os.open(f"/proc/{pid}/comm", os.O_RDONLY | os.O_CLOEXEC)
-                    if len(self._open) > self._KEPT:
-                        os.close(self._open.popitem(last=False)[1])
-                return os.pread(descriptor, 64, 0).removesuffix(b"\n").decode(errors="backslashreplace")
-            except OSError:  # it has ended; another one may have its number by now
-                if descriptor is None:
-                    return ""
-                os.close(self._open.pop(pid))
-        return ""
-
-
 def _login_field(pid: int | None) -> str:
-    """Returns the field with the user who has logged in, which sudo and su leave as it is; "" if unknown."""
-    with suppress(OSError, ValueError):
-        if pid and (uid := int(Path(f"/proc/{pid}/loginuid").read_bytes())) != _NO_LOGIN:
-            return f',"login_uid":{uid}'
-    return ""
+    """Returns the field with the user who has logged in; "" if unknown."""
+    uid = CALLERS.login_uid(pid or 0)
+    return "" if uid is None else f',"login_uid":{uid}'
 
 
 def _number(value: int | None) -> str:

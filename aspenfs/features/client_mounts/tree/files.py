@@ -29,11 +29,11 @@ from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.kept_writes import KeptWrites
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall
 from aspenfs.features.client_mounts.tree.uploads import MemberRoom, UploadWindow
+from aspenfs.host.callers import same_process
 from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX, LOST_INODES_MAX, MIB
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks, same_owner, with_lock, without_range
-from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 log = logging.getLogger(__name__)

@@ -37,7 +37,6 @@ from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT
 from aspenfs.vfs.listings import place_of
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.processes import is_only_looking, is_passing_through
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 from aspenfs.vfs.values.files import O_DRAFT
@@ -164,7 +163,8 @@ class RemoteTree(Tree):
                 return False
         elif not child.is_directory:
             return False
-        return self._cache.is_read_only(child) or is_only_looking(thread) or is_passing_through(thread)
+        callers = self._remote.filesystem.callers
+        return self._cache.is_read_only(child) or bool(callers.is_only_looking(thread))
 
     async def _look_up(self, directory: RemoteInode, name: bytes) -> Attr:
         question, fetched = Question("lookup", name), list[Attr]()

@@ -13,14 +13,12 @@ A remover is 0 if it is unknown. Otherwise its bits are:
 """
 
 import hashlib
-import os
-import re
-from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import REMOVER_ID_BYTES, UNKNOWN_REMOVER, Remover
 from aspenfs.features.files.core.volume import Volume
+from aspenfs.host.callers import CALLERS, Process
 from aspenfs.vfs.tree import Caller
 
 WRITTEN_INODES_MAX: Final = 16_384  # then the one that was opened longest ago is forgotten
@@ -31,23 +29,6 @@ _SHELLS_MAX: Final = 2  # between `find` and its `rm`
 _REMOVING: Final = frozenset((b"rm", b"rmdir", b"unlink"))
 _REPEATING: Final = frozenset((b"find", b"xargs", b"parallel", b"fd", b"fdfind", b"bfs"))
 _SHELLS: Final = frozenset((b"sh", b"ash", b"dash", b"bash", b"ksh", b"zsh"))
-_STATUS: Final = re.compile(rb"Name:\t(.*?)\n.*?^Tgid:\t(\d+)$.*?^PPid:\t(\d+)$", re.DOTALL | re.MULTILINE)
-
-
-class RemoverProcess(NamedTuple):
-    name: bytes
-    pid: int
-    parent: int
-
-
-def process_of(thread: int) -> RemoverProcess | None:
-    """Returns the process of a thread; None if it has ended or this daemon cannot see it."""
-    # Unlike `status`, `stat` waits for an execve(2), which may be waiting for this daemon to close a file.
-    try:
-        found = _STATUS.match(Path(f"/proc/{thread}/status").read_bytes())
-    except OSError:
-        return None
-    return None if found is None else RemoverProcess(found[1], int(found[2]), int(found[3]))
 
 
 class Removers:
@@ -77,23 +58,22 @@ class Removers:
             pid, remover = self._read(caller.pid)
             self._cached = caller.pid, now_ns + _CACHED_NS, pid, remover
         is_writer = not remover.is_command and any(
-            writer == caller.pid or os.path.exists(f"/proc/{pid}/task/{writer}")
-            for writer in self._writers.get(ino, ())
+            writer == caller.pid or CALLERS.is_thread_of(writer, pid) for writer in self._writers.get(ino, ())
         )
         return remover._replace(is_writer=is_writer)
 
     def _read(self, thread: int) -> tuple[int, Remover]:
-        process = process_of(thread) or RemoverProcess(b"", thread, 0)
+        process = CALLERS.process(thread) or Process(b"", thread, 0)
         command = (_repeating_ancestor(process) if process.name in _REMOVING else None) or process
         digest = hashlib.blake2b(b"%b %d" % (self._mount, command.pid), digest_size=REMOVER_ID_BYTES).digest()
         is_command = command.name in _REMOVING | _REPEATING
         return process.pid, Remover(int.from_bytes(digest, "little"), is_command, False)
 
 
-def _repeating_ancestor(process: RemoverProcess) -> RemoverProcess | None:
+def _repeating_ancestor(process: Process) -> Process | None:
     """Returns the `find` or `xargs` that has started a process, directly or through shells."""
-    ancestor = process_of(process.parent)
+    ancestor = CALLERS.process(process.parent)
     for _ in range(_SHELLS_MAX):
         if ancestor is not None and ancestor.name in _SHELLS:
-            ancestor = process_of(ancestor.parent)
+            ancestor = CALLERS.process(ancestor.parent)
     return ancestor if ancestor is not None and ancestor.name in _REPEATING else None

@@ -21,10 +21,10 @@ from aspenfs.features.cluster_status.api import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry
+from aspenfs.host.callers import same_process
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 from aspenfs.vfs.values.files import DraftFile
 

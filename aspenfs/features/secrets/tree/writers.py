@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.router import Authorizer
+from aspenfs.host.callers import same_process
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.buffer import Buffer
-from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.files import DraftFile
 

@@ -17,8 +17,8 @@ from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.tree.drafts import UnpublishedBudget
 from aspenfs.features.topics.tree.layout import TopicPath, TopicPathKind
 from aspenfs.features.topics.tree.publisher import FailedWrite, FilePublisher
+from aspenfs.host.callers import same_process
 from aspenfs.limits import MIB
-from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 LINE_BYTES_MAX: Final = 1 * MIB

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -363,8 +363,9 @@ async def test_a_node_starts_with_a_trail_that_it_cannot_write(
 
 
 def test_an_access_is_recorded_if_the_name_of_its_command_cannot_be_read(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    place: Place,
 ) -> None:
-    replace_os(monkeypatch, pread=Mock(side_effect=ProcessLookupError))
-    record(place.open(), uid=0, pid=os.getpid())
+    with subprocess.Popen(["true"]) as ended:
+        ended.wait()
+    record(place.open(), uid=0, pid=ended.pid)
     assert place.records()[-1]["command"] == ""

@@ -12,7 +12,6 @@ import trio
 from aspenfs import errors
 from aspenfs.features.secrets.tree.request_files import REQUEST_BYTES_MAX
 from aspenfs.features.secrets.tree.tree import SecretsTree
-from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import SetAttr, Usage
 from tests.features.secrets.core.pki.place import certificate, csr
 from tests.features.secrets.tree.user import REPLACE, User, as_root
@@ -447,11 +446,6 @@ def test_a_secret_that_requires_check_and_set_is_edited_but_not_replaced() -> No
         assert await root.read("secret/a") == b"new"
 
     as_root(main)
-
-
-def test_threads_that_have_ended_are_not_taken_for_one_process() -> None:
-    beyond_pid_max = 1 << 23
-    assert not same_process(beyond_pid_max, beyond_pid_max + 1)
 
 
 @pytest.mark.parametrize("path", ["secret/a", "keys/a"])

@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.tree.bare.config import stored_settings
 from aspenfs.features.forge.tree.bare.layout import LOOSE_FILE
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
-from aspenfs.vfs.processes import same_process
+from aspenfs.host.callers import same_process
 from aspenfs.vfs.tree import Caller, SetAttr
 
 HIDDEN_NS: Final = 60_000_000_000  # in case git dies before it writes HEAD, and its pid is unknown or reused

@@ -14,9 +14,9 @@ from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
 from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.features.forge.tree.nodes import describe_reader
+from aspenfs.host.callers import same_process
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
-from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, SetAttr
 from aspenfs.vfs.values.files import DraftFile
 

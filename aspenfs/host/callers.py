@@ -1,0 +1,323 @@
+"""Answers the daemon's questions about the processes that call it. No other module reads their /proc entries.
+
+An answer is yes, no or None, which means unknown. A caller in an outer PID namespace has the thread id 0, and
+nothing is known of it. docs/dev/design/mount.md lists each question with what happens if it has no answer.
+
+Some files of /proc wait for their process, which may itself be waiting for the daemon: `stat`, `syscall` and
+`fd/` during execve(2), `cmdline` during a page fault, and the `fdinfo` of epoll during poll(2). So `Callers`
+reads only `status`, `comm` and `loginuid` of an arbitrary process, and more only of a thread that waits for
+our reply. `main` is a child process that searches the descriptors of all others. This module imports only the
+standard library, so that it starts quickly.
+"""
+
+import ctypes
+import marshal
+import os
+import re
+import signal
+import struct
+import sys
+from collections import OrderedDict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from functools import cache
+from typing import Final, NamedTuple
+
+LENGTH_BYTES: Final = 4  # before each answer of the child process
+_READS_MAX: Final = 4096  # descriptors and threads of one search, which then takes some 15 ms
+_SHORT_READS_MAX: Final = 64  # in the daemon's own process
+_NAMES_KEPT: Final = 64  # open `comm` files
+_BLOCK_BYTES: Final = 1 << 14
+_RUNNING_READS_MAX: Final = 20  # a thread shows no system call until it has left its CPU
+_NO_LOGIN: Final = 0xFFFF_FFFF
+_FIRST_PID_NAMESPACE: Final = "pid:[4026531836]"  # PID_NS_INIT_INO in linux/nsfs.h
+_CAP_SYS_PTRACE: Final = 19
+
+_FAMILY: Final = re.compile(rb"Name:\t(.*?)\n.*?\nTgid:\t(\d+)\n.*?\nPPid:\t(\d+)\n", re.DOTALL)
+_GROUPS: Final = re.compile(rb"\nGroups:(.*)")
+_SIGNALS: Final = re.compile(
+    rb"\nSigPnd:\t(\w+)\nShdPnd:\t(\w+)\nSigBlk:\t(\w+)\nSigIgn:\t(\w+)\nSigCgt:\t(\w+)"
+)
+_NO_CODE: Final = re.compile(rb"\nVmExe:\s*0 ")
+_DESCRIPTOR: Final = re.compile(rb"flags:\s*(\d+)\n(?:mnt_id:.*\nino:\s*(\d+)\n)?")  # `ino` since Linux 5.14
+_NOT_FATAL: Final = sum(
+    1 << signal.Signals[f"SIG{name}"] - 1
+    for name in ("CHLD", "CONT", "URG", "WINCH", "STOP", "TSTP", "TTIN", "TTOU")
+)
+# By architecture: the numbers of stat(2), access(2), readlink(2), chdir(2), execve(2) and their variants, and
+# those of open(2) with the place of its flags. None of them makes a name in a 32-bit process.
+_GENERIC_CALLS: Final = {48, 49, 78, 79, 221, 291, 439}, {56: 3}
+_LOOKING_CALLS, _OPEN_CALLS = {
+    "x86_64": ({4, 6, 21, 59, 80, 89, 262, 267, 269, 332, 439}, {2: 2, 257: 3}),
+    "aarch64": _GENERIC_CALLS,
+    "riscv64": _GENERIC_CALLS,
+}.get(os.uname().machine, (set[int](), dict[int, int]()))
+_AT_FDCWD, _AT_STATX_DONT_SYNC, _STATX_INO = -100, 0x4000, 0x100
+_STATX: Final = struct.Struct("=32xQ96xII112x")  # the inode, and the device's major and minor number
+_PR_SET_PDEATHSIG: Final = 1
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+class Process(NamedTuple):
+    """The process of a thread. `is_in_exec` means that execve(2) has dropped its former program and has not
+    loaded the new one; `is_exiting` that it has given up its descriptors.
+    """
+
+    name: bytes
+    pid: int
+    parent: int
+    is_in_exec: bool = False
+    is_exiting: bool = False
+
+
+class Abilities(NamedTuple):
+    """What this kernel and the daemon's privileges let it know."""
+
+    has_proc: bool  # /proc is mounted, and is that of the daemon's PID namespace
+    sees_all: bool  # no process lies outside that namespace
+    may_trace: bool  # it may see the descriptors of other users' processes
+    sees_children: bool  # CONFIG_PROC_CHILDREN
+
+
+@cache
+def abilities() -> Abilities:
+    try:
+        has_proc = os.readlink("/proc/self") == str(os.getpid())
+        sees_all = os.readlink("/proc/self/ns/pid") == _FIRST_PID_NAMESPACE
+    except FileNotFoundError:  # a kernel without PID namespaces has no such link
+        has_proc = sees_all = os.path.exists("/proc/self/status")
+    held = int(_read("self/status").partition(b"\nCapEff:")[2][:17] or b"0", 16)
+    sees_children = os.path.exists("/proc/thread-self/children")
+    return Abilities(has_proc, sees_all, bool(held >> _CAP_SYS_PTRACE & 1), sees_children)
+
+
+class Callers:
+    """The port for questions about callers; tests have a model of it. A `thread` is the id in a request.
+
+    Methods that say so need a *waiting* thread: one whose request the daemon has read and has not answered.
+    """
+
+    def __init__(self) -> None:
+        self._names: OrderedDict[int, int] = OrderedDict()
+
+    def _status(self, thread: int) -> bytes:
+        with suppress(OSError):
+            return _read(f"{thread}/status") if thread and abilities().has_proc else b""
+        return b""
+
+    def process(self, thread: int) -> Process | None:
+        status = self._status(thread)
+        if (found := _FAMILY.match(status)) is None:
+            return None
+        is_in_exec, is_exiting = bool(_NO_CODE.search(status)), b"\nFDSize:\t0\n" in status
+        return Process(found[1], int(found[2]), int(found[3]), is_in_exec, is_exiting)
+
+    def same_process(self, thread: int, other: int) -> bool | None:
+        """Whether two threads belong to one process."""
+        if thread and thread == other:
+            return True
+        first, second = self.process(thread), self.process(other)
+        return None if first is None or second is None else first.pid == second.pid
+
+    def is_thread_of(self, thread: int, pid: int) -> bool | None:
+        return os.path.exists(f"/proc/{pid}/task/{thread}") if thread and abilities().has_proc else None
+
+    def is_alive(self, thread: int) -> bool | None:
+        return os.path.exists(f"/proc/{thread}") if thread and abilities().has_proc else None
+
+    def groups(self, thread: int) -> tuple[int, ...] | None:
+        """Returns a thread's supplementary groups."""
+        found = _GROUPS.search(self._status(thread))
+        return None if found is None else tuple(map(int, found[1].split()))
+
+    def pending_signals(self, thread: int) -> tuple[set[int], set[int]] | None:
+        """Returns the signals that a thread is about to get, and those of them that will end it."""
+        if (found := _SIGNALS.search(self._status(thread))) is None:
+            return None
+        own, shared, blocked, ignored, caught = (int(mask, 16) for mask in found.groups())
+        pending = (own | shared) & ~(blocked | ignored)
+        return _numbers(pending), _numbers(pending & ~(caught | _NOT_FATAL))
+
+    def is_killed(self, thread: int) -> bool | None:
+        """Whether a waiting thread closes its files because a signal ends its process. SIGPIPE is the usual
+        end of a pipeline's commands, and does not count.
+
+        A signal that ends a process at once stays pending, which anybody may see. One that dumps core, or
+        that was blocked, shows only in the exit code, which is 0 unless the daemon may trace the process.
+        """
+        if (process := self.process(thread)) is None or not process.is_exiting:
+            return None if process is None else False
+        signals = set[int]()
+        if found := _SIGNALS.search(self._status(thread)):
+            own, shared, blocked, ignored, caught = (int(mask, 16) for mask in found.groups())
+            own &= ~(1 << signal.SIGKILL - 1)  # by which exit(2) ends the other threads
+            signals = _numbers((own | shared) & ~(blocked | ignored | caught | _NOT_FATAL))
+        with suppress(OSError, IndexError):
+            signals.add(int(_read(f"{thread}/stat").rpartition(b")")[2].split()[49]) & 0x7F)
+        return bool(signals - {0, signal.SIGPIPE})
+
+    def is_only_looking(self, thread: int) -> bool | None:
+        """Whether a waiting thread is in a system call for which the kernel would have used a cached name. It
+        would not for one that fails if the name exists.
+        """
+        for _ in range(_RUNNING_READS_MAX if thread and abilities().has_proc else 0):
+            try:
+                fields = _read(f"{thread}/syscall").split()
+            except OSError:
+                break
+            if len(fields) > 1:
+                if (number := int(fields[0])) in _OPEN_CALLS:
+                    return not int(fields[_OPEN_CALLS[number]], 16) & os.O_EXCL
+                return number in _LOOKING_CALLS
+            os.sched_yield()
+        return None
+
+    def has_kernel_lock(self, inode: int) -> bool:
+        """Whether the kernel itself keeps a lock on an inode, as on a mount that release 0.4.0 has made
+        without a network.
+        """
+        with suppress(OSError):
+            return b":%d " % inode in _read("locks", is_long=True)
+        return False
+
+    async def writers(self, search: "Search") -> list[str] | None:
+        """Runs a search. Only a daemon can (`daemon/callers.py`)."""
+        return None
+
+    # --- for the audit trail ---
+
+    def command_name(self, pid: int) -> str:
+        """Returns the command name of a process, with invalid UTF-8 escaped; "" if it is unknown.
+
+        The file stays open: it never refers to a later process with that pid, and is read ten times faster.
+        """
+        for _ in range(2 if abilities().has_proc else 0):
+            descriptor = self._names.get(pid)
+            try:
+                if descriptor is None:
+                    descriptor = self._names[pid] = os.open(f"/proc/{pid}/comm", os.O_RDONLY)
+                    if len(self._names) > _NAMES_KEPT:
+                        os.close(self._names.popitem(last=False)[1])
+                return os.pread(descriptor, 64, 0).removesuffix(b"\n").decode(errors="backslashreplace")
+            except OSError:  # it has ended; another one may have its number by now
+                if descriptor is None:
+                    break
+                os.close(self._names.pop(pid))
+        return ""
+
+    def login_uid(self, pid: int) -> int | None:
+        """Returns the user who has logged in, which sudo and su leave as it is."""
+        with suppress(OSError, ValueError):
+            if pid and abilities().has_proc and (uid := int(_read(f"{pid}/loginuid"))) != _NO_LOGIN:
+                return uid
+        return None
+
+
+CALLERS: Final = Callers()
+
+
+def same_process(thread: int, other: int) -> bool:
+    """Whether two threads are known to belong to one process."""
+    return bool(CALLERS.same_process(thread, other))
+
+
+class Search(NamedTuple):
+    """A search for the descriptors by which `processes` can write an inode of the mount with the minor device
+    number `device`. The kernel does not mark the last close(2) of a file, so this has to show it.
+
+    If it `is_for_close`, it includes their descendants, and ends at the first descriptor whose number is not
+    `ignored`. With `skips_copies`, a descendant's does not count if it has O_CLOEXEC: that is a copy by
+    fork(2), which nobody has meant to pass on. `waiting` is a process with a waiting thread, or 0.
+    """
+
+    inode: int
+    device: int | None
+    processes: tuple[int, ...]
+    waiting: int = 0
+    is_for_close: bool = False
+    ignored: Collection[str] = ()
+    skips_copies: bool = False
+
+    def run(self, *, is_short: bool = False) -> list[str]:
+        """Returns the numbers of the descriptors. Raises OSError if /proc does not show them. If it
+        `is_short`, it raises BlockingIOError before it would take long or read what may wait.
+        """
+        queue, found = list(self.processes), []
+        reads_left = _SHORT_READS_MAX if is_short else _READS_MAX
+
+        def names(path: str) -> list[str]:
+            nonlocal reads_left
+            with suppress(FileNotFoundError, ProcessLookupError):
+                reads_left -= len(listed := os.listdir(f"/proc/{path}"))
+                if reads_left < 0:
+                    raise BlockingIOError("too many descriptors and threads")
+                return listed
+            return []
+
+        for process in queue:
+            if is_short and process != self.waiting:
+                raise BlockingIOError("this process may be in execve(2)")
+            for number, flags in self._descriptors(process, names(f"{process}/fd")):
+                if not (self.skips_copies and flags & os.O_CLOEXEC and process not in self.processes):
+                    found.append(number)
+                    if self.is_for_close:
+                        return found
+            if self.is_for_close and not abilities().sees_children:
+                raise OSError("this kernel does not list the children of a process")
+            for thread in names(f"{process}/task") if self.is_for_close else ():
+                children = map(int, _read(f"{process}/task/{thread}/children", is_long=True).split())
+                queue += [child for child in children if child not in self.processes]
+        return found
+
+    def _descriptors(self, process: int, numbers: list[str]) -> Iterator[tuple[str, int]]:
+        for number in numbers:
+            link = f"/proc/{process}/fd/{number}"
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has been closed
+                if number in self.ignored or not os.readlink(link).startswith("/"):  # such as epoll's
+                    continue
+                info = _DESCRIPTOR.search(_read(f"{process}/fdinfo/{number}"))
+                is_candidate = (
+                    info and int(info[1], 8) & os.O_ACCMODE and int(info[2] or 0) in (0, self.inode)
+                )
+                if info and is_candidate and self._is_at(link):
+                    yield number, int(info[1], 8)
+
+    def _is_at(self, link: str) -> bool:
+        """Sends no request to a FUSE daemon. It would to a server of NFS, so it is only for likely files."""
+        result = ctypes.create_string_buffer(_STATX.size)
+        if _libc.statx(_AT_FDCWD, link.encode(), _AT_STATX_DONT_SYNC, _STATX_INO, result):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        inode, major, minor = _STATX.unpack(result.raw)
+        return inode == self.inode and (self.device is None or (major, minor) == (0, self.device))
+
+
+def _numbers(mask: int) -> set[int]:
+    return {bit + 1 for bit in range(mask.bit_length()) if mask >> bit & 1}
+
+
+def _read(path: str, *, is_long: bool = False) -> bytes:
+    """Returns a file of /proc; nothing if its process or descriptor is gone."""
+    try:
+        descriptor = os.open(f"/proc/{path}", os.O_RDONLY)
+        try:
+            data = os.read(descriptor, _BLOCK_BYTES)
+            if is_long or len(data) == _BLOCK_BYTES:
+                data += b"".join(iter(lambda: os.read(descriptor, _BLOCK_BYTES), b""))
+            return data
+        finally:
+            os.close(descriptor)
+    except (FileNotFoundError, ProcessLookupError):
+        return b""
+
+
+def main() -> None:
+    """Runs the daemon's searches one at a time, and answers None for one that has failed."""
+    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    with suppress(EOFError, ConnectionError):
+        while True:
+            search, found = Search(*marshal.load(sys.stdin.buffer)), None
+            with suppress(OSError):
+                found = search.run()
+            answer = marshal.dumps(found)
+            sys.stdout.buffer.write(len(answer).to_bytes(LENGTH_BYTES) + answer)
+            sys.stdout.buffer.flush()
