@@ -102,7 +102,6 @@ class Client:
             ),
         )
         self._notifier.track(filesystem.all_inodes, filesystem.inodes.knows)
-        assert filesystem.values is not None
         self._value_failures = filesystem.values.failures
         self._is_kept = takeover is not None and takeover.is_successor
         self._is_unmounting = self._is_unmounted = False

@@ -294,7 +294,6 @@ class Node:
         )
         status.warnings.extend((trees.warnings, chunks.objects.warnings, self.front.warnings))
         status.warnings.append(lambda: cluster.roles.describe().warnings)
-        assert filesystem.values is not None
         self._value_failures = filesystem.values.failures
         status.warnings.append(self._value_failures.warnings)
         status.warnings.append(

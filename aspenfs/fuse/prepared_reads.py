@@ -34,9 +34,8 @@ class PreparedReads:
 
     def start(self) -> None:
         """Connects the tap to this file system."""
-        if (opens := self._fs.quick_opens) is None:
-            return
-        hooks, opens.gives_attr = tap.hooks, self._gives_attr
+        hooks, opens = tap.hooks, self._fs.quick_opens
+        opens.gives_attr = self._gives_attr
         hooks.opens = ctypes.addressof(ctypes.c_char.from_buffer(opens.table))
         hooks.idle_ns, hooks.report = tap.IdleNs(_idle_ns), tap.Report(self._end_burst)
         hooks.offer = tap.Offer(self._offer)
@@ -44,7 +43,7 @@ class PreparedReads:
     def _offer(self, place: int, inode: int, flags: int, thread: int, uid: int) -> int:
         fs = self._fs
         try:
-            if not abandoned and fs.quick_opens and fs.quick_opens.offer(place, inode, flags, thread, uid):
+            if not abandoned and fs.quick_opens.offer(place, inode, flags, thread, uid):
                 fs.next_handle += 1
                 return fs.next_handle - 1
         except Exception:  # the tap would get an undefined result

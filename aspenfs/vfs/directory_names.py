@@ -35,9 +35,9 @@ class DirectoryNames:
             self._drop(inode)
             self._names[inode], self._directories[name] = name, inode
 
-    def renaming(self, name: Name, tasks: Tasks | None) -> AbstractContextManager[None]:
+    def renaming(self, name: Name, tasks: Tasks) -> AbstractContextManager[None]:
         """Encloses a rename of a name by this kernel."""
-        if tasks is None or name not in self._directories:
+        if name not in self._directories:
             return nullcontext()
         return self.moves.moving(name, self._directories[name], tasks.event())
 

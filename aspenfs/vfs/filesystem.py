@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.host.callers import CALLERS
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
@@ -44,7 +43,7 @@ from aspenfs.vfs.tree import (
 )
 from aspenfs.vfs.values.files import ValueFile
 from aspenfs.vfs.values.handle import ValueHandle
-from aspenfs.vfs.values.host import ValueHost
+from aspenfs.vfs.values.host import ValueHost, host_without_loop
 from aspenfs.vfs.values.whole_values import WholeValues
 from aspenfs.vfs.values.writer import WriterHandle
 
@@ -106,18 +105,17 @@ class FileSystem:
         """Each of `makers` is passed on to `add_tree` at once. `coherence` defaults to that of a single node
         without a kernel. `yield_to_loop` is awaited between the steps of long work, so that other tasks can
         run. `owners_shown` means that the mount reports owners and modes as the trees do. `page_bytes` is the
-        kernel's page size. `ledger` records the mount for the daemon's successor. Without `value_host`,
-        callers get the trees' own open files for keys and secrets.
+        kernel's page size. `ledger` records the mount for the daemon's successor. `value_host` defaults to
+        one for a single caller, which runs no timers.
         """
         self.coherence = coherence or Coherence()
         self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown, ledger=ledger)
         self.fronts = self.inodes.fronts
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
-        self.values = None if value_host is None else WholeValues(self.inodes, value_host)
-        self._tasks = None if value_host is None else value_host.tasks
-        self.callers = CALLERS if value_host is None else value_host.callers
-        self.quick_opens = None if self.values is None else QuickOpens(self.values, self.paths, ledger)
+        host = value_host or host_without_loop(now_ns)
+        self.values, self._tasks, self.callers = WholeValues(self.inodes, host), host.tasks, host.callers
+        self.quick_opens = QuickOpens(self.values, self.paths, ledger)
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
         self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
@@ -206,7 +204,7 @@ class FileSystem:
 
     def is_hidden(self, tree: Tree, ino: int) -> bool:
         """Whether an inode is a new key that a client of this member has not stored yet."""
-        if self.values is None or not (tree.has_keys and tree.is_provisional(ino)):
+        if not (tree.has_keys and tree.is_provisional(ino)):
             return False
         return self.inodes.inode_of(tree, ino) not in self.values.views
 
@@ -214,7 +212,7 @@ class FileSystem:
         self, tree: Tree, inode: int, timeouts: CacheTimeouts, attr: Attr, walker: int = 0
     ) -> tuple[CacheTimeouts, Attr]:
         """Adapts a reply to the open files of a whole value; see `WholeValues.for_kernel`."""
-        if self.values is not None and (tree.has_values or inode in self.values.views):
+        if tree.has_values or inode in self.values.views:
             return self.values.for_kernel(inode, timeouts, attr, walker)
         return timeouts, attr
 
@@ -316,7 +314,7 @@ class FileSystem:
         try:
             attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
-            if self.values is None or (left := self.values.of_removed(inode)) is None:
+            if (left := self.values.of_removed(inode)) is None:
                 # A member answers for a removed file only to the connections that knew it.
                 if caller and tree.is_remote and tree.checks_paths and not tree.has_keys:
                     self.paths.check_gone(inode, caller)
@@ -326,7 +324,7 @@ class FileSystem:
             await self.coherence.before_listing(tree, ino)
             attr = await tree.getattr_by(ino, caller)
         timeouts = self.inodes.timeouts(tree, ino)
-        if caller and self.values is not None and (tree.has_values or inode in self.values.views):
+        if caller and (tree.has_values or inode in self.values.views):
             file = self.handles[fh].target if fh in self.handles else None
             return await self.values.for_caller(inode, timeouts, attr, caller.pid, file)
         return timeouts, attr
@@ -348,7 +346,7 @@ class FileSystem:
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
         change = partial(tree.setattr, ino, wanted, caller)
-        if self.values is not None and inode in self.values.views:
+        if inode in self.values.views:
             file, size = None if fh is None else self.file(fh), wanted.size
             if size is not None and isinstance(file, WriterHandle) and await file.truncate(size, caller):
                 try:
@@ -436,7 +434,7 @@ class FileSystem:
         new_tree, new_ino = self.inodes.locate(new_parent)
         if tree is not new_tree:
             raise errors.CrossTree("a rename cannot cross trees")
-        if self.values is not None and self.values.has_unstored(tree):
+        if self.values.has_unstored(tree):
             with suppress(errors.NotFound):  # the rename reports it
                 found = await tree.lookup_by(ino, name, caller)
                 await self.values.before_rename(self.inodes.inode_of(tree, found.ino))
@@ -492,7 +490,7 @@ class FileSystem:
         cached pages.
         """
         tree, ino = self.inodes.locate(inode)
-        if self.values is not None and tree.has_values and not flags & (os.O_ACCMODE | os.O_TRUNC):
+        if tree.has_values and not flags & (os.O_ACCMODE | os.O_TRUNC):
             return await self.values.admit_reader(
                 partial(self._open_by_path, tree, ino, inode, flags, caller)
             )
@@ -524,7 +522,7 @@ class FileSystem:
                 await self.coherence.invalidate_spared([inode])
             if self.coherence.kernel.is_pending(inode):
                 await self.coherence.wait_invalidated(inode)
-        if self.values is not None and (flags & os.O_TRUNC or self.values.storing_late):
+        if flags & os.O_TRUNC or self.values.storing_late:
             flags = await self.values.before_open(tree, flags)
         target = await tree.open(ino, flags, caller)
         if tree.is_remote and self.coherence.kernel.is_pending(inode):  # they have come ahead of the reply
@@ -536,8 +534,6 @@ class FileSystem:
     async def _opened_value(
         self, tree: Tree, inode: int, target: ValueFile, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool]:
-        if self.values is None:
-            return self._opened(tree, inode, target, flags)
         self._number(target)
         self.coherence.drop_old_attributes(inode)
         handle = await self.values.open(inode, target, flags, caller)
@@ -564,7 +560,6 @@ class FileSystem:
 
     def end_burst(self, open_count: int) -> None:
         """Makes ordinary open files of the quick opens that are left."""
-        assert self.quick_opens is not None
         try:
             for inode, file in self.quick_opens.adopt() if open_count else ():
                 self._keep_handle(self.inodes.locate(inode)[0], inode, file)
@@ -587,8 +582,7 @@ class FileSystem:
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool, int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
-        if self.values is not None:
-            flags = await self.values.before_open(tree, flags)
+        flags = await self.values.before_open(tree, flags)
         create = partial(tree.create, ino, name, mode, flags, caller)
         attr, target = await self._changing(caller, create, (parent, name))
         inode, timeouts, attr = self._made(tree, ino, name, attr)
@@ -644,7 +638,7 @@ class FileSystem:
         handle = self.handles.get(fh)
         if handle is None:
             return
-        if self.values is not None and isinstance(handle.target, ValueHandle):
+        if isinstance(handle.target, ValueHandle):
             await self.values.release(handle.target)
         del self.handles[fh]
         if self._ledger is not None:
@@ -724,8 +718,7 @@ class FileSystem:
         return await tree.statfs_at(ino, self.inodes.root[0])
 
     async def sync(self) -> None:
-        if self.values is not None:
-            await self.values.sync()
+        await self.values.sync()
         for tree in self.inodes.trees:
             await tree.sync()
 
@@ -738,8 +731,7 @@ class FileSystem:
         `is_behind` means that the state may be older than what the previous daemon has shown. `private` is
         the result of its `hand_over`.
         """
-        if self.quick_opens is not None:
-            self.quick_opens.inherit()
+        self.quick_opens.inherit()
         records = self.inodes.handle_records
         self.next_handle = generation << HANDLE_BITS | 1
         self.directories.take_over(generation, self.next_handle)
@@ -756,13 +748,11 @@ class FileSystem:
                 with suppress(errors.AspenError):
                     target = tree.reopen(ino, described)
             target.handle, target.direct_io = fh, direct_io
-            if self.values is not None:
-                target = self.values.reopen(inode, target)
+            target = self.values.reopen(inode, target)
             self.handles[fh] = Handle(tree, inode, target)
             if isinstance(target, LostFile):
                 records[fh] = inode, direct_io, None
-        if self.values is not None:
-            self.values.drop_unused_records()
+        self.values.drop_unused_records()
         if self._ledger is not None and (value := self._value(self._ledger.prepared_read[0])):
             value.note_whole_read(self._ledger.prepared_read[1])
         if is_behind:
@@ -784,8 +774,7 @@ class FileSystem:
             self.inodes.handle_records[fh] = handle.inode, handle.target.direct_io, handle.target.describe()
         self.directories.hand_over()
         self.paths.hand_over()
-        if self.values is not None:
-            self.values.hand_over()
+        self.values.hand_over()
         left: dict[int | str, Any] = {tree.name: tree.hand_over() for tree in self.inodes.trees}
         left.update((fh, handle.target.describe_privately()) for fh, handle in self.handles.items())
         return {key: description for key, description in left.items() if description is not None}

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from aspenfs.features.cluster_status.tree.tree import ClusterTree
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.coherence import OPEN, Coherence
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from tests.support.coherence.hosts import Host, Hosts, run
 from tests.support.files.volumes import CALLER
+from tests.support.vfs.file_systems import file_system
 from tests.support.vfs.mounts import shown
 from tests.support.vfs.notices import Noted
 from tests.support.waiting import until
@@ -23,7 +23,7 @@ class Mount:
         self.noted = Noted()
         self.coherence = Coherence(host.store, mode, self.noted)
         cluster = ClusterTree(dict, lambda: 1)
-        self.fs = FileSystem([host.shown, shown(cluster)], 1, self.coherence)
+        self.fs = file_system([host.shown, shown(cluster)], 1, self.coherence)
         self.barriers = 0
         barrier = host.store.barrier
 

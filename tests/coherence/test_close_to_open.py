@@ -15,10 +15,10 @@ import trio
 from aspenfs import errors
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STRICT, Coherence
-from aspenfs.vfs.filesystem import FileSystem
 from tests.coherence.kernel import Kernel
 from tests.support.coherence.hosts import Host, Hosts, run
 from tests.support.sizes import sized
+from tests.support.vfs.file_systems import file_system
 
 SEEDS = range(sized(1, long=8))
 ROUNDS = 30
@@ -35,7 +35,7 @@ class Machine:
             lambda: random.random() * slow_s,
             hosts.nursery,
         )
-        self.kernel.fs = FileSystem([host.shown], 1, Coherence(host.store, mode, self.kernel, _moment))
+        self.kernel.fs = file_system([host.shown], 1, Coherence(host.store, mode, self.kernel, _moment))
         host.store.observe(self._observe)
         self.files = 0
 

@@ -12,9 +12,9 @@ from aspenfs import errors
 from aspenfs.daemon import trees
 from aspenfs.features import Feature
 from aspenfs.features.resources import Resources
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import Tree
 from tests.support.files.volumes import Setup
+from tests.support.vfs.file_systems import file_system
 from tests.support.waiting import trio_pause
 
 
@@ -40,7 +40,7 @@ def mounted(monkeypatch: pytest.MonkeyPatch, *records: Feature) -> trees.Trees:
             usage=setup.tree.usage,
             directory=Path("/nonexistent"),
         ),
-        FileSystem((), 1),
+        file_system((), 1),
     )
 
 

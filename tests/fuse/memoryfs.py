@@ -21,8 +21,8 @@ import trio
 
 from aspenfs.fuse import loop
 from aspenfs.fuse.operations import AttributeOverrides, Operations
-from aspenfs.vfs.filesystem import FileSystem
 from tests.support.files.volumes import Setup
+from tests.support.vfs.file_systems import file_system
 
 
 class Counted(Operations):
@@ -50,7 +50,7 @@ async def _main(options: argparse.Namespace) -> None:
     setup = Setup()
     await setup.volume.format(0o40777)
     operations = Counted(
-        FileSystem(
+        file_system(
             [setup.shown],
             setup.clock.time_ns(),
             yield_to_loop=trio.lowlevel.checkpoint,

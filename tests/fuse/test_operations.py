@@ -17,13 +17,13 @@ from aspenfs.fuse.locks import GETLK, lock_calls
 from aspenfs.fuse.operations import AttributeOverrides, Operations, errors_to_errno
 from aspenfs.fuse.raw import INTERRUPT, RawCalls, RawRequest
 from aspenfs.fuse.streaming_files import StreamingFiles
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.vfs.file_systems import file_system
 
 
 async def with_a_file(setup: Setup, flags: int = 0, **options: Any) -> tuple[Operations, int, int]:
-    fs = FileSystem([setup.shown], 1)
+    fs = file_system([setup.shown], 1)
     await fs.inodes.use_subtree(b"/files")
     fh, file, _, inode, _, _ = await fs.create(ROOT_INODE, b"f", 0o666, os.O_RDWR | flags, CALLER)
     await file.write(0, b"data")

@@ -8,6 +8,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.cluster_status.tree.tree import ClusterTree
 from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.state_machine.types import put
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -65,6 +66,21 @@ def test_without_a_kernel_nothing_waits_for_invalidations() -> None:
         fs.replaced()
         await fs.coherence.wait_all_invalidated(inode)
         assert await fs.seek(fh, 0, os.SEEK_DATA) == 8192
+
+    run(test)
+
+
+def test_without_a_loop_a_key_is_replaced_as_a_whole_and_no_call_waits_for_a_reader() -> None:
+    async def test(setup: Setup) -> None:
+        fs = FileSystem([shown(KVTree(setup.store, setup.clock))], 1)
+        await setup.store.txn([], [put(b"k/key", b"old")])
+        inode, _, _ = await fs.lookup((await fs.lookup(ROOT_INODE, b"kv"))[0], b"key")
+        _, reader, _ = await fs.open(inode, os.O_RDONLY, CALLER)
+        fh, writer, _ = await fs.open(inode, os.O_WRONLY | os.O_TRUNC, CALLER)
+        await writer.write(0, b"new")
+        assert await reader.read(0, 9) == b"old"
+        await fs.release(fh)
+        assert await (await fs.open(inode, os.O_RDONLY, CALLER))[1].read(0, 9) == b"new"
 
     run(test)
 

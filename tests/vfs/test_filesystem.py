@@ -17,10 +17,10 @@ from aspenfs.host.system import SystemClock
 from aspenfs.limits import ABSENT_NAMES_MAX
 from aspenfs.state_machine.types import Event, delete_range, put
 from aspenfs.vfs.coherence import UNCACHED, Coherence, SingleNodeReads
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import KNOWN_KEPT, ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
 from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.vfs.file_systems import file_system
 from tests.support.vfs.mounts import shown
 from tests.support.vfs.notices import Noted
 
@@ -29,7 +29,7 @@ def test_forget_reaches_the_tree_only_when_no_handle_is_open() -> None:
     async def test(setup: Setup) -> None:
         forgotten: list[int] = []
         setup.tree.forgotten = forgotten.append  # type: ignore[assignment]
-        fs = FileSystem([setup.shown], 1)
+        fs = file_system([setup.shown], 1)
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         fh, _, _, inode, _, attr = await fs.create(files, b"f", 0o644, 2, CALLER)
         await fs.lookup(files, b"f")
@@ -46,7 +46,7 @@ def test_forget_reaches_the_tree_only_when_no_handle_is_open() -> None:
 
 def test_the_root_lists_the_trees_and_gives_them_numbers_of_their_own() -> None:
     async def test(setup: Setup) -> None:
-        fs = FileSystem([setup.shown], 1)
+        fs = file_system([setup.shown], 1)
         assert [name for name, _ in await fs.directories.names(ROOT_INODE, 0, 10)] == [b"files"]
         ((inode, _, _),) = await fs.directories.lookup_all(ROOT_INODE, [b"files"])  # type: ignore[misc]
         assert fs.inodes.locate(inode) == (setup.tree, 1)
@@ -62,14 +62,14 @@ def test_a_subtree_mount_has_its_directory_as_inode_1() -> None:
     async def test(setup: Setup) -> None:
         await setup.tree.mkdir(1, b"srv", 0o755, CALLER)
         below = (await setup.tree.mkdir((await setup.tree.lookup(1, b"srv")).ino, b"in", 0o755, CALLER)).ino
-        fs = FileSystem([setup.shown], 1)
+        fs = file_system([setup.shown], 1)
         await fs.inodes.use_subtree(b"/files/srv")
         inode, _, attr = await fs.lookup(ROOT_INODE, b"in")
         assert attr.ino == below
         assert [entry[0] for entry in await fs.directories.dots(inode)] == [inode, ROOT_INODE]
         for path, error in ((b"/none", errors.NotFound), (b"/files/none", errors.NotFound)):
             with pytest.raises(error):
-                await FileSystem([setup.shown], 1).inodes.use_subtree(path)
+                await file_system([setup.shown], 1).inodes.use_subtree(path)
 
     run(test)
 
@@ -79,7 +79,7 @@ def test_links_and_renames_do_not_cross_trees() -> None:
         other = Setup()
         await other.volume.format()
         other.tree.name = "other"
-        fs = FileSystem([setup.shown, other.shown], 1)
+        fs = file_system([setup.shown, other.shown], 1)
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         elsewhere, _, _ = await fs.lookup(ROOT_INODE, b"other")
         inode, _, _ = await fs.symlink(files, b"l", b"t", CALLER)
@@ -93,7 +93,7 @@ def test_links_and_renames_do_not_cross_trees() -> None:
 
 def test_a_handle_that_is_not_there_is_EBADF() -> None:
     async def main() -> None:
-        fs = FileSystem([Setup().shown], 1)
+        fs = file_system([Setup().shown], 1)
         with pytest.raises(errors.BadHandle):
             fs.file(7)
         assert fs.closed(7, owner=1) is None
@@ -112,7 +112,7 @@ def test_names_and_opens_wait_for_the_barrier() -> None:
                 return 0
 
         setup.tree.read_gate = None  # as in the other trees
-        fs = FileSystem([setup.shown], 1, Coherence(Store()))
+        fs = file_system([setup.shown], 1, Coherence(Store()))
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         _, _, _, inode, _, _ = await fs.create(files, b"f", 0o644, 2, CALLER)
         before = len(waits)
@@ -128,7 +128,7 @@ def test_values_and_directories_of_kv_that_others_change_are_told() -> None:
     async def test(setup: Setup) -> None:
         here, elsewhere = (KVTree(setup.store, SystemClock()) for _ in range(2))
         noted = Noted()
-        fs = FileSystem([shown(here)], 1, Coherence(kernel=noted))
+        fs = file_system([shown(here)], 1, Coherence(kernel=noted))
         await elsewhere.mkdir(elsewhere.root, b"d", 0o755, CALLER)
         await setup.store.txn([], [put(b"k/v", b"1")])
         kv, _, _ = await fs.lookup(ROOT_INODE, b"kv")
@@ -146,7 +146,7 @@ def test_values_and_directories_of_kv_that_others_change_are_told() -> None:
 def test_the_keys_of_one_change_invalidate_their_directory_once() -> None:
     async def test(setup: Setup) -> None:
         noted = Noted()
-        fs = FileSystem([shown(KVTree(setup.store, SystemClock()))], 1, Coherence(kernel=noted))
+        fs = file_system([shown(KVTree(setup.store, SystemClock()))], 1, Coherence(kernel=noted))
         kv, _, _ = await fs.lookup(ROOT_INODE, b"kv")
         setup.store.observe(lambda _, events, by: fs.on_change(events, own=False), fs.keyspaces)
         await setup.store.txn([], [put(b"k/" + key, b"") for key in (b"e/1", b"e/2", b"d/1", b"d/2")])
@@ -160,7 +160,7 @@ def test_a_name_that_others_change_makes_the_listing_of_its_directory_stale() ->
     async def test(setup: Setup) -> None:
         await setup.tree.mkdir(1, b"srv", 0o755, CALLER)
         noted = Noted(), Noted()
-        whole, part = (FileSystem([setup.shown], 1, Coherence(kernel=notices)) for notices in noted)
+        whole, part = (file_system([setup.shown], 1, Coherence(kernel=notices)) for notices in noted)
         for fs in (whole, part):
             fs.coherence.omit_opendir()
         await part.inodes.use_subtree(b"/files/srv")
@@ -184,7 +184,7 @@ def test_a_name_that_others_change_makes_the_listing_of_its_directory_stale() ->
 def test_listings_are_not_kept_beside_others_by_a_kernel_that_does_not_ask() -> None:
     async def test(setup: Setup) -> None:
         store = SingleNodeReads()
-        fs = FileSystem([setup.shown], 1, Coherence(store))
+        fs = file_system([setup.shown], 1, Coherence(store))
         fs.coherence.omit_opendir()
         position = (await fs.directories.names(ROOT_INODE, 0, 10))[-1][1]
         assert fs.directories.end_listing(ROOT_INODE, position)
@@ -196,7 +196,7 @@ def test_listings_are_not_kept_beside_others_by_a_kernel_that_does_not_ask() -> 
 
 
 def test_what_the_kernel_forgets_takes_no_memory() -> None:
-    fs = FileSystem([Setup().shown], 1)
+    fs = file_system([Setup().shown], 1)
     inodes = range(1 << 48, (1 << 48) + 3 * KNOWN_KEPT)
     for inode in inodes:
         fs.inodes.remember(inode)
@@ -209,7 +209,7 @@ def test_what_the_kernel_forgets_takes_no_memory() -> None:
 
 def test_a_file_is_no_subtree_and_a_removed_directory_has_no_dots() -> None:
     async def test(setup: Setup) -> None:
-        fs = FileSystem([setup.shown], 1)
+        fs = file_system([setup.shown], 1)
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         await fs.create(files, b"f", 0o644, 2, CALLER)
         with pytest.raises(errors.NotADirectory):
@@ -223,7 +223,7 @@ def test_a_file_is_no_subtree_and_a_removed_directory_has_no_dots() -> None:
 
 def test_only_a_known_directory_is_found_when_the_majority_is_lost_during_the_lookup() -> None:
     async def test(setup: Setup) -> None:
-        fs = FileSystem([setup.shown], 1)
+        fs = file_system([setup.shown], 1)
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         known, _, attr = await fs.mkdir(files, b"known", 0o755, CALLER)
         await setup.tree.mkdir(1, b"unknown", 0o755, CALLER)
@@ -237,7 +237,7 @@ def test_only_a_known_directory_is_found_when_the_majority_is_lost_during_the_lo
 
 def test_a_diverged_state_keeps_its_trees_and_refuses_names_in_them() -> None:
     async def test(setup: Setup) -> None:
-        fs = FileSystem([setup.shown], 1)
+        fs = file_system([setup.shown], 1)
         with patch.object(setup.store, "get", side_effect=errors.Diverged()):
             files, _, _ = await fs.lookup(ROOT_INODE, b"files")
             with pytest.raises(errors.Diverged):
@@ -249,7 +249,7 @@ def test_a_diverged_state_keeps_its_trees_and_refuses_names_in_them() -> None:
 def test_a_restored_file_that_is_open_loses_its_cached_link_count() -> None:
     async def test(setup: Setup) -> None:
         noted = Noted()
-        fs = FileSystem([partial(FilesTree, setup.volume, setup.tree.usage)], 1, Coherence(kernel=noted))
+        fs = file_system([partial(FilesTree, setup.volume, setup.tree.usage)], 1, Coherence(kernel=noted))
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         tree = fs.inodes.locate(files)[0]
         assert isinstance(tree, FilesTree)
@@ -277,7 +277,7 @@ def test_after_too_many_absent_names_every_new_name_is_invalidated_for_two_perio
 
 def test_the_search_for_absent_names_goes_on_after_a_forgotten_directory() -> None:
     async def test(setup: Setup) -> None:
-        fs = FileSystem([shown(KVTree(setup.store, setup.clock))], 1)
+        fs = file_system([shown(KVTree(setup.store, setup.clock))], 1)
         kv, _, _ = await fs.lookup(ROOT_INODE, b"kv")
         directory, _, _ = await fs.mkdir(kv, b"d", 0o755, CALLER)
         for parent in (directory, kv):

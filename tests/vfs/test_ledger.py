@@ -9,6 +9,7 @@ from aspenfs.vfs import ledger as ledger_module
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.ledger import HANDLES, WORDS_BYTES, Ledger
 from aspenfs.vfs.tree import Attr, OpenFile, Tree
+from tests.support.vfs.file_systems import file_system
 
 
 def finish(coroutine):
@@ -145,7 +146,7 @@ class Adopting(Counting):
 
 
 def mounted(memory: Memory, generation: int, *makers) -> FileSystem:
-    filesystem = FileSystem(makers, 0, ledger=memory.open())
+    filesystem = file_system(makers, 0, ledger=memory.open())
     if generation:
         filesystem.take_over(generation, is_behind=False)
     return filesystem

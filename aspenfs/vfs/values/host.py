@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from aspenfs.host.callers import CALLERS, Callers
 from aspenfs.seams import Clock
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tasks import Tasks
 
 
@@ -18,3 +19,40 @@ class ValueHost(NamedTuple):
     maps_direct_io: bool  # a file with direct I/O can have a shared mapping
     try_barrier: Callable[[Collection[int] | None], bool] | None = None  # passes one if that needs no waiting
     callers: Callers = CALLERS
+
+
+def host_without_loop(now_ns: int) -> ValueHost:
+    """Returns the host of a file system that gets one request at a time. It counts as paused, so that no call
+    waits for a timer.
+    """
+    loop = _NoLoop(now_ns)
+    return ValueHost(loop, loop, None, lambda: True, lambda: None, sees_locks=True, maps_direct_io=True)
+
+
+class _NoLoop:
+    """Implements `Tasks`, `Signal` and `Clock` for a single caller. Nothing else runs while it waits, so each
+    wait takes its whole time, which passes at once.
+    """
+
+    def __init__(self, now_ns: int) -> None:
+        self._now_ns = now_ns
+
+    def time_ns(self) -> int:
+        return self._now_ns
+
+    monotonic_ns = time_ns
+
+    def event(self) -> Signal:
+        return self
+
+    def set(self) -> None:
+        pass
+
+    async def pause(self) -> None:
+        pass
+
+    async def wait(self, signal: Signal | None = None, timeout_s: float = 0.0) -> None:
+        self._now_ns += round(timeout_s * 1e9)
+
+    def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
+        pass

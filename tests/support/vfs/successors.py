@@ -6,11 +6,11 @@ from collections.abc import Callable
 import msgpack
 
 from aspenfs.fuse.extra_requests import RawCaller
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree
+from tests.support.vfs.file_systems import file_system
 
 CALLER = RawCaller(0, 0, os.getpid(), 0o022)
 
@@ -22,7 +22,7 @@ class Successors:
 
     def _start(self) -> None:
         self._ledger = Ledger(self._memory, lambda request: False, lambda start, length: None)
-        self.fs = FileSystem([self._make], 0, ledger=self._ledger)
+        self.fs = file_system([self._make], 0, ledger=self._ledger)
 
     def crash(self, private: dict[int, object] | None = None) -> None:
         self._ledger.compact()  # so that all replies count as sent

@@ -584,7 +584,7 @@ class ClientCall:
 
     async def _check_store(self, tree: int, flags: int = os.O_TRUNC) -> None:
         """Raises NoQuorum or NoSpace before a draft is begun or written, since shells ignore close(2)."""
-        if tree in (KV, SECRETS) and flags & os.O_TRUNC and self._filesystem.values is not None:
+        if tree in (KV, SECRETS) and flags & os.O_TRUNC:
             await self._filesystem.values.shared.check_store()
 
     async def _open(self, known: Known, handle: int, flags: int, *, is_again: bool = False) -> OpenFile:

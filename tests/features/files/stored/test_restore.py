@@ -16,11 +16,11 @@ from aspenfs.features.files.stored.reader import OldFiles
 from aspenfs.features.files.stored.restore import FilesRestore
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.stored.job import Report, Restore
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import SetAttr
 from tests.support.coherence.hosts import run
 from tests.support.files.administration import admins, alone_and_in_a_cluster
 from tests.support.sizes import sized
+from tests.support.vfs.file_systems import file_system
 
 SQLITE = b"SQLite format 3\0"
 GIT = {b"u/": b"", b"u/HEAD": b"same", b"u/objects/": b"", b"u/refs/": b"", b"u/refs/main": b"old"}
@@ -57,7 +57,7 @@ async def contents(a):
 async def take(a):
     """Takes a snapshot, and returns a function that restores from it and returns the changes by path."""
     snapshot = await Catalog(a.store, a.host.hosts.clock, a.files.gate.sync).create("s")
-    filesystem = FileSystem([a.host.shown], 1)
+    filesystem = file_system([a.host.shown], 1)
 
     async def restore(path=b"", options=""):
         found, rows, names = {}, snapshot.reader(a.store), path.split(b"/") if path else []

@@ -178,7 +178,7 @@ async def test_an_open_text_outlasts_restarts_and_overwrites_no_later_edit(
     if is_raced:
         await team.tracker.edit(1, ANN, body="theirs\n")
     with nullcontext() if stored else pytest.raises(errors.Stale):
-        await at.fs.file(edit).commit()
+        await at.fs.file(edit).sync(False)
     await at.fs.release(edit)
     assert team.tracker.body(1) == (stored or "theirs\n")
 

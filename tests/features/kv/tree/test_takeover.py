@@ -10,12 +10,12 @@ from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import delete, put
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import NumberedCaller, SetAttr
 from tests.support.trees.subject import ROOT, CountingEntropy, Mounted, StepClock, whole
+from tests.support.vfs.file_systems import file_system
 
 
 class Node:
@@ -31,7 +31,7 @@ class Node:
     def start(self):
         self.ledger = Ledger(memoryview(self.memory), lambda request: False, lambda start, length: None)
         make = partial(KVTree, self.store, self.clock, 0, 0, None)
-        self.fs = FileSystem([make], 1, ledger=self.ledger)
+        self.fs = file_system([make], 1, ledger=self.ledger)
         self.stop_observing = self.store.observe(self.fs.observe)
         if self.generation:
             self.fs.take_over(self.generation, is_behind=False)

@@ -2,9 +2,9 @@
 
 import json
 
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inotify.watches import Batch, Watches
 from tests.features.secrets.tree.user import as_root
+from tests.support.vfs.file_systems import file_system
 
 RULES = {"secret/data/app/*": "read", "secret/metadata/app/*": "list"}
 
@@ -15,7 +15,7 @@ async def no_pause():
 
 async def watch(user, path):
     """Returns a function that gives the notices since its last call."""
-    inodes, batches = FileSystem([lambda mount: user.tree], 0).inodes, []
+    inodes, batches = file_system([lambda mount: user.tree], 0).inodes, []
     watches = Watches(inodes, user.tree, user.tree.inotify, no_pause)
     watched = {inodes.inode_of(user.tree, (await user.stat(path)).ino)}
     user.api.store.observe(lambda revision, events, origin: batches.append(Batch(revision, events, False)))

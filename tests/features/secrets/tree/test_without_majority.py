@@ -7,10 +7,10 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import Coherence
-from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
 from tests.features.secrets.tree.user import User, as_root
+from tests.support.vfs.file_systems import file_system
 
 
 class CutOff:
@@ -25,7 +25,7 @@ def test_an_outage_serves_only_reads_and_no_error_blames_the_user():
         await root.write("secret/a")
         user = await root.other({"secret/*": "read create update"})
         coherence = Coherence(CutOff(), outage=SimpleNamespace(has_begun=True, serves_copy=True))
-        system = FileSystem([lambda _: root.tree], 0, coherence)
+        system = file_system([lambda _: root.tree], 0, coherence)
         top, *_ = await system.lookup(ROOT_INODE, b"secrets", user)
         await system.lookup(top, b"secret", root)
         directory, *_ = await system.lookup(top, b"secret", user)
