@@ -63,10 +63,10 @@ class ClusterParts:
         peers: DeferredPeers,
         clock: SystemClock,
         incarnation: identity.Incarnation,
-        has_network: bool | None = None,
+        has_network: bool = True,
         listeners: Listeners | None = None,
     ) -> None:
-        """`has_network` is that of the previous daemon, for a mount that is taken over."""
+        """`has_network` is as in `Resources`."""
         self._store, self._chunks, self._clock = store, chunks, clock
         consensus, entropy = store.consensus, SystemEntropy()
         self.members = MemberManager(store, consensus, peers, chunks.replicator.lacking)
@@ -75,8 +75,7 @@ class ClusterParts:
         own = self.members.table().get(store.node_id)
         if settings is None and own is not None and not store.alone:
             settings = peer_settings.recreate(path, own.name, own.addresses)
-        # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
-        self.has_network = (settings is not None or options.joinable) if has_network is None else has_network
+        self.has_network = has_network
         self.peering = PeerService(
             path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings, listeners
         )

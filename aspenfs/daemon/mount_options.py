@@ -79,7 +79,7 @@ class MountOptions(_FeatureFields):
     sync: bool = False  # every change waits until it is committed
     wsync: bool = True  # in a cluster, close(2) and changes of names wait until they are committed
     inotify: bool = False  # watchers also get the changes that were not made through this mount
-    joinable: bool = False  # a node without a network is mounted like one that has it
+    joinable: bool = False  # only releases up to 0.4.0 need it
     dev: bool = False
     suid: bool = False
     exec: bool = True

@@ -154,7 +154,7 @@ class Node:
             peers,
             clock,
             incarnation,
-            terms.get("has network"),
+            terms.get("has network", True),
             self.listeners,
         )
         self.chunks_control = ChunksControl(

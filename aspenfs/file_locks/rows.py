@@ -7,7 +7,8 @@ lock rows, and that there are no others, so it commits only on the table that it
 
 The row `f/k <node>` says that a node keeps its locks elsewhere. If it has the revision of a session, as i64,
 they are in the memory of a node that has been alone, and other nodes wait until it has moved them into rows.
-If it is empty, they are in the kernel of a mount without a network, and lock calls on other nodes fail.
+If it is empty, they are in the kernel of a mount that a release up to 0.4.0 has made without a network, and
+lock calls on other nodes fail.
 
 The empty row `f/k` depends on no session, because a node that is cut off still has processes that believe in
 their locks.

@@ -18,8 +18,8 @@ exist are invalidated. The others remain for the rest of their hour, and are inv
 host that is cut off in that time, or fetches a whole state, may resolve such a name to its former inode, but
 cannot open a file by it without a majority.
 
-The kernel remembers two answers as long as the mount lives, both given on a node that was mounted without a
-network:
+The kernel remembers two answers as long as the mount lives, both given only on a node that a release up to
+0.4.0 has mounted without a network:
 
 - Files were opened with FOPEN_NOFLUSH, so close(2) sends no request. Once another node has joined, write(2)
   returns when it is committed, with its error, unless the mount has `nowsync`.

@@ -70,8 +70,8 @@ class HealthChecks:
         if not self._has_network and not self._store.is_only_member:
             found.append(
                 ClusterProblem(
-                    "it was mounted without a network: its kernel keeps flock and fcntl locks, "
-                    "and on other hosts they fail with ENOLCK",
+                    "an earlier release mounted it without a network: its kernel keeps flock and fcntl "
+                    "locks, and on other hosts they fail with ENOLCK",
                     "unmount it and mount it again",
                 )
             )

@@ -82,9 +82,6 @@ def test_a_backup_of_a_follower_is_restored_and_others_join_it(own_cluster: Clus
     one.sh("sha256sum -c files/sum; echo new > files/new")
     for node in (two, three):
         node.join(cluster.ticket())
-    # It was mounted before it had a network, so its kernel keeps its locks: aspen status asks for this.
-    one.stop()
-    one.start()
     cluster.wait_healthy()
     for node in cluster:
         node.sh("sha256sum -c files/sum; test $(cat files/new) = new")

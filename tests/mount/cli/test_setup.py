@@ -170,9 +170,9 @@ def test_setup_and_join_go_on_after_a_kill_at_each_file(hosts):
 
 
 @long_only
-def test_a_joinable_node_opens_no_port_and_later_shares_the_locks_that_it_holds(hosts):
+def test_a_new_node_opens_no_port_and_later_shares_the_locks_that_it_holds(hosts):
     a, b = hosts
-    a.start("create,joinable")
+    a.start("create")
     assert a.run("ss", "-Hltun").stdout == b""
     with open(a.mountpoint / "files/lock", "w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)

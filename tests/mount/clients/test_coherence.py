@@ -57,7 +57,7 @@ USUAL: Final = {
 # The layouts of the tests that do not run in all of them.
 ONLY: Final = {
     "close_without_a_quorum": "none: a client waits longer, for another member",
-    "was_alone_relies_on_nothing|alone_with_a_network|keeps_locks_for_itself": "none: own clusters",
+    "was_alone_relies_on_nothing|alone_with_a_network|without_a_network|a_kernel_that": "none: own clusters",
     "synced_waits_for_a_majority": "3 c1 c1 m1",  # the first host is a client of one of three
     "killed_daemon|was_cut_off": "3 c1 c1 m1",  # they wait for the end of the first host's session
     "a_key_is_locked": "(?!.*subtree).*",  # it reads cluster/ on its first host

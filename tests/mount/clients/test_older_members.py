@@ -41,8 +41,4 @@ def test_a_node_without_a_network_begins_to_listen_for_its_first_export() -> Non
         host.attach(make_export(node))
         host.sh("echo new > files/b; mv files/b files/a; mkdir files/b")
         assert node.sh("cat files/a; ls files; test -d files/b").split() == ["new", "a", "b"]
-        assert "No locks available" in host.sh("flock files/a true 2>&1", check=False)
-        node.stop()
-        node.start()
-        open_secrets(cluster)
         host.sh("flock files/a true")

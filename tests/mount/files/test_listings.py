@@ -9,6 +9,7 @@ import os
 import random
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -45,17 +46,20 @@ def names(path: Path) -> list[str]:
 
 
 def list_with_a_stopped_daemon(mount: Mount, path: Path, seconds: float = ALONE_S) -> list[str] | None:
-    """What a process is given while the daemon is stopped; None if it waits for the daemon."""
+    """What a process is given by an open directory while the daemon is stopped; None if it waits for that."""
+    directory = os.open(path, os.O_RDONLY)
     os.kill(mount.pid, signal.SIGSTOP)
     try:
+        command = [sys.executable, "-c", f"import os; print(*os.listdir({directory}))"]
         done = subprocess.run(
-            ["ls", "-f", str(path)], capture_output=True, text=True, timeout=seconds, check=True
-        )  # -f: no stat of anything
+            command, pass_fds=[directory], capture_output=True, text=True, timeout=seconds, check=True
+        )
     except subprocess.TimeoutExpired:
         return None
     finally:
         os.kill(mount.pid, signal.SIGCONT)
-    return sorted(set(done.stdout.split()) - {".", ".."})
+        os.close(directory)
+    return sorted(done.stdout.split())
 
 
 def test_a_listing_is_given_by_the_kernel_alone_until_something_changes(own_mount: Mount) -> None:

@@ -121,7 +121,7 @@ def hosts():
     with ExitStack() as stack:
         cluster = stack.enter_context(exporting_cluster(1))
         member, client = stack.enter_context(Fleet(cluster, "m1 c1"))
-        alone = stack.enter_context(closing(Mount())).start()  # its kernel keeps the locks
+        alone = stack.enter_context(closing(Mount())).start()
         member.aspen("secrets", "allow", "nobody", "secret/", "--write")
         for node in (member, alone):
             (node.mountpoint / "kv").chmod(0o777)

@@ -9,7 +9,6 @@ import pytest
 from tests.support.mount.calls import error
 from tests.support.mount.holders import hold_keys, hold_status
 from tests.support.mount.mounting import Mount, alive
-from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 
 SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'
@@ -21,8 +20,7 @@ def node():
         allowed = mount.base / "hooks.toml"
         allowed.touch(0o600)
         allowed.write_text(SHELL)
-        # Without a network the kernel would keep the locks itself.
-        yield mount.start(f"hooks={allowed},listen=127.0.0.1:{free_port()}")
+        yield mount.start(f"hooks={allowed}")
 
 
 def run_hook(node, name, out):

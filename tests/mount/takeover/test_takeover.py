@@ -20,13 +20,10 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from tests.support.mount import forking
 from tests.support.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in
-from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, wait_for
 
 FAULTY = f"{Path(__file__).with_name('crashing')}:{ROOT}"
-# So that the daemon keeps the locks, not the kernel. Nothing connects to it.
-NETWORK = "listen=127.0.0.1:{port}"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -47,7 +44,7 @@ def started(options: str = "") -> Iterator[Mount]:
 
 @pytest.fixture(scope="module")
 def kept() -> Iterator[Mount]:
-    with started(NETWORK.format(port=free_port())) as mount:
+    with started() as mount:
         yield mount
 
 

@@ -1,9 +1,11 @@
 """One tree from several hosts: what a program sees of what others do elsewhere, through real kernels."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
 
 import pytest
 
+from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.scripts import KEPT_S, ORPHANS_S, SOON_S, at_once, holding, orphans, python
 from tests.support.sizes import cases, long_only, sized
@@ -342,7 +344,7 @@ def steps():
 # --- a node that was alone ---
 
 
-@pytest.mark.parametrize("has_network", cases(False, long=[True]))
+@pytest.mark.parametrize("has_network", cases(True, long=[False]))
 def test_a_mount_that_was_alone_relies_on_nothing_when_others_come(
     own_cluster: Cluster, has_network: bool
 ) -> None:
@@ -350,7 +352,10 @@ def test_a_mount_that_was_alone_relies_on_nothing_when_others_come(
     if has_network:
         first.init()
     else:
-        first.start("create")
+        with closing(releases.FOURTH()) as release:
+            release.used_by(first)
+            releases.upgrade(first.start("create"))
+            first.restart()
     first.sh("mkdir -p files/d/e && echo 1 > files/d/f && echo 1 > files/gone && cat files/d/f > /dev/null")
     # Whatever the kernel can keep for an hour: names, absent names, attributes, pages, a listing. Without a
     # network it has also been told that it need not ask at close(2) nor before it reads a directory.
