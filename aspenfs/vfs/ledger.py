@@ -47,8 +47,11 @@ def plain_table(name: str, decode: Callable[[Any], Any] | None = None) -> dict[A
     return {}
 
 
-class _Table(dict[Any, Any]):
-    """A dictionary that logs its changes. Reading it costs nothing extra."""
+class LoggedTable(dict[Any, Any]):
+    """A dictionary that logs its changes. Reading it costs nothing extra.
+
+    The record of an item has its kind, the table's name, the key, and the value unless it was deleted.
+    """
 
     __slots__ = ("_append", "_name")
 
@@ -127,7 +130,7 @@ class Ledger:
         self._compaction: Iterator[int] | None = None
         self._due_bytes = 0  # that the compaction should have written by now, and has not
         self.known: dict[int, int] = {}
-        self._tables: dict[str, _Table] = {}
+        self._tables: dict[str, LoggedTable] = {}
         self._read(self._words[_REPLIED if is_waiting(self._words[_REQUEST]) else _REPLYING])
         self._handles = self.table(HANDLES)
         self.compact()  # without the records that `_read` has dropped
@@ -136,7 +139,7 @@ class Ledger:
         """Implements `Tables`. Only the first call for a name may have `decode`."""
         table = self._tables.get(name)
         if table is None:
-            table = self._tables[name] = _Table(name, self._append)
+            table = self._tables[name] = LoggedTable(name, self._append)
         elif decode is not None:
             dict.update(table, {key: decode(value) for key, value in table.items()})
         return table
@@ -239,4 +242,4 @@ class Ledger:
                     known.update(zip(array("Q", subject), array("Q", rest[0]), strict=True))
                 else:
                     tables[subject] = rest[0]
-        self._tables = {name: _Table(name, self._append, items) for name, items in tables.items()}
+        self._tables = {name: LoggedTable(name, self._append, items) for name, items in tables.items()}

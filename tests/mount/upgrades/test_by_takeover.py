@@ -184,7 +184,7 @@ def holding(release, member, other, *clients, crashes=False):
     def of_member(stack, opened):
         yield from (hold_forge(member, stack), hold_topic(member, opened), hold_snapshot(member, opened))
         yield holders.hold_status(top / "cluster", stack, opened, is_handed_over=is_handed_over)
-        if not is_third:  # a client loses these when its member restarts
+        if not is_third:  # those of a client were in the memory of its old member
             yield holders.hold_directories_of_secrets(top / "secrets/secret/directories", opened)
         if is_handed_over:
             yield hold_forge_text(member, opened)
@@ -222,6 +222,11 @@ def holding(release, member, other, *clients, crashes=False):
 
     of_hosts = [partial(one, host) for one in (of_files, of_values_and_names) for host in (member, *clients)]
     return holders.held_by_processes([of_member, *of_hosts])
+
+
+def directories_of(client):
+    here = client.mountpoint / f"secrets/secret/directories-{client.number}"
+    return lambda stack, opened: [holders.hold_directories_of_secrets(here, opened)]
 
 
 @contextmanager
@@ -297,9 +302,11 @@ def test_programs_go_on_while_each_member_and_client_is_restarted(release):
                 if host is other:
                     cluster.wait_for(lambda: member.call("status")["feature_level"] == levels.KNOWN)
         assert member.aspen("check", "--cluster").endswith(b"clean\n")
-        for host in (other, late):  # the old keeper replaces a new daemon with a new one
-            host.crash()
-            assert release_of(host) == installed.release()
+        with holders.held_by_processes([directories_of(client) for client in (early, late)]):
+            member.restart()
+            for host in (other, late):  # the old keeper replaces a new daemon with a new one
+                host.crash()
+                assert release_of(host) == installed.release()
         assert not [log for host in hosts if "Traceback" in (log := host.new_log())]
 
 

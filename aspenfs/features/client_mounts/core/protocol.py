@@ -54,6 +54,7 @@ ABILITIES: Final = (
     "recovery",  # the calls recover, settle, reclaim, reclaimed, commit and wait_for_room; FULL and SHARE
     "inotify",  # the calls watch, unwatch and writers
     "drafts",  # open, create and fsync return a secret's draft; the calls restore_draft and resize_draft
+    "directories",  # the notice DIRECTORY and the call restore_directories
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -81,6 +82,7 @@ class Notice(IntEnum):
     FULL = 22  # the cache of chunks is full, so the client calls `wait_for_room` before it writes more
     SHARE = 23  # 0, the bytes of writes that the client may have on their way
     PERMISSIONS = 24  # number of an inode with a new mode, owner or ACL; the count of these notices
+    DIRECTORY = 25  # 0, the table and path of an empty or removed directory of secrets, its value unless gone
 
 
 class Watched(IntEnum):
@@ -230,6 +232,10 @@ def _is_xattr(value: Any) -> bool:
     return type(value) is bytes and 0 < len(value) <= NAME_BYTES_MAX and b"\0" not in value
 
 
+def _is_path(value: Any) -> bool:
+    return type(value) is str and 0 < len(value) <= TICKET_BYTES_MAX
+
+
 def _is_cursor(value: Any) -> bool:
     return value is None or type(value) is int
 
@@ -299,6 +305,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "settle": _fields(_HANDLE),
     "reclaim": _fields(_HANDLE, _array(_array(_fields(_HANDLE, _LOCK), LOCKS_MAX), 2)),
     "reclaimed": _fields(),
+    "restore_directories": _fields(_array(_fields(_is_path, _is_path, _optional(_is_flag)), ENTRIES_MAX)),
     "wait_for_room": _fields(),
     "sync": _fields(),
     "detach": _fields(),

@@ -919,6 +919,9 @@ class ClientCall:
         session.note_locks(file, lambda _: () if chosen is None else tables[chosen])
         return chosen
 
+    async def restore_directories(self, items: Sequence[tuple[str, str, bool | None]]) -> None:
+        self._session.directories.restore(items)
+
     async def reclaimed(self) -> None:
         if self._session.tag and self._member.has_locks:
             await self._member.files.tree.locks.drop_unclaimed(self._session.tag, trio.lowlevel.checkpoint)

@@ -190,6 +190,7 @@ class ClientServer:
         channel = ClientChannel(stream, session, attach, host, self._tasks, self._ended, self._marks)
         self._channels[key], session.may_reclaim = channel, True
         session.set_login_wait(channel.wait_for_login if attach.method else None)
+        session.directories.notify = channel.notify if "directories" in attach.abilities else None
         self._access.sessions.add(self._connected)
         self._ends_at.pop(key, None)
         self._renews_at.setdefault(key, 0.0)

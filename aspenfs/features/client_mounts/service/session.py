@@ -20,6 +20,7 @@ from aspenfs.features.client_mounts.core.export import FILES, SECRETS, ExportPat
 from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, SMALL_SECRET_BYTES, Recovered, ino_of
 from aspenfs.features.client_mounts.service.cache_reserve import CacheReserve
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
+from aspenfs.features.client_mounts.service.empty_directories import SessionDirectories
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
 from aspenfs.features.files.api import FilesScope, commit_file, has_lost_change
@@ -103,7 +104,7 @@ class Session:
         self.member, self.key, self.salt, self.revision = member, key, salt, revision
         self.handles: dict[int, Opened] = {}
         self.open_counts = Counter[int]()  # by number
-        self.is_admitted = False
+        self.is_admitted, self.directories = False, SessionDirectories()
         self.name, self.tag, self.may_reclaim = b"", 0, True
         self.outcomes: deque[tuple[int, str, Any]] | None = deque()
         self._opening = 0  # calls under way that will add a handle
@@ -125,7 +126,9 @@ class Session:
         if self.is_admitted:  # its drafts stay visible
             self._secrets.tree.set_client(caller)
         else:
-            tree = member.secrets.for_client(caller, grant.stored.owner, export.has_environment)
+            tree = member.secrets.for_client(
+                caller, grant.stored.owner, export.has_environment, self.directories.table
+            )
             self._secrets = SecretsScope(tree, export, self.user)
         self._secrets.tree.limit_to_fields(path.partition(b"/")[2].decode() for path in export.field_paths)
         self.scopes = member.files, member.kv, self._secrets, SnapshotsScope(member.snapshots, export)

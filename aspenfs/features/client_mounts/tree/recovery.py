@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
-from aspenfs.features.client_mounts.core.protocol import LOCK_WAIT, Receipt, Recovered
+from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, LOCK_WAIT, Receipt, Recovered
 from aspenfs.features.client_mounts.tree.changes import WITH_INODE, WRITES, changed_handle, is_change
 from aspenfs.features.client_mounts.tree.files import RemoteFile, RemoteFiles, lock_fields
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
@@ -128,6 +128,13 @@ class Recovery:
         self._link.start(RemoteCall("discard", (handle,)), is_first=True)
 
     # --- secrets ---
+
+    async def restore_directories(self, items: Sequence[tuple[str, str, bool | None]]) -> None:
+        """Gives the member the empty and the removed directories (`service/empty_directories.py`)."""
+        starts = range(0, len(items), ENTRIES_MAX) if self._link.knows("directories") else ()
+        await self._ask(
+            {at: RemoteCall("restore_directories", (items[at : at + ENTRIES_MAX],)) for at in starts}
+        )
 
     async def _restore_drafts(self, *, has_all_locks: bool) -> None:
         """Gives the member the drafts that it lacks, except those that may be stored already."""

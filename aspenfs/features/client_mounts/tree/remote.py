@@ -59,6 +59,7 @@ class RemoteExport:
         is_strict = filesystem.coherence.mode == STRICT
         self.cache = ReadCache(export, lambda: clock.monotonic_ns() / 10**9, is_strict=is_strict)
         self.files = RemoteFiles(link, filesystem.inodes.table, self.cache.content_changed)
+        self._directories: dict[tuple[str, str], bool | None] = filesystem.inodes.table("client.directories")
         self._secrets_revision: int | None = None  # as of the last confirmation
         self.missing: set[str] = set()  # the exported or mounted paths that lead to no directory
         self.moved: Callable[[], None] = lambda: None  # called when the mounted directory may have left
@@ -174,6 +175,10 @@ class RemoteExport:
         """Handles a notice about inodes."""
         if kind == Notice.CONFIRMED:
             self._confirmed(number, value, *later[:2])
+            return
+        if kind == Notice.DIRECTORY:
+            self._directories.pop(value, None)
+            self._directories.update((value, one) for one in later[:1])
             return
         self.noticed(kind, number, value, *later)
         if kind == Notice.SEALED:
@@ -327,7 +332,9 @@ class RemoteExport:
                         paths.removed(name)
 
     async def recover(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]:
-        return await Recovery(self.files).run(mount_id, former)
+        recovery = Recovery(self.files)
+        await recovery.restore_directories([(*key, value) for key, value in self._directories.items()])
+        return await recovery.run(mount_id, former)
 
     def synced(self, numbers: Collection[int]) -> None:
         self.files.synced(numbers)

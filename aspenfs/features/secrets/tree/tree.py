@@ -129,7 +129,11 @@ class SecretsTree(Tree):
         self.inotify = SecretChanges(self)
 
     def for_client(
-        self, client: CallerCredentials, owner: ExportOwner | None = None, has_environment: bool = False
+        self,
+        client: CallerCredentials,
+        owner: ExportOwner | None = None,
+        has_environment: bool = False,
+        table: Tables = plain_table,
     ) -> "SecretsTree":
         """Returns a tree for one client mount. It shares no inode and no open file with this one, and has
         only KV engines and the certificates of `owner`, whatever is mounted at an exported path later.
@@ -140,7 +144,7 @@ class SecretsTree(Tree):
         }
         if owner is not None:
             makes["", "pki"] = partial(ClientPkiView, owner)
-        return SecretsTree(self.core, makes, self._usage, client=client, new_event=self._writers.new_event)
+        return SecretsTree(self.core, makes, self._usage, table, client, new_event=self._writers.new_event)
 
     def limit_to_fields(self, paths: Iterable[str]) -> None:
         """Hides the secrets at and below these paths NAME.d, which may show only the fields of NAME."""
