@@ -1,6 +1,6 @@
 """Runs the mount's main tests on Debian's own kernel, which is Linux 6.1 in Debian 12.
 
-    tools/stress kernel                       the mount's main tests
+    tools/stress kernel                       the mount's main tests, and some again with confined daemons
     tools/stress kernel PYTEST-ARGUMENTS      these files or folders; with options alone, the main tests
     tools/stress kernel --run COMMAND         one shell command
     tools/stress kernel --shell               a root shell
@@ -23,6 +23,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from tests.support.mount.forking import confinement
 from tools.harness.dispatch import CLEANUP, ROOT
 
 PASSES_ON = True
@@ -40,6 +41,11 @@ TESTS = [  # few, because a mount takes five seconds there
     "tests/mount/takeover/test_object_store.py",
     "tests/mount/takeover/test_secrets.py",
 ]
+CONFINED_TESTS = [  # they run once in each of `confinement.MODES`
+    "tests/mount/kv/test_whole_values.py",
+    "tests/mount/coherence/test_coherence.py",
+    "tests/mount/coherence/test_paths.py",
+]
 PACKAGES = [  # as in tools/setup/lib.sh
     "user-mode-linux command -v linux.uml",
     "kmod test -x /sbin/modprobe",
@@ -49,6 +55,7 @@ PACKAGES = [  # as in tools/setup/lib.sh
 DISK_BYTES = 32 << 30  # a sparse file
 GRACE_S = 30  # after the deadline: for pytest's report, and as long again for the kernel to end
 NICENESS = -15
+NO_TEST_CHOSEN = 5  # pytest's exit code
 TIMED_OUT, KERNEL_FAILED = 124, 125  # as in timeout(1)
 
 # The kernel's first process. The root becomes an overlay, so that programs can write wherever they usually
@@ -102,7 +109,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     instead = parser.add_mutually_exclusive_group()
     instead.add_argument("--run", metavar="COMMAND", help="run this with bash, in place of pytest")
     instead.add_argument("--shell", action="store_true", help="a root shell, without a deadline")
-    parser.add_argument("--deadline", type=int, default=1800, metavar="SECONDS", help="interrupt it then")
+    parser.add_argument("--deadline", type=int, default=5400, metavar="SECONDS", help="interrupt it then")
     parser.add_argument("--memory", type=int, default=4096, metavar="MIB", help="the kernel's memory")
 
 
@@ -138,13 +145,25 @@ def command_of(arguments: argparse.Namespace) -> str:
     """Returns the shell command that the first process runs."""
     if arguments.shell:
         return "setsid --ctty --wait bash --norc <>/dev/tty1 >&0 2>&0"
-    if arguments.run is not None:
-        words = ["bash", "-c", arguments.run]
-    else:
-        main_tests = f"testpaths={' '.join(TESTS)}"  # pytest expands them if it is given no path
-        words = [sys.executable, "-m", "pytest", "-p", "no:anyio", "-o", main_tests, *arguments.rest]
+    words = ["bash", "-c", pytest_script(arguments.rest) if arguments.run is None else arguments.run]
     limit = f"timeout --signal=INT --kill-after={GRACE_S} {arguments.deadline}"
     return f"{limit} {shlex.join(words)} </dev/null 2>&1"
+
+
+def pytest_script(options: list[str]) -> str:
+    """Returns a script that makes all runs of pytest, and exits as the last one that has failed."""
+
+    def pytest(tests: list[str]) -> str:
+        paths = f"testpaths={' '.join(tests)}"  # pytest expands them if it is given no path
+        return shlex.join([sys.executable, "-m", "pytest", "-p", "no:anyio", "-o", paths, *options])
+
+    lines = [f"{pytest(TESTS)}; code=$?"]
+    if not any((ROOT / word.partition("::")[0]).exists() for word in options):
+        for mode in confinement.MODES:
+            setting = f"{confinement.VARIABLE}={mode}"
+            lines.append(f"echo; echo {setting}; {setting} {pytest(CONFINED_TESTS)}")
+            lines.append(f"last=$?; case $last in 0 | {NO_TEST_CHOSEN}) ;; *) code=$last ;; esac")
+    return "\n".join(["trap exit INT", *lines, "exit $code"])
 
 
 def prepare(base: Path, command: str) -> None:

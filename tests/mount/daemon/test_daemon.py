@@ -163,7 +163,7 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
     unmounted.start(f"acl,metrics={address},noexec")
     helper = unmounted.base / "umount.fuse.aspen"
     helper.symlink_to(BIN / "mount.aspen")
-    keeper = int((unmounted.state / "keeper.pid").read_text())
+    keeper = read_pid(unmounted.state / "keeper.pid")
     os.kill(keeper, signal.SIGSTOP)
     with subprocess.Popen([helper, unmounted.mountpoint, "-t", "fuse.aspen"]) as unmounting:
         try:
@@ -209,7 +209,7 @@ def test_second_daemon_on_a_state_directory_is_refused_with_the_pid_of_the_first
     assert done.returncode == MOUNT_FAILED
     assert f"in use by the daemon with pid {own_mount.pid}" in done.stderr
     assert not unmounted.is_mounted()
-    assert int((own_mount.state / "daemon.pid").read_text()) == own_mount.pid
+    assert read_pid(own_mount.state / "daemon.pid") == own_mount.pid
     (own_mount.mountpoint / "files" / "f").write_bytes(b"undisturbed")
 
 
@@ -232,7 +232,7 @@ def test_stale_mount_of_a_killed_daemon_is_removed_at_the_next_start(own_mount: 
         os.listdir(own_mount.mountpoint)
     options = f"state_dir={own_mount.state}"
     done = mount_aspen(own_mount, "demo", str(own_mount.mountpoint), "-o", options)
-    own_mount.pid = int((own_mount.state / "daemon.pid").read_text())
+    own_mount.pid = read_pid(own_mount.state / "daemon.pid")
     assert done.returncode == 0, done.stderr
     assert "removed the mount that a killed daemon had left" in done.stderr
     assert f"what was mounted inside went with it, mount it again: {inside}\n" in done.stderr

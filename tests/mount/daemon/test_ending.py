@@ -11,7 +11,7 @@ from aspenfs.daemon.state_lock import StateLock
 from aspenfs.host.paths import StateDirectory
 from tests.mount.daemon.broken.sitecustomize import BUG
 from tests.mount.daemon.processes import Service
-from tests.support.mount.mounting import ROOT, Mount, alive
+from tests.support.mount.mounting import ROOT, Mount, alive, read_pid
 from tests.support.mount.networks import without_mounts
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
@@ -48,7 +48,7 @@ def test_mount_right_after_umount_waits_for_the_daemon_that_ends(own_mount: Moun
         assert again.poll() is None
     _, text = again.communicate(timeout=60)
     assert again.returncode == 0, text
-    own_mount.pid = int((own_mount.state / "daemon.pid").read_text())
+    own_mount.pid = read_pid(own_mount.state / "daemon.pid")
     assert own_mount.is_mounted()
 
 

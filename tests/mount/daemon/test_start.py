@@ -13,6 +13,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 import pytest
 
 from aspenfs.client.connection import ControlClient
+from tests.support.mount.forking.confinement import outer_pid
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.sizes import cases, long_only
@@ -84,7 +85,7 @@ def test_a_takeover_and_a_boot_work_on_a_disk_that_another_program_fills(tmp_pat
             use_up(tmp_path, what)
             with suppress(FileNotFoundError):  # there may be no room for daemon.pid
                 start()
-            node.pid = status(node)["pid"]
+            node.pid = outer_pid(status(node)["pid"])
             assert note.read_text() == "kept"
         note.unlink()
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import read_pid
 from tests.support.mount.networks import Network, usable_network
 from tests.support.mount.sessions import ANOTHER, sessions, type_in
 from tests.support.waiting import wait_for
@@ -36,7 +37,7 @@ def test_the_page_is_true_on_a_cluster_of_three(network: Network) -> None:
             token = re.findall(r"root token: (\S+)", shares)[0]
             assert same_by_hvac(cluster[1], token) == {"user": "app", "password": "hunter2"}
             type_in(another, last)
-            another.pid = int((another.state / "daemon.pid").read_text())
+            another.pid = read_pid(another.state / "daemon.pid")
             assert wait_for(lambda: another.aspen("secrets", "status", check=False) == b"open\n", 20)
             assert "s3cret" in another.sh(
                 "setpriv --reuid=33 --regid=33 --clear-groups cat secrets/secret/web/session"

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from tests.support.mount.mounting import read_pid
 from tests.support.mount.needles import Needles
 
 NAME = "canary-cage"  # in the ledger and in the state: it shows that the search looks at the right places
@@ -76,7 +77,7 @@ def errno_of(call, *arguments):
 
 def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_the_keeper(own_mount):
     mount, secrets = own_mount, own_mount.mountpoint / "secrets"
-    keeper = int((mount.state / "keeper.pid").read_text())
+    keeper = read_pid(mount.state / "keeper.pid")
     (share,) = json.loads(mount.aspen("secrets", "init", "--shares=1", "--threshold=1", "--json"))["keys"]
     value, secret, bound = os.urandom(16).hex().encode(), secrets / "secret" / NAME, mount.base / "bound"
     needles, key = Needles(), root_key(mount, share)

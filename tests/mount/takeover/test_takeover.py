@@ -178,7 +178,7 @@ def test_no_call_of_busy_programs_fails_at_a_restart(kept: Mount, here: Path) ->
         finally:
             stop.set()
     assert answer["pid"] != kept.pid
-    kept.pid = answer["pid"]
+    kept.pid = read_pid(kept.state / "daemon.pid")
     for name, count in zip("abc", counts, strict=True):
         assert (here / f"{name}.log").read_text().split() == [*map(str, range(count.result()))]
     assert "log_level=debug" in (kept.state / "mount.json").read_text()

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from tests.support.faults.load import Job, look
 from tests.support.faults.load_model import Model, Operation, Seen
 from tests.support.mount.forking import forked
-from tests.support.mount.mounting import BIN, ROOT, Mount, alive
+from tests.support.mount.mounting import BIN, ROOT, Mount, alive, read_pid
 from tests.support.waiting import pause, wait_for
 
 WORKERS: Final = 4
@@ -172,7 +172,7 @@ class Torture:
 
         assert wait_for(has_begun, WAIT_S)
         pause(self.rng.random() * 0.2)  # no wait for anything: the moment of the kill is the lot drawn
-        self.mount.pid = int((self.mount.state / "daemon.pid").read_text())
+        self.mount.pid = read_pid(self.mount.state / "daemon.pid")
         if not alive(self.mount.pid):
             told = starting.communicate(timeout=WAIT_S)[1].decode()
             log = self.mount.new_log()[-3000:]

@@ -26,7 +26,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from tests.support.mount.forking import forked
-from tests.support.mount.mounting import BIN, Mount, alive, kill_with_keeper, send
+from tests.support.mount.mounting import BIN, Mount, alive, kill_with_keeper, read_pid, send
 from tests.support.mount.networks import Network, usable_network
 from tests.support.waiting import pause, wait_for
 
@@ -191,7 +191,7 @@ class Node(Mount):
         return done.stderr.decode()
 
     def _started(self) -> None:
-        self.pid = int((self.state / "daemon.pid").read_text())
+        self.pid = read_pid(self.state / "daemon.pid")
         self.network.started(self.number, self.pid)
         self.extend()
 
@@ -216,10 +216,10 @@ class Node(Mount):
 
     def _unexpected(self) -> int:
         """The daemon of a start that should have been refused, if there is one; else 0."""
+        pid = read_pid(self.state / "daemon.pid")
         try:
-            pid = int((self.state / "daemon.pid").read_text())
             opened = {os.path.realpath(link) for link in Path(f"/proc/{pid}/fd").iterdir()}
-        except (OSError, ValueError):
+        except OSError:
             return 0
         return pid if os.path.realpath(self.state / "lock") in opened else 0
 

@@ -19,6 +19,7 @@ from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory, users_socket
 from tests.support.mount.forking import forked
+from tests.support.mount.forking.confinement import outer_pid
 from tests.support.waiting import wait_for
 
 DYING_S = 5.0  # for a killed daemon to end by itself
@@ -67,7 +68,7 @@ class Mount:
         )
         if done.returncode:
             raise RuntimeError(f"mount.aspen: exit {done.returncode}: {done.stdout}{done.stderr}")
-        self.pid = int((self.state / "daemon.pid").read_text())
+        self.pid = read_pid(self.state / "daemon.pid")
         self.extend()
         assert self.is_mounted()
         return self
@@ -124,7 +125,7 @@ class Mount:
         self.await_successor()
 
     def await_successor(self) -> None:
-        assert wait_for(lambda: read_pid(self.state / "daemon.pid") != self.pid, 60), self.new_log()
+        assert wait_for(lambda: read_pid(self.state / "daemon.pid") not in (0, self.pid), 60), self.new_log()
         kept = KeptMount.find(StateDirectory(self.state))
         assert kept is not None, self.new_log()
         assert kept.wait(), self.new_log()
@@ -206,9 +207,9 @@ class Mount:
 
 
 def read_pid(path: Path) -> int:
-    """The number in a pid file; 0 if there is none."""
+    """The process in a pid file; 0 if there is none."""
     with suppress(OSError, ValueError):
-        return int(path.read_text())
+        return outer_pid(int(path.read_text()))
     return 0
 
 

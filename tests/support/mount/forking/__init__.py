@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs.cli.mount import MALLOC_ENVIRONMENT
+from tests.support.mount.forking.confinement import confined
 
 UNFORKED: Final = "ASPEN_TEST_UNFORKED"
 SEGMENT_BYTES: Final = "ASPEN_TEST_SEGMENT_BYTES"  # sets the size of a forked daemon's log segments
@@ -43,7 +44,7 @@ def serving(source: Path = _HERE.parents[3]) -> Iterator[None]:
     ):
         listener.bind(f"{directory}/socket")
         listener.listen()
-        command = [sys.executable, "-P", str(_HERE / "server.py")]
+        command = [*confined(), sys.executable, "-P", str(_HERE / "server.py")]
         environment = {**MALLOC_ENVIRONMENT, **os.environ, "PYTHONPATH": str(source)}
         with subprocess.Popen(command, stdin=listener, stdout=subprocess.PIPE, env=environment, cwd="/"):
             _sockets[str(source)] = listener.getsockname()
@@ -55,11 +56,12 @@ def serving(source: Path = _HERE.parents[3]) -> Iterator[None]:
 
 
 def forked(command: Sequence[str], environment: Mapping[str, str]) -> Sequence[str]:
-    """Returns a command that does the same through the server, or `command` if there is none."""
+    """Returns a command that does the same through the server, if there is one, and in its confinement."""
     server = _sockets.get(environment.get("PYTHONPATH", ""))
-    if server and not environment.get(UNFORKED):
-        for start, module in _PROGRAMS.items():
-            if tuple(command[: len(start)]) == start:
+    for start, module in _PROGRAMS.items():
+        if tuple(command[: len(start)]) == start:
+            if server and not environment.get(UNFORKED):
                 client = [sys.executable, "-I", "-S", str(_HERE / "client.py"), server]
-                return [*client, module, *command[len(start) :]]
+                command = [*client, module, *command[len(start) :]]
+            return [*confined(), *command]
     return command
