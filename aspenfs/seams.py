@@ -128,3 +128,10 @@ class Succession(Protocol):
         """Returns what the previous daemon has left, for the caller to close. Call it before the mount is
         ready. If this daemon fails to start, the next one gets the same.
         """
+
+
+class LateWrites(Protocol):
+    """The values that the mount stores after their close(2) has returned, which no command may overtake."""
+
+    def may_be_late(self) -> bool: ...
+    async def wait_for_closed(self) -> None: ...

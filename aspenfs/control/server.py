@@ -45,6 +45,7 @@ from aspenfs.limits import (
     CONTROL_SPARE_CONNECTIONS,
     CONTROL_SPARE_SECONDS_MAX,
 )
+from aspenfs.seams import LateWrites
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +72,10 @@ class ControlServer:
         *commands: Mapping[str, Command],
         release: str = "",
         has_leader: Callable[[], bool] = lambda: True,
+        late_writes: LateWrites | None = None,
     ) -> None:
+        self._late_writes = late_writes
+
         async def answer_status(call: Call) -> Mapping[str, Any]:
             return status()
 
@@ -216,7 +220,9 @@ class ControlServer:
         if share is not None:
             commands, budget, feeds = self._users_commands, self._users_budget, self._users_feeds
             frames.claim()  # the greeting stays in memory
-        connection = _Connection(stream, frames, commands, hello, peer, budget, place, share, self._drain)
+        connection = _Connection(
+            stream, frames, commands, hello, peer, budget, place, share, self._drain, self._late_writes
+        )
         try:
             await connection.run(feeds, self._notices)
         finally:
@@ -407,8 +413,9 @@ class _Connection:
         place: _Slot | None,
         share: ConnectionShare | None,
         drain: _Drain,
+        late_writes: LateWrites | None,
     ) -> None:
-        self._share, self._drain = share, drain
+        self._share, self._drain, self._late_writes = share, drain, late_writes
         self._requests_max = CONTROL_REQUESTS_MAX if share is None else shares.REQUESTS_MAX
         self.client, self.peer, self._features = hello.client, peer, hello.features
         self._budget, self._place = budget, place
@@ -508,11 +515,16 @@ class _Connection:
         if self._share is not None:
             self._accepted = trio.Event()
             nursery.start_soon(self._run_counted, self._share, self._frames.claim(), request, command)
-        elif not (command and command.fast_path and self._fast_paths.start(request, command.fast_path)):
+        elif self._must_wait(request) or not (
+            command and command.fast_path and self._fast_paths.start(request, command.fast_path)
+        ):
             self._accepted = trio.Event()
             nursery.start_soon(self._run, request, command, self._accepted.set)
         elif not command.fast_path_keeps_order:
             self._accepted = self._fast_paths.written(request.id)
+
+    def _must_wait(self, request: protocol.ControlRequest) -> bool:
+        return bool(self._late_writes and self._late_writes.may_be_late()) and request.method != "status"
 
     def _new_request(self, message: protocol.Message) -> protocol.ControlRequest:
         request = protocol.read_request(message)
@@ -547,6 +559,8 @@ class _Connection:
         with trio.CancelScope() as scope:
             self._running[request.id] = scope
             try:
+                if self._late_writes is not None and self._must_wait(request):
+                    await self._late_writes.wait_for_closed()
                 if self._budget.is_short and command is not None and not command.small:
                     await self.outbox.wait_to_produce()
                 if command is None or not command.ordered:

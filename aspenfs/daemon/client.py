@@ -129,7 +129,12 @@ class Client:
             if options.subtree != "/":
                 await filesystem.inodes.use_subtree(os.fsencode(options.subtree))
                 nursery.start_soon(follow_subtree, remote, options.subtree)
-            control = ControlServer(self._status, {"sync": Command(self._sync)}, release=installed.release())
+            control = ControlServer(
+                self._status,
+                {"sync": Command(self._sync)},
+                release=installed.release(),
+                late_writes=filesystem.values,
+            )
             await nursery.start(control.serve, str(self._directory.control_socket))
             nursery.start_soon(self._outage.run)
             nursery.start_soon(repeat, TICK_S, self._tick)

@@ -268,7 +268,9 @@ class Node:
             ),
             filesystem,
         )
-        self.front = HttpServer(trees.routes, wants_certificates=trees.wants_certificates)
+        self.front = HttpServer(
+            trees.routes, wants_certificates=trees.wants_certificates, late_writes=filesystem.values
+        )
 
         cluster.health_checks.add(
             self.losses.problems, self.chunks_control.problems, cluster.acl_problems, trees.problems
@@ -506,6 +508,7 @@ class Node:
             *self.trees.control({method: ControlCommand(handler) for method, handler in handlers.items()}),
             release=installed.release(),
             has_leader=lambda: bool(store.consensus.replica.raft.leader),
+            late_writes=self.filesystem.values,
         )
 
     async def _decide_acl(self, *, is_new: bool) -> None:

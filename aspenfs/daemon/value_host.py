@@ -1,5 +1,6 @@
 """Gives the whole values of a mount what they need from its daemon, which is a member's or a client's."""
 
+import select
 from collections.abc import Callable
 from functools import cache, partial
 from typing import TYPE_CHECKING, Final
@@ -75,8 +76,25 @@ def value_host(
     maps_direct_io = handshake.kernel_release() >= handshake.DIRECT_IO_MMAP_SINCE
     try_barrier = None if store is None else store.try_barrier
     return ValueHost(
-        tasks, clock, check, is_paused, device, sees_locks, maps_direct_io, try_barrier, DaemonCallers()
+        tasks,
+        clock,
+        check,
+        is_paused,
+        device,
+        sees_locks,
+        maps_direct_io,
+        try_barrier,
+        DaemonCallers(),
+        _has_requests,
     )
+
+
+def _has_requests() -> bool:
+    if tap.device() < 0:
+        return False
+    device = select.poll()
+    device.register(tap.device(), select.POLLIN)
+    return any(events == select.POLLIN for _, events in device.poll(0))
 
 
 async def _check_store(store: "NodeStore") -> None:

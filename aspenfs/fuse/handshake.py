@@ -7,13 +7,17 @@ tap sets and clears bits in it. A capability that this kernel does not offer is 
 import os
 import re
 import struct
+import sys
 from typing import Final
 
 from aspenfs.fuse import tap
 
 # linux/fuse.h: struct fuse_init_in; places of the two words of flags in struct fuse_init_out.
 _INIT_IN: Final = struct.Struct("=IIIII")
-_FLAGS_AT, _FLAGS2_AT = 12, 32
+_FLAGS_AT, _BACKGROUND_AT, _FLAGS2_AT = 12, 16, 32
+# RELEASE is a background request, like read-ahead. By default the kernel holds the 13th back, and a program's
+# next request would then overtake the RELEASE that stores its value. The threshold of congestion stays.
+_BACKGROUND: Final = int.from_bytes(struct.pack("=HH", 128, 9), sys.byteorder)
 _WORD: Final = 0xFFFF_FFFF
 _INIT_EXT: Final = 1 << 30  # the second word counts
 
@@ -48,6 +52,7 @@ class Handshake:
         agreed = self.wanted & offered
         extended = _INIT_EXT if agreed > _WORD else 0
         tap.patch(header.unique, _FLAGS_AT, agreed & _WORD | extended, self.unwanted & _WORD)
+        tap.patch(header.unique, _BACKGROUND_AT, _BACKGROUND, _WORD)
         if agreed > _WORD:
             tap.patch(header.unique, _FLAGS2_AT, agreed >> 32)
         return False

@@ -407,6 +407,8 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def flush(self, fh: int) -> None:
         file, header, owner = self.fs.file(fh), tap.header(), tap.arguments(FLUSH_IN)[3]
+        if self.fs.values.storing_late and self.fs.may_have_locks(header.inode):
+            await self.fs.values.wait_for_late()
         if isinstance(file, ValueHandle):
             try:
                 await file.close(header.pid, owner)
@@ -443,6 +445,7 @@ class Operations(pyfuse3.Operations):
             raise errors.NotImplementedHere("opendir")
         request = tap.unique()
         tree, ino = self.fs.inodes.locate(inode)
+        await self.fs.values.wait_for_late()
         same = await tree.compare_listing(ino)
         fh = await self.fs.directories.opendir(inode, ctx)
         if coherence.may_cache_listings():

@@ -1,7 +1,7 @@
 """Answers the daemon's questions about the processes that call it. No other module reads their /proc entries.
 
 An answer is yes, no or None, which means unknown. A caller in an outer PID namespace has the thread id 0, and
-nothing is known of it. docs/dev/design/mount.md lists each question with what happens if it has no answer.
+nothing is known of it. docs/dev/design/values.md lists each question with what happens if it has no answer.
 
 Some files of /proc wait for their process, which may itself be waiting for the daemon: `stat`, `syscall` and
 `fd/` during execve(2), `cmdline` during a page fault, and the `fdinfo` of epoll during poll(2). So `Callers`

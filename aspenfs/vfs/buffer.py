@@ -110,7 +110,10 @@ class BufferedFile(OpenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        self.buffer.write(len(self.buffer) if self.appends else offset, data)
+        if self.appends:
+            self.buffer.append(data)
+        else:
+            self.buffer.write(offset, data)
         self._is_changed = True
         return len(data)
 

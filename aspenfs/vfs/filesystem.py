@@ -146,6 +146,8 @@ class FileSystem:
     async def lookup(
         self, parent: int, name: bytes, caller: Caller | None = None
     ) -> tuple[int, CacheTimeouts, Attr]:
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(parent)
         moves = self.paths.directories.moves
         left = moves.left((parent, name))
@@ -291,6 +293,8 @@ class FileSystem:
         """Runs a change for a system call that takes a path, with the checks and arguments of
         `PathTracker.call`.
         """
+        if self.values.storing_late:
+            operation = partial(self._after_late, operation)
         if self.fronts.are_used and names:
             tree = self.inodes.locate(names[0][0])[0]
             changed = [(self.inodes.locate(parent)[1], name) for parent, name in names]
@@ -302,10 +306,16 @@ class FileSystem:
             caller, retrying, inode=inode, access=os.W_OK, names=names, moves=moves, removes=removes
         )
 
+    async def _after_late(self, operation: Callable[[], Awaitable[Result]]) -> Result:
+        await self.values.wait_for_late()
+        return await operation()
+
     async def getattr(
         self, inode: int, caller: Caller | None = None, fh: int = 0
     ) -> tuple[CacheTimeouts, Attr]:
         """`fh` is given if the kernel itself needs the size of that open file."""
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         if self.inodes.doubtful:
             await self.confirm(inode)
@@ -343,6 +353,8 @@ class FileSystem:
         """Changes attributes and returns the new ones. `by_path` means that the request has no handle `fh`;
         only for a size change does that prove that the system call took a path.
         """
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
         change = partial(tree.setattr, ino, wanted, caller)
@@ -354,7 +366,9 @@ class FileSystem:
                 except errors.NotFound:
                     _, attr = await self.getattr(inode, caller)  # which answers for a removed secret
                 return UNCACHED, attr._replace(size=size)
-            await self.values.before_setattr(inode, wanted, caller.pid)
+            if (at_once := await self.values.before_setattr(inode, wanted, caller)) is None:
+                return self.for_kernel(tree, inode, UNCACHED, await tree.getattr_by(ino, caller))
+            change = partial(tree.setattr, ino, at_once, caller)
         try:
             if by_path and wanted.size is not None:
                 attr = await self._changing(caller, change, inode=inode)
@@ -430,6 +444,8 @@ class FileSystem:
         flags: int,
         caller: Caller | None = None,
     ) -> None:
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(parent)
         new_tree, new_ino = self.inodes.locate(new_parent)
         if tree is not new_tree:
@@ -460,6 +476,8 @@ class FileSystem:
         return tree.has_default_acl(ino)
 
     async def getxattr(self, inode: int, name: bytes) -> bytes:
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         await self.confirm(inode)
         await self.coherence.strict_barrier(tree, ino)
@@ -489,6 +507,8 @@ class FileSystem:
         """Opens a file. Returns the handle, the open file, and whether the kernel may keep its
         cached pages.
         """
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         if tree.has_values and not flags & (os.O_ACCMODE | os.O_TRUNC):
             return await self.values.admit_reader(
@@ -522,7 +542,7 @@ class FileSystem:
                 await self.coherence.invalidate_spared([inode])
             if self.coherence.kernel.is_pending(inode):
                 await self.coherence.wait_invalidated(inode)
-        if flags & os.O_TRUNC or self.values.storing_late:
+        if flags & os.O_TRUNC:
             flags = await self.values.before_open(tree, flags)
         target = await tree.open(ino, flags, caller)
         if tree.is_remote and self.coherence.kernel.is_pending(inode):  # they have come ahead of the reply
@@ -581,6 +601,8 @@ class FileSystem:
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool, int, CacheTimeouts, Attr]:
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(parent)
         flags = await self.values.before_open(tree, flags)
         create = partial(tree.create, ino, name, mode, flags, caller)
@@ -640,6 +662,12 @@ class FileSystem:
             return
         if isinstance(handle.target, ValueHandle):
             await self.values.release(handle.target)
+        if self.values.storing_late and self.may_have_locks(handle.inode):  # they may guard those values
+            await self.values.run_late(partial(self._release, fh, handle))
+        else:
+            await self._release(fh, handle)
+
+    async def _release(self, fh: int, handle: Handle) -> None:
         del self.handles[fh]
         if self._ledger is not None:
             self._ledger.released(fh)
@@ -653,16 +681,20 @@ class FileSystem:
 
     async def lock(self, inode: int, wanted: Lock, *, waits: bool) -> None:
         """Takes a lock through the open file `wanted.handle`; see `Tree.lock`."""
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         if value := self._value(wanted.handle):
             await value.before_lock()
         await retry_refusal(self.coherence, partial(tree.lock, ino, wanted, waits=waits))
         if wanted.handle in self.handles:
-            if value and wanted.is_exclusive:
-                value.locked(0 if wanted.is_flock else wanted.owner)
+            if value:
+                value.locked(wanted)
             self.handles[wanted.handle].target.lock_granted()
 
     async def unlock(self, inode: int, owner: Lock) -> None:
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         if value := self._value(owner.handle):
             await value.before_unlock()
@@ -675,6 +707,8 @@ class FileSystem:
     def lock_now(self, inode: int, wanted: Lock, *, waits: bool) -> bool:
         """Tries to take a lock without suspending; see `Tree.lock_now`."""
         tree, ino = self.inodes.locate(inode)
+        if self.values.storing_late:
+            return False
         if self.coherence.alone:
             return tree.lock_now(ino, wanted, waits=waits)
         # After the writes of another node or a client, a lock has to wait for their invalidations.
@@ -686,7 +720,7 @@ class FileSystem:
 
     def unlock_now(self, inode: int, owner: Lock) -> bool:
         tree, ino = self.inodes.locate(inode)
-        return tree.unlock_now(ino, owner)
+        return not self.values.storing_late and tree.unlock_now(ino, owner)
 
     def may_have_locks(self, inode: int) -> bool:
         """Whether processes on this node may have locks on the file, so that each close(2) must be

@@ -25,6 +25,7 @@ from aspenfs.host import descriptors
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.ports import Ports
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
+from aspenfs.seams import LateWrites
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
@@ -53,8 +54,9 @@ class HttpServer:
         routes: Callable[[], Sequence["BaseRoute"]],
         connections_max: int = HTTP_CONNECTIONS_MAX,
         wants_certificates: Callable[[], Awaitable[bool]] | None = None,
+        late_writes: LateWrites | None = None,
     ) -> None:
-        self._wants_certificates = wants_certificates
+        self._wants_certificates, self._late_writes = wants_certificates, late_writes
         self._routes, self._connections_max = routes, connections_max
         self._addresses: list[ConnectionLimiter] = []
         self._worker: Worker | None = None
@@ -208,7 +210,7 @@ class HttpServer:
             if self._worker is None:
                 # In a thread, because the import would block the event loop.
                 module = await trio.to_thread.run_sync(importlib.import_module, f"{__package__}.worker")
-                self._worker = module.Worker(await trio.to_thread.run_sync(self._routes))
+                self._worker = module.Worker(await trio.to_thread.run_sync(self._routes), self._late_writes)
             return self._worker
 
 

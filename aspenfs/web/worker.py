@@ -19,8 +19,10 @@ import h11
 import trio
 from starlette.responses import JSONResponse
 from starlette.routing import BaseRoute, Router
+from starlette.types import ASGIApp
 
 from aspenfs.limits import HTTP_HEAD_S, HTTP_HEADER_BYTES_MAX, HTTP_IDLE_S, HTTP_LINGER_S, HTTP_PAUSE_S
+from aspenfs.seams import LateWrites
 from aspenfs.web.connection import HttpConnection
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.framing import CONTINUE, ResponseFraming, has_token
@@ -67,8 +69,8 @@ def lasting_request(scope: Scope, holder: str) -> Iterator[None]:
 class Worker:
     """Serves HTTP on accepted connections."""
 
-    def __init__(self, routes: Sequence[BaseRoute]) -> None:
-        self._pace = StepPacer()
+    def __init__(self, routes: Sequence[BaseRoute], late_writes: LateWrites | None = None) -> None:
+        self._pace, self._late_writes = StepPacer(), late_writes
         self._router = Router(routes, redirect_slashes=False, default=_not_found)
 
     async def serve(self, client: HttpConnection, connections: ConnectionLimiter) -> None:
@@ -77,10 +79,15 @@ class Worker:
         """
         await self._pace.run(self._converse(client, connections))
 
+    async def _route(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._late_writes is not None and self._late_writes.may_be_late():
+            await self._late_writes.wait_for_closed()
+        await self._router(scope, receive, send)
+
     async def _converse(self, client: HttpConnection, connections: ConnectionLimiter) -> None:
-        unparsed = await _Exchange(client, connections, b"").run(self._router, is_idle=False)
+        unparsed = await _Exchange(client, connections, b"").run(self._route, is_idle=False)
         while unparsed is not None:
-            unparsed = await _Exchange(client, connections, unparsed).run(self._router, is_idle=True)
+            unparsed = await _Exchange(client, connections, unparsed).run(self._route, is_idle=True)
         await client.close()
 
 
@@ -98,7 +105,7 @@ class _Exchange:
         self._is_mute = False  # a write has failed, or a refusal has replaced the route's response
         self._ended = trio.Event()  # from then on, the route receives "http.disconnect"
 
-    async def run(self, router: Router, *, is_idle: bool) -> bytes | None:
+    async def run(self, router: ASGIApp, *, is_idle: bool) -> bytes | None:
         """Reads the request and answers it. Returns the bytes behind it, or None if the connection must end.
 
         `is_idle`: the connection has had a request, so it may rest for longer before this one.
@@ -127,7 +134,7 @@ class _Exchange:
             self._has_slot = False
             self._connections.end_request()
 
-    async def _answer(self, router: Router, request: h11.Request) -> None:
+    async def _answer(self, router: ASGIApp, request: h11.Request) -> None:
         client, method, version = self._client, request.method.decode().upper(), request.http_version.decode()
         headers = [(name.lower(), value) for name, value in request.headers.raw_items()]
         options = b",".join([value for name, value in headers if name == b"connection"])

@@ -13,6 +13,7 @@ log = logging.getLogger(__name__)
 
 _WARNING_NS: Final = 3600 * 10**9
 NOT_STORED: Final = "a value that was written to this file has not been stored: write it again"
+EMPTY: Final = "it was empty, and its writer may have been killed; only a sync before the close stores that"
 
 
 class Failures:
@@ -32,10 +33,13 @@ class Failures:
         """Shows a failure in the log and the status. Every user can read the status, so it gets no name.
         The text of the error might quote a secret.
         """
-        cause = f"{type(error).__name__}: {os.strerror(error.errno)}"
+        is_empty = str(error) == EMPTY
+        cause = EMPTY if is_empty else f"{type(error).__name__}: {os.strerror(error.errno)}"
         log.warning("a written value may not be stored: %s/%s uid=%d: %s", tree, label, uid, cause)
         self._facts["last"] = self._clock.time_ns(), tree, uid, error.errno
-        self._facts.update({"count": self._facts.get("count", 0) + 1, "is unreported": True})
+        self._facts.update(
+            {"count": self._facts.get("count", 0) + 1, "is unreported": True, "is empty": is_empty}
+        )
 
     def check(self, inode: int) -> None:
         if inode in self.inodes:
@@ -52,9 +56,10 @@ class Failures:
             return []
         time_ns, tree, uid, number = self._facts["last"]
         ago_s = max(0, self._clock.time_ns() - time_ns) // 10**9
+        why = EMPTY if self._facts.get("is empty") else os.strerror(number)
         cause = (
             f"storing a file of {tree}/ for uid {uid} failed after its last write, {ago_s} s ago: "
-            f"{os.strerror(number)} ({self._facts.get('count', 1)} in all)"
+            f"{why} ({self._facts.get('count', 1)} in all)"
         )
         return [
             (cause, "check it and write it again; daemon.log lists each; this warning clears after an hour")

@@ -1,13 +1,14 @@
 """The open files that a tree returns for a whole value. They load and store; the mount decides when."""
 
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
 from aspenfs.vfs.buffer import BufferedFile
-from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
+from aspenfs.vfs.values.draft_buffer import Span
 
-# Among the flags of an open with O_TRUNC: the caller keeps a draft, so the tree neither empties nor creates
-# the key yet. Linux does not use this bit, and a member of release 0.3.0 ignores it.
+# Among the flags of an open with O_TRUNC or O_CREAT: the caller keeps a draft, so the tree neither empties
+# nor creates the key yet. Linux does not use this bit, and a member of release 0.3.0 ignores it.
 O_DRAFT: Final = 1 << 30
 
 
@@ -19,6 +20,25 @@ class Value(NamedTuple):
     content: bytes
     is_edit: bool = False
     origin: int = 0
+
+
+class KeyChange(NamedTuple):
+    """A key's draft, as it is applied to the newest value: that is cut to `kept` bytes unless this is None,
+    gets `spans`, and then `attributes`, which may have a size.
+
+    With `unless_since_ns`, an earlier mtime of the key, the value stays if it has been replaced since. `user`
+    is from `KeyFile.check_attributes`.
+    """
+
+    kept: int | None
+    spans: tuple[Span, ...]
+    attributes: SetAttr = SetAttr()
+    unless_since_ns: int | None = None
+    user: Any = None
+
+    @property
+    def is_replacement(self) -> bool:
+        return self.kept == 0
 
 
 class Draft(Protocol):
@@ -68,7 +88,17 @@ class KeyFile(ValueFile):
         """Stores a whole value as one revision. With `unless_since_ns`, an earlier mtime of the key, it does
         nothing if the key has been replaced since.
         """
+        await self.store(KeyChange(0, ((0, content),), unless_since_ns=unless_since_ns))
+
+    async def store(self, change: KeyChange) -> None:
+        """Stores a draft as one revision."""
         raise NotImplementedError
+
+    async def check_attributes(self, wanted: SetAttr, caller: Caller) -> tuple[SetAttr, Any] | None:
+        """Raises the error of a setattr that is to be stored with a draft. Returns the allowed change and the
+        `user` for `KeyChange`, or None if `store` cannot set attributes.
+        """
+        return None
 
 
 class DraftFile(BufferedFile, ValueFile):

@@ -5,6 +5,7 @@ from functools import cached_property
 from typing import Any
 
 from aspenfs import errors
+from aspenfs.vfs.lock_table import END_MAX, Lock
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.files import KeyFile, Value, ValueFile
 from aspenfs.vfs.values.kernel_view import CLAIM_NS, KernelView
@@ -16,11 +17,12 @@ class ValueHandle(OpenFile):
     """Stands between the kernel and a tree's open file, `target`. `thread` and `uid` are its opener's.
 
     `reader` is None if it cannot read, or reads a copy of its own. `lock_owner` is None until it takes an
-    exclusive lock, and then the process whose close(2) ends that, or 0.
+    exclusive lock, and then the process whose close(2) ends that, or 0. It `locks_file` while that
+    covers the whole file.
     """
 
     direct_io, keep_cache = True, False
-    writes = is_written = is_reused = False
+    writes = is_written = is_reused = locks_file = False
     claim_ends_ns = 0
     reader: Reader | None = None
     needs_quiet = False  # no invalidation may come during its claim (`KernelView.show`)
@@ -49,6 +51,11 @@ class ValueHandle(OpenFile):
     @property
     def draft_size(self) -> int | None:
         return None
+
+    @property
+    def is_editing(self) -> bool:
+        """Whether its draft has begun with the stored value of a key."""
+        return False
 
     @property
     def size(self) -> int | None:
@@ -85,7 +92,7 @@ class ValueHandle(OpenFile):
         """Writes its state into the ledger. `in_full` is for a handover, and includes a large value."""
         reader = self.reader and self.reader.describe(is_key=self.is_key, in_full=in_full)
         state = self.flags, self.thread, self.uid, self.lock_owner, reader, self._describe_writer()
-        self.shared.records[self.handle] = *state, self.has_jumped
+        self.shared.records[self.handle] = *state, self.has_jumped, self.locks_file
 
     def _describe_writer(self) -> Any:
         return None
@@ -154,6 +161,8 @@ class ValueHandle(OpenFile):
             await view.wait_for(lambda other: other.is_written)
             reader = self.begin_reading(await self.target.load())
         else:
+            if self.has_jumped:  # a database may write through another descriptor
+                await view.wait_for(lambda other: other.is_editing)
             await self.follow()
         return reader
 
@@ -219,10 +228,12 @@ class ValueHandle(OpenFile):
         if not self.is_written:
             self.end_claim()
 
-    def locked(self, owner: int) -> None:
-        """Records an exclusive lock; see `lock_owner`."""
-        self.lock_owner = owner
-        self.record()
+    def locked(self, lock: Lock) -> None:
+        self.locks_file = lock.is_exclusive and (lock.start, lock.end) == (0, END_MAX)
+        if lock.is_exclusive:
+            self.lock_owner = 0 if lock.is_flock else lock.owner
+        if self.lock_owner is not None:
+            self.record()
 
     def lock_granted(self) -> None:
         self.target.lock_granted()
@@ -238,6 +249,9 @@ class ValueHandle(OpenFile):
         """Waits until what may have been written under its lock is stored."""
         if self.lock_owner is not None:
             await self._wait_for_writers()
+        if self.locks_file:
+            self.locks_file = False
+            self.record()
 
     # --- storing and ending ---
 
@@ -245,10 +259,10 @@ class ValueHandle(OpenFile):
         """Stores its draft, for a call that cannot report the error. The writer and the status get that."""
 
     async def wait_stored(self) -> None:
-        """Waits until what it has written to a key is stored, by its close or its timer."""
+        """Waits until its draft is stored, by its close or its timer."""
 
-    async def _wait_for_writers(self) -> None:
-        for handle in [one for one in self.view.handles if one.is_written]:
+    async def _wait_for_writers(self, *, also_empty: bool = False) -> None:
+        for handle in [one for one in self.view.handles if one.is_written or also_empty]:
             await handle.wait_stored()
 
     async def close(self, thread: int, owner: int) -> None:
@@ -262,7 +276,7 @@ class ValueHandle(OpenFile):
 
     async def sync(self, data_only: bool) -> None:
         failures = self.shared.failures
-        await self._wait_for_writers()
+        await self._wait_for_writers(also_empty=not self.writes)
         await self.target.sync(data_only)
         try:
             failures.check(self.view.inode)

@@ -19,6 +19,7 @@ class ValueHost(NamedTuple):
     maps_direct_io: bool  # a file with direct I/O can have a shared mapping
     try_barrier: Callable[[Collection[int] | None], bool] | None = None  # passes one if that needs no waiting
     callers: Callers = CALLERS
+    has_requests: Callable[[], bool] = lambda: False  # whether the kernel has queued one that is not read yet
 
 
 def host_without_loop(now_ns: int) -> ValueHost:

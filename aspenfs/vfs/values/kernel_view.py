@@ -46,10 +46,10 @@ class KernelView(Generic[H]):
     """The open files of one inode, oldest first, and the calls that wait for their claims.
 
     The kernel's size is at least `raised_to`. `access` is the mode and owner that it has last been allowed to
-    keep.
+    keep. `stored_count` counts the drafts that its files have stored.
     """
 
-    raised_to = 0
+    raised_to = stored_count = 0
     access: tuple[int, int, int] | None = None
     has_old_pages = _is_deferring = _is_showing = False
     _signal: Signal | None = None
@@ -232,13 +232,13 @@ class KernelView(Generic[H]):
         """Waits before the attributes are dropped; see `show`."""
         await self.wait_for(_needs_quiet)
 
-    def draft_ended(self) -> None:
+    def draft_ended(self, *, changes_permissions: bool = False) -> None:
         """Drops what the kernel and the clients have cached of the inode."""
         inodes = self._shared.inodes
         tree, ino = inodes.locate(self.inode)
-        if not self._is_deferring:
+        if changes_permissions or not self._is_deferring:
             inodes.coherence.kernel.drop_attributes(self.inode)
-        inodes.fronts.invalidate(tree, Invalidation(ino, True))
+        inodes.fronts.invalidate(tree, Invalidation(ino, True, permissions=changes_permissions))
         self.drop_pages()
 
     def drop_pages(self) -> None:

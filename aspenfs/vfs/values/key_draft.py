@@ -3,35 +3,59 @@
 from typing import Any, Final
 
 from aspenfs.limits import VALUE_BYTES_MAX
-from aspenfs.vfs.buffer import Buffer
-from aspenfs.vfs.values.files import KeyFile
+from aspenfs.vfs.tree import SetAttr
+from aspenfs.vfs.values.draft_buffer import DraftBuffer
+from aspenfs.vfs.values.files import KeyChange, KeyFile
 
 _TOO_LARGE: Final = f"a value has at most {VALUE_BYTES_MAX} bytes"
+_ATTRIBUTES, _FIRST_VALUE = -1, -2  # positions in the ledger
 
 
 class KeyDraft:
     """Implements `Draft`. Between drafts, the writes of its file are edits in place.
 
     `records` is a table of the ledger. By handle and position it has the changes of each draft: an offset and
-    bytes, or a size and None; the kernel's request; and the key's mtime while nothing is written.
+    bytes, or a size and None; the kernel's request; and the key's mtime while nothing is written. Before
+    them come the attributes that were set, and the argument of `begin_edit`.
     """
 
     def __init__(self, file: KeyFile, records: dict[tuple[int, int], Any]) -> None:
         self._file, self._records = file, records
-        self._buffer = Buffer(b"", VALUE_BYTES_MAX, _TOO_LARGE)
-        self._count = self._request = 0
-        self._since_ns: int | None = None
+        self._clear()
+        if (file.handle, 0) in records and (file.handle, _FIRST_VALUE) in records:
+            self.begin_edit(records[file.handle, _FIRST_VALUE])
         while (change := records.get((file.handle, self._count))) is not None:
             self._apply(*change)
+        if self._count and (set_with := records.get((file.handle, _ATTRIBUTES))):
+            self.attributes, self._user = SetAttr(*set_with[0]), set_with[1]
+
+    def _clear(self) -> None:
+        self._buffer = DraftBuffer(b"", VALUE_BYTES_MAX, _TOO_LARGE)
+        self._count = self._request = 0
+        self._since_ns: int | None = None
+        self.attributes, self._user = SetAttr(), None
 
     @property
     def draft_size(self) -> int | None:
         return len(self._buffer) if self._count else None
 
+    @property
+    def is_edit(self) -> bool:
+        """Whether a draft has begun with the stored value."""
+        return (self._file.handle, _FIRST_VALUE) in self._records
+
     def begin(self, mtime_ns: int) -> None:
-        """Begins an empty draft of a key that has this mtime."""
+        """Begins an empty draft of a key that has this mtime. A mode or owner that was set stays."""
+        attributes, user = self.attributes, self._user
         self.discard()
         self._change(0, None, mtime_ns)
+        if attributes.changes_permissions:
+            self.set_attributes(SetAttr(*attributes[:3]), user)
+
+    def begin_edit(self, value: bytes | int) -> None:
+        """Makes the next change begin a draft with the stored value, or its size if the file cannot read."""
+        self._buffer = DraftBuffer(bytes(value), VALUE_BYTES_MAX, _TOO_LARGE)
+        self._records[self._file.handle, _FIRST_VALUE] = value
 
     async def read(self, offset: int, size: int) -> bytes:
         return self._buffer.read(offset, size)
@@ -43,22 +67,40 @@ class KeyDraft:
     async def truncate(self, size: int) -> None:
         self._change(size, None)
 
+    def set_attributes(self, wanted: SetAttr, user: Any) -> None:
+        """Adds a change that `KeyFile.check_attributes` has allowed."""
+        fields = (old if new is None else new for old, new in zip(self.attributes, wanted, strict=True))
+        self.attributes, self._user = SetAttr(*fields), user
+        self._records[self._file.handle, _ATTRIBUTES] = tuple(self.attributes), user
+
     async def commit(self) -> None:
         if self._count:
+            buffer, attributes = self._buffer, self.attributes
+            if buffer.is_replacement:
+                change = KeyChange(0, ((0, buffer.whole()),), attributes, self._since_ns, self._user)
+            else:
+                size = None if buffer.kept is None else len(buffer)
+                change = KeyChange(
+                    buffer.kept, buffer.spans(), attributes._replace(size=size), None, self._user
+                )
             self._file.request = self._request  # by which a successor recognises that it is stored
-            await self._file.replace(self._buffer.whole(), self._since_ns)
+            await self._file.store(change)
             self.discard()
 
     def discard(self) -> None:
         for position in range(self._count):  # without the first, a successor ignores the others
             del self._records[self._file.handle, position]
-        self._buffer.resize(0)
-        self._count = 0
+        for position in (_ATTRIBUTES, _FIRST_VALUE):
+            self._records.pop((self._file.handle, position), None)
+        self._clear()
 
     def _change(self, offset: int, data: bytes | None, since_ns: int | None = None) -> None:
         change = offset, data, self._file.request, since_ns
         self._apply(*change)
         self._records[self._file.handle, self._count - 1] = change
+        if self.attributes.mtime_ns is not None:  # as on a disk, the change outdates it
+            self.attributes = self.attributes._replace(mtime_ns=None)
+            self.set_attributes(SetAttr(), self._user)
 
     def _apply(self, offset: int, data: bytes | None, request: int, since_ns: int | None) -> None:
         if data is None:

@@ -3,11 +3,13 @@
 import os
 import stat
 from collections.abc import Awaitable, Callable
+from functools import reduce
 from itertools import chain
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.host.callers import Search
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, request_of
@@ -20,6 +22,7 @@ from aspenfs.vfs.values.shared import Shared
 from aspenfs.vfs.values.writer import WriterHandle
 
 T = TypeVar("T")
+_QUEUE_PAUSES_MAX: Final = 100  # the kernel's queue is in order, and a busy one may never be empty
 
 
 class WholeValues:
@@ -33,18 +36,16 @@ class WholeValues:
         self.inodes, self.host, self._coherence = inodes, host, inodes.coherence
         self.views: dict[int, KernelView[ValueHandle]] = {}
         self.writers: set[WriterHandle] = set()
-        self.storing_late: set[WriterHandle] = set()  # at their RELEASE, for which close(2) does not wait
+        self.storing_late: list[Signal] = []  # the ends of the RELEASEs in `run_late`
         self.shared = shared = Shared(inodes, host)
         self.failures, self._sizes, self._records = shared.failures, shared.sizes, shared.records
 
     # --- opening ---
 
     async def before_open(self, tree: Tree, flags: int) -> int:
-        """Returns the flags for the tree. It waits for the drafts that are stored after their close(2)."""
-        for writer in list(self.storing_late):
-            if self.inodes.locate(writer.view.inode)[0] is tree:
-                await writer.store_quietly()
-        if not (tree.has_keys and flags & os.O_TRUNC and flags & os.O_ACCMODE):
+        """Returns the flags for the tree."""
+        creates = flags & (os.O_ACCMODE | os.O_CREAT | os.O_EXCL | os.O_APPEND) == os.O_WRONLY | os.O_CREAT
+        if not (tree.has_keys and (creates or (flags & os.O_TRUNC and flags & os.O_ACCMODE))):
             return flags
         await self.shared.check_store()
         return flags | O_DRAFT
@@ -157,12 +158,16 @@ class WholeValues:
         handle.may_begin = bool(flags & os.O_EXCL)
         if flags & os.O_TRUNC and not (handle.may_begin and handle.is_key):
             handle.emptied(request, mtime_ns)
+        elif flags & (O_DRAFT | os.O_TRUNC) == O_DRAFT:
+            await handle.begin_creation()
 
     async def release(self, handle: ValueHandle) -> None:
         """Stores what is left. Call it while the ledger has the open file, and before its locks are freed."""
         if isinstance(handle, WriterHandle):
-            self.storing_late.add(handle)
-            await handle.finish()
+            if handle.draft_size is None:
+                await handle.finish()
+            else:
+                await self.run_late(handle.finish)
         if handle.lock_owner is not None:
             await handle.before_unlock()
         self._remove(handle)
@@ -177,7 +182,6 @@ class WholeValues:
         self._records.pop(handle.handle, None)
         if isinstance(handle, WriterHandle):
             self.writers.discard(handle)
-            self.storing_late.discard(handle)
         if handle.uid in self.shared.large:
             self.shared.large[handle.uid].discard(handle)
 
@@ -226,13 +230,17 @@ class WholeValues:
                 sizes += [attr.size] if is_by_path and handle.draft_size is None else []
             if isinstance(handle, WriterHandle) and handle.thread == thread:
                 handle.end_truncation()
+        set_by = [
+            one.attributes for one in own if isinstance(one, WriterHandle) and one.attributes != SetAttr()
+        ]
         # With several files open, a size that is too large gives a short read, and no value that is cut.
         size = max(sizes, default=attr.size)
         if size != view.shown_size(attr.size):
             await view.wait_until_quiet_ends()
         view = self.views.get(inode, view)  # all files may have been closed meanwhile, and others opened
         shown, attr = view.shown_size(attr.size), _with_size(attr, size)
-        if file is None and attr.size != shown and view.has_access_of(attr):
+        if file is None and view.has_access_of(attr) and (attr.size != shown or set_by):
+            attr = reduce(_with_attributes, set_by, attr)
             self._coherence.kernel.drop_attributes(inode)  # so the kernel passes the reply on, and forgets it
         else:
             view.note_kept(attr)
@@ -271,34 +279,80 @@ class WholeValues:
         view = self.views.get(inode)
         return [one for one in view.handles if isinstance(one, WriterHandle)] if view else []
 
-    async def before_setattr(self, inode: int, wanted: SetAttr, thread: int) -> None:
-        """Stores the caller's drafts of a key, since new times or a new mode are meant for the new value."""
-        view, sets_time = self.views[inode], wanted.mtime_ns is not None
+    async def before_setattr(self, inode: int, wanted: SetAttr, caller: Caller) -> SetAttr | None:
+        """Returns the part of a setattr that is to be made at once, if any.
+
+        The rest goes with a key's newest draft, since it is meant for the new value: a wider mode would show
+        the old one. Permissions are taken away at once, so that nobody can open the file in between.
+        """
+        view, (tree, ino) = self.views[inode], self.inodes.locate(inode)
         if wanted.size is not None:
             await view.store_drafts()
             await view.wait_for_readers()
-        for writer in self._writers_of(inode):
-            is_due = writer.is_key and (writer.is_written or (sets_time and writer.draft_size is not None))
-            if is_due and writer.process == self.shared.process_of(thread):
-                await writer.store()
+            return wanted
+        drafts = [one for one in self._writers_of(inode) if one.is_key and one.draft_size is not None]
+        if not drafts:
+            return wanted
+        writer, stored = max(reversed(drafts), key=lambda one: one.is_written), await tree.getattr(ino)
+        has_nothing_to_show = not stored.size and (not writer.is_written or tree.is_provisional(ino))
+        if has_nothing_to_show and wanted.mtime_ns is None and not writer.attributes.changes_permissions:
+            return wanted
+        if not await writer.set_attributes(wanted, caller):
+            return wanted
+        is_narrower = wanted.mode is not None and stored.mode & ~wanted.mode & 0o777
+        return SetAttr(mode=stored.mode & (wanted.mode or 0)) if is_narrower else None
 
     def has_unstored(self, tree: Tree) -> bool:
         """Whether a rename in this tree needs `before_rename`."""
-        written = (writer.view.inode for writer in self.writers if writer.is_written)
+        written = (writer.view.inode for writer in self.writers if writer.is_due)
         inodes = chain(written, self.failures.inodes) if tree.has_values else ()
         return any(self.inodes.locate(inode)[0] is tree for inode in inodes)
 
     async def before_rename(self, inode: int) -> None:
         """Stores the drafts of a file. Raises if one has failed, so that it replaces no good value."""
         for writer in self._writers_of(inode):
-            if writer.is_written:
+            if writer.is_due:
                 await writer.store()
         if self.failures.inodes.get(inode):
             self.failures.check(inode)
 
     async def sync(self) -> None:
-        for writer in list(self.writers):
+        for writer in [one for one in self.writers if one.is_key and one.is_due]:
             await writer.wait_stored()
+
+    # --- drafts that are stored after their close(2) has returned ---
+
+    async def run_late(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Runs the work of a RELEASE, for which close(2) does not wait, in the order of their arrival."""
+        earlier, done = self.storing_late[-1:], self.host.tasks.event()
+        self.storing_late.append(done)
+        try:
+            for one in earlier:
+                await one.wait()
+            await work()
+        finally:
+            self.storing_late.remove(done)
+            done.set()
+
+    async def wait_for_late(self) -> None:
+        """Waits for the RELEASEs that have come, so that a request after a close(2) finds its value."""
+        for done in self.storing_late[-1:]:
+            await done.wait()
+
+    def may_be_late(self) -> bool:
+        """Whether a command, which does not queue behind the kernel's requests, needs `wait_for_closed`."""
+        if self.storing_late:
+            return True
+        return any(one.draft_size is not None for one in self.writers) and self.host.has_requests()
+
+    async def wait_for_closed(self) -> None:
+        """Like `wait_for_late`, also for a RELEASE that the daemon has not read yet."""
+        for _ in range(_QUEUE_PAUSES_MAX):
+            if self.storing_late or not self.may_be_late():
+                await self.wait_for_late()
+                if not self.may_be_late():
+                    return
+            await self.host.tasks.pause()
 
     # --- takeover ---
 
@@ -342,6 +396,7 @@ class WholeValues:
         handle = self._new_handle(inode, target, flags, thread, uid, now_ns)
         handle.direct_io, handle.lock_owner = target.direct_io, lock_owner
         handle.reader, handle.has_jumped = reader and Reader.adopt(reader), any(record[6:7])
+        handle.locks_file = any(record[7:8])
         handle.view.handles.append(handle)
         if isinstance(handle, WriterHandle):
             self.writers.add(handle)
@@ -377,3 +432,8 @@ def _is_reading(handle: ValueHandle) -> bool:
 
 def _with_size(attr: Attr, size: int) -> Attr:
     return attr._replace(size=size, blocks=(size + 511) >> 9)
+
+
+def _with_attributes(attr: Attr, wanted: SetAttr) -> Attr:
+    changed = attr._replace(**{name: one for name, one in wanted._asdict().items() if one is not None})
+    return changed._replace(mode=changed.mode | stat.S_IFREG)

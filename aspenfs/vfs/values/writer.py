@@ -1,21 +1,35 @@
 """A whole value that is open for writing: when its draft begins, and when it is stored or dropped.
 
-1. O_TRUNC and ftruncate(2) to 0 begin a draft, and so does the first write after O_EXCL. Each change of a
-   draft checks the majority, the space, the size and the policies. A refusal drops the draft. A file with
-   O_RDWR that has written in place beyond offset 0 before any draft begins none: SQLite commits by truncating
-   its journal.
-2. The last FLUSH stores it. The kernel does not mark that one, so the mount searches `/proc/PID/fdinfo` of
-   the opener, the closer, the writers and their descendants for another descriptor. If `/proc` has no answer
-   within 1,024 files, the opener's FLUSH after a write counts. RELEASE stores what is left, and the tree's
-   next OPEN waits for that.
+1. O_TRUNC and ftruncate(2) to 0 begin an empty draft, and so does the first write after O_EXCL. Any other
+   change begins one with the stored value, except as the table says. Each change of a draft checks the
+   majority, the space, the size and the policies. A refusal drops the draft.
+2. The last FLUSH stores it. The kernel does not mark that one, so the mount asks whether the opener, the
+   closer, the writers or their descendants have another descriptor (`host/callers.py`). Without an answer no
+   FLUSH stores it. RELEASE stores what is left, and this host's later requests wait for that.
 3. A FLUSH by a process that a signal kills drops the draft, if that is the opener, a writer or a writer's
    parent.
-4. The file's own fsync(2), lock and unlock store it, and so do a rename and a write in place. Another file's
-   fsync(2) or unlock only waits for it, since it may be half written.
-5. A key's timer counts ten steps of 0.1 s. A step in which the writer waits for the daemon does not count, so
-   a failover or a handover stores no part.
+4. The file's own fsync(2), lock and unlock store it, and so does a rename. Another file's fsync(2) or unlock
+   starts its timer and waits, since it may be half written.
+5. The timer stores it after ten steps of 0.1 s. A step in which the writer waits for the daemon does not
+   count, so a failover or a handover stores no part.
 6. A draft without a write yields to a later replacement. Otherwise `exec 9>f; flock 9; echo a >f` would end
    empty.
+
+These are all differences between keys (`is_key`) and other values, such as secrets:
+
+    |                                  | key                             | secret                        |
+    | the draft's `DraftBuffer` is in  | `KeyDraft`, and in the ledger   | the tree's file; a crash      |
+    |                                  |                                 | loses it                      |
+    | changes in place, without one    | appends, O_RDWR without a lock  | none                          |
+    |                                  | of the whole file, and all      |                               |
+    |                                  | after the timer has stored one  |                               |
+    | the first write starts the timer | yes, for logs and pid files     | no                            |
+    | an edit meets a newer value      | it is applied to that           | EAGAIN                        |
+    | new times, mode and owner        | are stored with it              | do not exist                  |
+    | an unknown caller's empty draft  | is stored                       | is dropped, and reported      |
+
+A key with O_RDWR that has written in place beyond offset 0 begins no draft by a truncation either: SQLite
+commits by truncating its journal.
 """
 
 import os
@@ -27,8 +41,8 @@ from typing import Any, Final, cast
 from aspenfs import errors
 from aspenfs.host.callers import Process, Search
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.tree import Caller, request_of
-from aspenfs.vfs.values.failures import NOT_STORED
+from aspenfs.vfs.tree import Attr, Caller, SetAttr, request_of
+from aspenfs.vfs.values.failures import EMPTY, NOT_STORED
 from aspenfs.vfs.values.files import Draft, KeyFile
 from aspenfs.vfs.values.handle import ValueHandle
 from aspenfs.vfs.values.kernel_view import CLAIM_NS, WAIT_NS_MAX
@@ -44,7 +58,8 @@ class WriterHandle(ValueHandle):
     `is_written` means that its draft is more than a truncation, and is to be stored. `may_begin` means that
     the key has just been made or emptied, so that a write at its start begins a draft. `is_reused` means that
     ftruncate(2) has begun the draft. `earlier` are the descriptors of the inode that its opener had before.
-    After an `_error` it stores nothing until it is emptied.
+    After an `_error` it stores nothing until it is emptied. `may_be_closed` means that it is unknown whether
+    a FLUSH was the last.
     """
 
     writes = needs_flush = True
@@ -55,8 +70,11 @@ class WriterHandle(ValueHandle):
     _authors: tuple[int, ...] = ()
     _last_thread = 0
     _killed_closers: tuple[int, ...] = ()
-    _is_killed = _is_unknown = is_busy = False
+    _is_killed = may_be_closed = is_busy = False
     _is_editor = False  # it began with an edit, as for a database's journal, whose truncation is a commit
+    _is_awaited = False  # another call waits for its draft
+    _is_log = False  # the timer has stored its draft
+    _stored_before = 0  # the view's `stored_count` at its truncation
     _error: errors.AspenError | None = None
     _timer: Signal | None = None
     _state_before: Any = None
@@ -74,6 +92,27 @@ class WriterHandle(ValueHandle):
     def size(self) -> int | None:
         size = self._draft.draft_size
         return super().size if size is None else size
+
+    @property
+    def is_editing(self) -> bool:
+        return isinstance(self._draft, KeyDraft) and self._draft.is_edit
+
+    @property
+    def attributes(self) -> SetAttr:
+        """The times, mode and owner that its draft will set."""
+        return self._draft.attributes if isinstance(self._draft, KeyDraft) else SetAttr()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether its draft is more than a truncation."""
+        return self.is_written or (self.attributes != SetAttr() and not self._is_killed)
+
+    @property
+    def _changes_in_place(self) -> bool:
+        """Whether a change that finds no draft begins none."""
+        if not self.is_key or self._is_log or self.appends:
+            return self.is_key
+        return self.reader is not None and not any(one.locks_file for one in self.view.handles)
 
     async def __aenter__(self) -> None:
         """Keeps other calls and the timer from the draft. Leaving the block records the state."""
@@ -95,23 +134,30 @@ class WriterHandle(ValueHandle):
         return self.describe() if self.is_key else super().describe_privately()
 
     def _describe_writer(self) -> Any:
-        flags = self.is_written, self.may_begin, self.is_reused, self._is_killed, self._error is not None
-        return (
-            self.draft_size is not None,
-            self.process,
-            self._authors,
-            tuple(self.earlier),
-            (*flags, self._is_editor),
+        has_failed = self._error is not None
+        # Release 0.4.0 would store an edit without the rest of the value, so for that it has failed.
+        flags = (
+            self.is_written,
+            self.may_begin,
+            self.is_reused,
+            self._is_killed,
+            has_failed or self.is_editing,
         )
+        later = self._is_editor, has_failed, self._is_log, self.may_be_closed
+        return self.draft_size is not None, self.process, self._authors, tuple(self.earlier), (*flags, *later)
 
     def adopt(self, description: Any) -> None:
         self.process, self._authors, self.earlier, flags = description[1:5]
         self.may_begin, self.is_reused, self._is_killed, has_failed = flags[1:5]
         self._is_editor = any(flags[5:6])
+        if flags[6:]:
+            has_failed, self._is_log, self.may_be_closed = flags[6:9]
         if has_failed:
             self._fail(errors.Lost(NOT_STORED))
         elif self.draft_size is not None and (flags[0] or self.draft_size) and not self._is_killed:
             self._mark_written()
+        elif self.attributes != SetAttr():
+            self._start_timer()
 
     # --- reading ---
 
@@ -123,6 +169,8 @@ class WriterHandle(ValueHandle):
         return data
 
     async def read_pages(self, offset: int, size: int) -> bytes:
+        if self.reader is not None:
+            self.reader.uses_pages = True
         if self.draft_size is not None or not self.is_key:
             return await self._draft.read(offset, size)
         data = await super().read_pages(offset, size)
@@ -136,7 +184,8 @@ class WriterHandle(ValueHandle):
         if isinstance(self._draft, KeyDraft):
             self.target.request = request
             self._draft.begin(mtime_ns)
-        self.is_written = self._is_killed = False
+        self.is_written = self._is_killed = self._is_log = False
+        self._stored_before = self.view.stored_count
         self._error, self.claim_ends_ns = None, self.shared.host.clock.monotonic_ns() + CLAIM_NS
         self.view.resized()
 
@@ -153,19 +202,46 @@ class WriterHandle(ValueHandle):
         async with self:
             if size and self._error is not None:
                 raise self._error.with_traceback(None)
-            if (size or self._is_editor) and self.is_key and self.draft_size is None:
-                self.may_begin = False
+            is_first, self.may_begin = self.is_key and self.draft_size is None, False
+            if is_first and (size or self._is_editor) and self._changes_in_place:
                 return False
             async with self._changing_draft(thread, size):
-                tree, ino = self.shared.inodes.locate(self.view.inode)
+                if is_first and size:
+                    await self._begin_edit()
                 self.target.request = request
                 if size or not self.is_key:
                     await self._draft.truncate(size)
-                mtime_ns = (await tree.getattr(ino)).mtime_ns if self.is_key else 0
+                mtime_ns = (await self._stored()).mtime_ns if self.is_key and not size else 0
             if not size:
                 self.is_reused = True
                 self.emptied(request, mtime_ns)
         return True
+
+    async def _stored(self) -> Attr:
+        tree, ino = self.shared.inodes.locate(self.view.inode)
+        return await tree.getattr(ino)
+
+    async def _begin_edit(self) -> None:
+        value = (await self.target.load()).content if self.reader else (await self._stored()).size
+        cast(KeyDraft, self._draft).begin_edit(value)
+
+    async def begin_creation(self) -> None:
+        """Begins a draft that changes nothing yet, for a new key that is created with it."""
+        await self._begin_edit()
+        await self._draft.write(0, b"")
+
+    async def set_attributes(self, wanted: SetAttr, caller: Caller) -> bool:
+        """Adds new times, a mode or an owner to a key's draft. Returns False if they must be set at once."""
+        async with self:
+            if not isinstance(self._draft, KeyDraft) or self.draft_size is None or self._is_killed:
+                return False
+            if (allowed := await cast(KeyFile, self.target).check_attributes(wanted, caller)) is None:
+                if self.is_written:
+                    await self._store()
+                return False
+            self._draft.set_attributes(*allowed)
+            self._start_timer()
+            return True
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
@@ -176,9 +252,16 @@ class WriterHandle(ValueHandle):
             if self._error is not None:
                 raise self._error.with_traceback(None)
             begins, self.may_begin = self.may_begin and not (offset or appends or mapped), False
-            if begins or self.draft_size is not None or not self.is_key:
+            is_edit = self.is_key and self.draft_size is None and not begins
+            if not (is_edit and (mapped or self._changes_in_place)):
                 offset = self.draft_size or 0 if appends and self.is_key else offset
                 async with self._changing_draft(thread, offset + len(data)):
+                    if is_edit:
+                        await self._begin_edit()
+                    elif begins and self.draft_size is None and isinstance(self._draft, KeyDraft):
+                        await self._draft.truncate(0)
+                    if self.reader and self.reader.uses_pages and self.direct_io and not mapped:
+                        self.view.drop_pages()
                     target.request, target.appends = request, appends
                     return await self._draft.write(offset, data)
             self._is_editor |= bool(offset and self.reader and not (self._ended_count or appends))
@@ -234,24 +317,35 @@ class WriterHandle(ValueHandle):
         host = self.shared.host
         self.is_written, self._is_killed = True, False
         self.claim_ends_ns = host.clock.monotonic_ns() + (2 * WAIT_NS_MAX if self.is_key else CLAIM_NS)
-        if self.is_key and self._timer is None:
-            self._timer = host.tasks.event()
+        if self.is_key:
+            self._start_timer()
+
+    def _start_timer(self) -> None:
+        if self._timer is None:
+            self._timer = self.shared.host.tasks.event()
             self.shared.start_timer(self, partial(self._store_later, self._timer))
 
     # --- storing ---
 
     async def _store_later(self, timer: Signal) -> None:
-        """Stores a key that stays open, as a log does. Time that its writer waits for us is left out."""
+        """Stores a draft that stays open. Time that its writer waits for the daemon is left out."""
         host, steps_left = self.shared.host, _TIMER_STEPS
         while timer is self._timer:
             await host.tasks.wait(timer, _TIMER_STEP_S)
-            if timer is self._timer and self.is_written and not (self.is_busy or host.is_paused()):
+            if (
+                timer is self._timer
+                and (self.is_due or self._is_awaited)
+                and not (self.is_busy or host.is_paused())
+            ):
                 steps_left -= 1
                 if steps_left <= 0:
+                    self._is_log = self.is_written
                     await self.store_quietly()
+                    if timer is self._timer:  # there was nothing to store
+                        self._end_draft()
 
     async def store(self) -> None:
-        """Stores the draft, if there is one. Later writes to a key are edits in place."""
+        """Stores the draft, if there is one."""
         async with self:
             await self._store()
 
@@ -261,7 +355,11 @@ class WriterHandle(ValueHandle):
 
     async def wait_stored(self) -> None:
         count = self._ended_count
-        while self.is_key and self.is_written and self._ended_count == count:
+        while self.draft_size is not None and self._ended_count == count:
+            if self._is_killed or self.target.is_request or self._error is not None:
+                break
+            self._is_awaited = True
+            self._start_timer()
             await (self.store_quietly() if self.shared.host.is_paused() else self.view.wait_changed())
 
     async def _store(self, *, is_heard: bool = False) -> None:
@@ -270,24 +368,27 @@ class WriterHandle(ValueHandle):
             raise self._error.with_traceback(None)
         if (size := self.draft_size) is None or self._is_killed:
             return
-        shared, inode = self.shared, self.view.inode
+        changes_permissions = self.attributes.changes_permissions
         try:
             await self._draft.commit()
         except errors.AspenError as error:
             self._fail(error)
             if not is_heard:
-                shared.failures.note(inode)
-                if not self.target.explains_errors:
-                    shared.failures.publish(
-                        shared.inodes.locate(inode)[0].name, self.target.label, self.uid, error
-                    )
+                self._report(error)
             raise
         else:
-            shared.failures.inodes.pop(inode, None)
+            self.shared.failures.inodes.pop(self.view.inode, None)
             self.may_begin = not size
+            self.view.stored_count += 1
             self._end_draft()
         finally:
-            self.view.draft_ended()
+            self.view.draft_ended(changes_permissions=changes_permissions)
+
+    def _report(self, error: errors.AspenError) -> None:
+        shared, inode = self.shared, self.view.inode
+        shared.failures.note(inode)
+        if not self.target.explains_errors:
+            shared.failures.publish(shared.inodes.locate(inode)[0].name, self.target.label, self.uid, error)
 
     def _fail(self, error: errors.AspenError) -> None:
         self._error = error
@@ -296,7 +397,7 @@ class WriterHandle(ValueHandle):
         self._end_draft()
 
     def _end_draft(self) -> None:
-        self.is_written = self.is_reused = False
+        self.is_written = self.is_reused = self._is_awaited = self.may_be_closed = False
         self._ended_count += 1
         if self._timer is not None:
             self.shared.new_timers.pop(self, None)
@@ -362,7 +463,7 @@ class WriterHandle(ValueHandle):
                 self.view.inode, host.device(), holders, process, True, self.earlier, self.is_written
             )
             held = await host.callers.writers(search)
-        self._is_unknown = held is None
+        self.may_be_closed = held is None
         return held == []
 
     async def sync(self, data_only: bool) -> None:
@@ -375,17 +476,25 @@ class WriterHandle(ValueHandle):
         await (self.target.sync(data_only) if has_draft else super().sync(data_only))
 
     async def before_lock(self) -> None:
-        if self.is_key and self.is_written:
+        if self.is_due and not self.target.is_request:
             await self.store()
         await super().before_lock()
 
     async def before_unlock(self) -> None:
-        if self.is_key and (self.is_written or self.is_reused):
+        if (self.is_due or self.is_reused) and not self.target.is_request:
             await self.store_quietly()
         await super().before_unlock()
 
     async def finish(self) -> None:
         """Ends the draft at RELEASE, if no FLUSH was recognised as the last."""
+        if (
+            self.may_be_closed
+            and not (self.is_key or self.is_busy or self._is_killed)
+            and self.draft_size == 0
+        ):
+            self._is_killed = True  # as it may have been, before its first byte
+            if self._stored_before == self.view.stored_count:  # otherwise it would have yielded
+                self._report(errors.Lost(EMPTY))
         if self.draft_size is not None or self.is_busy:
             await self.store_quietly()
         if self._is_killed or self._error is not None:

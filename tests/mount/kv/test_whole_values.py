@@ -35,6 +35,9 @@ REPLACE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 NOBODY = 65534
 PYTHON = "/usr/bin/python3 -S -c"
 VIM = "vim -u NONE -i NONE -N -n -es -c 'set backupskip= backupdir=. backupcopy=yes' -c s/old/a/ -c wq $f"
+# The calls of scp, sudoedit and rsync --inplace.
+OVERWRITE = f"""{PYTHON} "import os, shutil, sys; f = open(os.open('$f', os.O_WRONLY | os.O_CREAT), 'wb', 0)
+shutil.copyfileobj(open(sys.argv[1], 'rb'), f); f.truncate()" """
 # Each command, and the values that it has stored when it returns. With `# new` the file does not exist.
 SHELL_COMMANDS = {
     "echo a > $f": [A],
@@ -51,6 +54,8 @@ SHELL_COMMANDS = {
     "exec 9>$f; flock 9; echo a > $f; exec 9>&-": [A],
     "{ echo a > /dev/stdout; } > $f": [A],
     "{ sh -c 'echo a; kill $$'; :; } > $f; ! sync $f": [],
+    "{ sleep 60 2>/dev/null & echo a; } > $f; sync $f": [A],
+    "{ sleep 60 2>/dev/null & } > $f; sync $f": [b""],
     "cat big > $f # new": [BIG],
     ": > $f # new": [b""],
     "cat $f > /dev/null; : >> $f; : <> $f": [],
@@ -68,6 +73,14 @@ PROGRAMS = {
     "dd if=big of=$f bs=4k": [BIG],
     "truncate -s 0 $f": [b""],
     "truncate -s 2 $f": [b"ol"],
+    "dd if=ab of=$f bs=1 count=2 conv=notrunc": [b"a\nd\n"],
+    "! dd if=huge of=$f bs=64k conv=notrunc": [],
+    f"{OVERWRITE} ab": [AB],
+    f"{OVERWRITE} big": [BIG],
+    f"{OVERWRITE} big # new": [BIG],
+    f"! {OVERWRITE} huge": [],
+    f"""{PYTHON} "import os; f = os.open('$f', os.O_WRONLY | os.O_CREAT); os.ftruncate(f, 0)
+os.utime(f, (1, 1)); os.write(f, b'a'); os.fchmod(f, os.fstat(f).st_mode); os.write(f, b'\\n')" """: [A],
     "sed -i s/old/a/ $f": [A],
     VIM: [A],
     f"""{PYTHON} "import os; f = open('$f', 'w'); print('a', file=f, flush=True); os.system('true')
@@ -202,7 +215,7 @@ def test_a_command_has_stored_one_whole_value_or_none_when_it_returns(site, shel
             status, stored = process.stdout.readline(), site.history(path)
         expected[path] = stored
         new = stored[len(before) :]
-        if command == VIM:  # it then sets the mode, which is a revision of a key too
+        if command == VIM:  # after its fsync(2) it sets the mode, which is a revision of a key too
             new = list(dict.fromkeys(new))
         if (status, new) != (b"0\n", values):
             wrong[command] = status, [value[:20] for value in new]
@@ -270,7 +283,48 @@ def test_o_sync_stores_each_write_o_excl_creates_at_once_and_cp_keeps_the_time(s
     (tmp_path / "source").write_bytes(OLD)
     os.utime(tmp_path / "source", (1, 1))
     sh(f"cp -p {tmp_path}/source $f", path)
-    assert (path.stat().st_mtime, set(site.history(path)[4:])) == (1, {OLD})
+    assert (path.stat().st_mtime, site.history(path)[4:]) == (1, [OLD])
+
+
+@on("member", "client")
+def test_a_wider_mode_comes_with_the_new_value_and_a_narrower_one_at_once(site):
+    def mode():
+        os.listxattr(there)
+        return there.stat().st_mode & 0o777, there.read_bytes()
+
+    path = site.fresh()
+    there = site.member.mountpoint / "kv" / path.name
+    path.chmod(0o640)
+    with opened(path, REPLACE) as file:
+        os.fchmod(file, 0o604)
+        assert os.fstat(file).st_mode & 0o777 == 0o604
+        os.write(file, A)
+    first = site.keys.record(path.name).mod_revision
+    assert (site.history(path)[2:], mode()) == ([OLD, A], (0o604, A))
+    assert site.keys.record(path.name, revision=first - 1).attributes["mode"] == 0o600
+
+
+@on("member", "client")
+def test_an_edit_under_a_lock_of_the_whole_file_is_one_revision_and_others_are_in_place(site):
+    path = site.fresh()
+    with path.open("r+b", 0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.write(b"a"), file.write(b"\n"), file.truncate()
+        fcntl.flock(file, fcntl.LOCK_UN)
+        assert site.history(path) == [OLD, A]
+        fcntl.lockf(file, fcntl.LOCK_EX, 1)
+        file.write(b"b"), file.write(b"\n")
+        assert site.history(path) == [OLD, A, b"a\nb", AB]
+
+
+@on("member", "client")
+def test_an_edit_keeps_what_another_host_writes_meanwhile_to_other_bytes(site):
+    path = site.fresh(b"abcd")
+    with opened(path, os.O_WRONLY) as file:
+        os.pwrite(file, b"B", 1), os.pwrite(file, b"D", 3)
+        site.put(path, b"12345")
+    assert site.history(path)[-1] in (b"1B3D5", b"12345")  # the latter if its timer has come first
+    assert site.history(path)[1] in (b"12345", b"aBcD")
 
 
 @on("member", "client")
@@ -300,6 +354,18 @@ def test_a_new_key_does_not_overwrite_one_that_its_writer_may_not_change(site):
         site.put(path, OLD)
         process.communicate(b"\n")
     assert site.history(path) == [OLD]
+
+
+@on("client secret")
+def test_a_renamed_draft_keeps_its_new_name_when_the_member_restarts(site):
+    first, second, third, removed = site.fresh(), site.fresh(None), site.fresh(None), site.fresh()
+    file, other = os.open(first, REPLACE), os.open(removed, REPLACE)
+    first.rename(second), second.rename(third), removed.unlink()
+    os.write(file, A), os.write(other, A)
+    site.member.restart()
+    os.write(file, b"b\n"), os.close(file), error(os.close, other)
+    assert [one.exists() for one in (first, second, removed)] == [False] * 3
+    assert third.read_bytes() == AB
 
 
 @on("member secret", "client secret")
@@ -395,7 +461,7 @@ def test_sqlite_reads_what_another_connection_has_written_to_its_log(site, check
 @on("member", "client")
 def test_a_reader_that_seeks_follows_the_edits_of_its_own_value_only(site):
     path = site.fresh(b"aaaa")
-    with opened(path, os.O_WRONLY) as editor:
+    with opened(path, os.O_RDWR) as editor:
         os.pwrite(editor, b"a", 0)
         with opened(path) as file:
             with mmap.mmap(file, 0, mmap.MAP_PRIVATE, mmap.PROT_READ) as mapping:
@@ -525,12 +591,14 @@ def test_drafts_and_readers_of_keys_go_on_under_a_successor(site, whose, event):
         site.put(read, BIG)
         site.fresh(A).rename(replaced)
         os.write(writers[2], A)
+        os.pwrite(stack.enter_context(opened(edited := site.fresh(), os.O_WRONLY)), b"L", 1)
         getattr(getattr(site, whose), event)()
         assert (os.fstat(reader).st_size, os.read(reader, 99)) == (4, b"b\n")
         assert (os.fstat(orphan).st_size, os.read(orphan, 99), os.pread(orphan, 99, 0)) == (4, OLD, OLD)
         for writer in writers:
             os.write(writer, b"b\n")
     assert (site.history(emptied), site.history(new)) == ([OLD, b"b\n"], [b"b\n"])
+    assert site.history(edited) == [OLD, b"oLd\n"]
     assert site.history(written) in ([OLD, AB], [OLD, A, AB])  # its timer may have come first
 
 

@@ -211,7 +211,8 @@ def holding(release, member, other, *clients, crashes=False):
             return
         yield holders.hold_key_drafts(*places(host, "kv/drafts"), opened)
         yield holders.hold_key_readers(*places(host, "kv/readers"), opened, is_handed_over=is_handed_over)
-        # After its member's restart, a client stores the draft of a renamed secret under the former name.
+        # After its member's restart, a client of 0.4.0 stores the draft of a renamed secret under the former
+        # name.
         secrets, renames = places(host, "secrets/secret/held"), host is member
         yield holders.hold_secrets(*secrets, opened, is_handed_over=is_handed_over, renames=renames)
         for tree in ("files", "kv"):

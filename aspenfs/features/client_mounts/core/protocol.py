@@ -55,6 +55,7 @@ ABILITIES: Final = (
     "inotify",  # the calls watch, unwatch and writers
     "drafts",  # open, create and fsync return a secret's draft; the calls restore_draft and resize_draft
     "directories",  # the notice DIRECTORY and the call restore_directories
+    "edits",  # the calls store and check_attributes
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -248,6 +249,7 @@ _LOCK: Final = _fields(_U64, _is_flag, _is_flag, _U63, _U63, _U32)  # owner, flo
 _SETATTR: Final = _fields(*map(_optional, (_MODE, _ID, _ID, _U63, _I64, _I64, _I64)))
 _PATH: Final = _array(_fields(_I64, _is_name, _U63), ITEMS_MAX)
 _DRAFT: Final = _fields(_bytes(DATA_BYTES_MAX), _is_flag, *[_optional(_U63)] * 3, _is_flag)
+_SPANS: Final = _array(_fields(_U63, _bytes(DATA_BYTES_MAX)), ITEMS_MAX)
 _HANDLE: Final = _U63
 _USER: Final = _optional(_fields(_ID, _ID, _array(_ID, ITEMS_MAX)))
 _PING: Final = _fields(_U63, _array(_HANDLE, CLOSED_MAX))
@@ -284,6 +286,8 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "load": _fields(_HANDLE),
     "check_write": _fields(_HANDLE),
     "replace": _fields(_HANDLE, _bytes(DATA_BYTES_MAX), _optional(_I64)),
+    "store": _fields(_HANDLE, _optional(_U63), _SPANS, _SETATTR, _optional(_I64)),
+    "check_attributes": _fields(_HANDLE, _SETATTR),
     "allocate": _fields(_HANDLE, _U32, _U63, _U63),
     "seek": _fields(_HANDLE, _U63, _U32),
     "copy": _fields(_HANDLE, _U63, _HANDLE, _U63, _U63),
@@ -362,7 +366,7 @@ def weight(name: str, arguments: Any, frame_bytes: int) -> int:
     """Returns what a call counts against CALL_BYTES_MAX."""
     if name == "copy":  # it takes a step in each turn of the loop
         return CALL_BYTES_MAX // COPIES_MAX
-    if name in ("write", "write_behind", "replace", "restore_draft"):
+    if name in ("write", "write_behind", "replace", "store", "restore_draft"):
         return frame_bytes
     if name == "load":
         return DATA_BYTES_MAX

@@ -33,7 +33,7 @@ from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.features.files.api import allow_reserve, has_lost_change, settle_file
 from aspenfs.features.secrets.api import DraftCopy, SecretsScope, SecretWriter
 from aspenfs.file_locks.parking import with_tag
-from aspenfs.limits import FILE_BYTES_MAX, MIB
+from aspenfs.limits import FILE_BYTES_MAX, MIB, VALUE_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.filesystem import retry_refusal
 from aspenfs.vfs.lock_table import END_MAX, Lock, with_lock, without_range
@@ -51,7 +51,8 @@ from aspenfs.vfs.tree import (
     Usage,
     must_append_whole,
 )
-from aspenfs.vfs.values.files import O_DRAFT, DraftFile, KeyFile, Value
+from aspenfs.vfs.values.draft_buffer import Span
+from aspenfs.vfs.values.files import O_DRAFT, DraftFile, KeyChange, KeyFile, Value
 
 T = TypeVar("T")
 WireLock = tuple[int, bool, bool, int, int, int]
@@ -764,9 +765,34 @@ class ClientCall:
     async def check_write(self, handle: int) -> None:
         await self._check_store(self._writable(handle, 0).path.tree)
 
-    async def replace(self, handle: int, content: bytes, unless_since_ns: int | None) -> None:
+    async def check_attributes(self, handle: int, fields: tuple[int | None, ...]) -> SetAttr:
+        """Returns the change that the user may store with a key's draft."""
         opened = self._writable(handle, 0)
-        await self._change_data(opened, _key(opened).replace(content, unless_since_ns))
+        tree, wanted = self._session.scopes[opened.path.tree].tree, SetAttr(*fields)._replace(size=None)
+        attr = await tree.getattr(opened.ino)
+        wanted = makers.without_maker(self._session, opened.path.tree, attr, wanted)
+        return await self._user.check_setattr(tree, attr, wanted, self._member.clock.time_ns())
+
+    async def replace(self, handle: int, content: bytes, unless_since_ns: int | None) -> None:
+        await self.store(handle, 0, ((0, content),), SetAttr(), unless_since_ns)
+
+    async def store(
+        self, handle: int, kept: int | None, spans: tuple[Span, ...], fields: Any, unless_since_ns: int | None
+    ) -> None:
+        """Stores a key's draft; the arguments are those of `KeyChange`."""
+        wanted = SetAttr(*fields)
+        opened = self._writable(handle, 0)
+        if max(kept or 0, wanted.size or 0, *(start + len(data) for start, data in spans)) > VALUE_BYTES_MAX:
+            raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
+        if wanted._replace(size=None) != SetAttr():
+            wanted = (await self.check_attributes(handle, wanted))._replace(size=wanted.size)
+        try:
+            await self._change_data(
+                opened, _key(opened).store(KeyChange(kept, spans, wanted, unless_since_ns))
+            )
+        finally:
+            if wanted.changes_permissions:
+                self._announce(opened.path.tree, opened.ino, data=False, permissions=True)
         if (known := self._cache.known.get(opened.number)) is not None:
             await self._give_again(known)
 

@@ -8,9 +8,8 @@ from aspenfs.vfs.values.files import O_DRAFT
 WRITES: Final = frozenset({"write", "write_behind"})
 # The changes whose caller needs the first entry of the answer, and all others.
 WITH_INODE: Final = frozenset({"open", "create", "mknod", "mkdir", "symlink", "link", "setattr"})
-_CHANGES: Final = WRITES.union(
-    ("allocate", "copy", "replace", "resize_draft", "unlink", "rmdir", "rename", "setxattr", "removexattr")
-)
+_OF_HANDLES: Final = WRITES.union(("allocate", "copy", "replace", "store", "resize_draft"))
+_CHANGES: Final = _OF_HANDLES.union(("unlink", "rmdir", "rename", "setxattr", "removexattr"))
 
 
 def is_change(name: str, arguments: Any) -> bool:
@@ -22,6 +21,6 @@ def is_change(name: str, arguments: Any) -> bool:
 
 def changed_handle(name: str, arguments: Any) -> int:
     """Returns the handle whose bytes a call changes, or -1."""
-    if name in WRITES or name in ("allocate", "replace", "resize_draft", "copy"):
+    if name in _OF_HANDLES:
         return int(arguments[2 if name == "copy" else 0])
     return -1

@@ -34,7 +34,7 @@ from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX, LOST_INODES_M
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks, same_owner, with_lock, without_range
-from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.tree import OpenFile, SetAttr
 
 log = logging.getLogger(__name__)
 
@@ -50,9 +50,17 @@ def _decode(locks: Any) -> Table:
 class RemoteFiles:
     """All open files of a client, and its record of their locks. `Lock.handle` is a file's `number` there.
     `written` is called when this client has changed what a new reader of an inode gets.
+    `for_member` is that of `RemoteExport`.
     """
 
-    def __init__(self, link: Link, table: Tables, written: Callable[[RemoteInode], None]) -> None:
+    def __init__(
+        self,
+        link: Link,
+        table: Tables,
+        written: Callable[[RemoteInode], None],
+        for_member: Callable[[SetAttr, int], tuple[int | None, ...]] = lambda wanted, tree: wanted,
+    ) -> None:
+        self.for_member = for_member
         self.link, self.written = link, written
         self.by_number: dict[int, RemoteFile] = {}
         self.by_inode: dict[RemoteInode, list[RemoteFile]] = {}
@@ -441,6 +449,8 @@ class RemoteFile(OpenFile):
 
     has_handle = True  # one that was opened from the cache gets it when it first needs it
     draft: KeptDraft | None = None  # of a secret, as long as it is known to equal the member's
+    # The ticket of the path that a rename has given its secret; empty if the secret was removed or replaced.
+    home: bytes | None = None
     is_plain = False  # nobody notices a late release: it only reads, is small, and has never locked
 
     def __init__(

@@ -4,26 +4,29 @@ from typing import Any
 
 from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX
 from aspenfs.features.client_mounts.tree.link import RemoteCall
-from aspenfs.vfs.buffer import Buffer
+from aspenfs.vfs.values.draft_buffer import DraftBuffer
 
 
 class KeptDraft:
     """Its arguments are a member's `DraftCopy`. Only members read `versions`."""
 
     def __init__(self, content: bytes, is_changed: bool, appended_from: int | None, *versions: Any) -> None:
-        self._buffer, self.is_changed, self._versions = Buffer(content, DATA_BYTES_MAX), is_changed, versions
-        self._appended_from = appended_from
+        self._buffer, self.is_changed = DraftBuffer(content, DATA_BYTES_MAX), is_changed
+        self._buffer.appended_from, self._versions = appended_from, versions
 
     def apply(self, call: RemoteCall) -> None:
         """Repeats a write or truncation that the member has accepted."""
-        self.is_changed, appends = True, False
+        self.is_changed = True
         if call.name == "resize_draft":
             self._buffer.resize(call.arguments[1])
+        elif call.arguments[3]:
+            self._buffer.append(call.arguments[2])
         else:
-            _, offset, data, appends = call.arguments
-            self._buffer.write(len(self._buffer) if appends else offset, data)
-        if not appends:
-            self._appended_from = None
+            self._buffer.write(*call.arguments[1:3])
+
+    def renamed(self) -> None:
+        """Drops the versions of its former name. An edit in place then conflicts with any."""
+        self._versions = None if self._versions[0] is None else 0, None, False
 
     def fields(self) -> tuple[Any, ...]:
-        return self._buffer.whole(), self.is_changed, self._appended_from, *self._versions
+        return self._buffer.whole(), self.is_changed, self._buffer.appended_from, *self._versions

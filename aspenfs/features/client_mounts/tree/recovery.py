@@ -149,9 +149,9 @@ class Recovery:
             if file.draft and file.number in storing and (file.draft.is_changed or file.unanswered):
                 file.draft = None
             if file.draft and file.number in files.moved and has_all_locks and file.end is None:
-                calls[file] = RemoteCall(
-                    "restore_draft", (file.inode, file.number, file.flags, file.draft.fields())
-                )
+                place, fields = file.inode if file.home is None else (0, file.home), file.draft.fields()
+                if file.home != b"":
+                    calls[file] = RemoteCall("restore_draft", (place, file.number, file.flags, fields))
         for call in (await self._ask(calls)).values():
             if isinstance(call.error, errors.Sealed):
                 raise call.error

@@ -28,10 +28,12 @@ from aspenfs.seams import Clock
 from aspenfs.vfs.coherence import STRICT
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.path_tracker import CACHED_PATH, CHECKED_NOTICES
-from aspenfs.vfs.tree import Attr, Invalidation, PathChanged, Tree, Usage
+from aspenfs.vfs.tree import Attr, Invalidation, PathChanged, SetAttr, Tree, Usage
 
 UNUSED_S: Final = 1.0  # after which an inode that the kernel has not taken is dropped
 LISTED_NAMES_MAX: Final = LISTING_NAMES_MAX // 4  # in all cached listings; a larger one counts as this many
+
+_TIME_MAX: Final = (1 << 63) - 1
 
 
 class RemoteExport:
@@ -58,8 +60,8 @@ class RemoteExport:
         self._versions = 0
         is_strict = filesystem.coherence.mode == STRICT
         self.cache = ReadCache(export, lambda: clock.monotonic_ns() / 10**9, is_strict=is_strict)
-        self.files = RemoteFiles(link, filesystem.inodes.table, self.cache.content_changed)
         self._directories: dict[tuple[str, str], bool | None] = filesystem.inodes.table("client.directories")
+        self.files = RemoteFiles(link, filesystem.inodes.table, self.cache.content_changed, self.for_member)
         self._secrets_revision: int | None = None  # as of the last confirmation
         self.missing: set[str] = set()  # the exported or mounted paths that lead to no directory
         self.moved: Callable[[], None] = lambda: None  # called when the mounted directory may have left
@@ -74,6 +76,16 @@ class RemoteExport:
     def owner_in(self, tree: int) -> tuple[int, int]:
         """Returns the local uid and gid that stand for the export's user in a tree."""
         return (self.export.uid, self.export.gid) if self.export.trust and tree != SECRETS else self.owner
+
+    def for_member(self, wanted: SetAttr, tree: int) -> tuple[int | None, ...]:
+        """Returns the fields of a setattr as they are sent: with the export's ids, and times in its range."""
+        uid, gid = self.owner_in(tree)
+        times = [time and max(-_TIME_MAX - 1, min(time, _TIME_MAX)) for time in wanted[4:]]
+        owners = (
+            self.export.uid if wanted.uid == uid else wanted.uid,
+            self.export.gid if wanted.gid == gid else wanted.gid,
+        )
+        return wanted.mode, *owners, wanted.size, *times
 
     def new_version(self) -> int:
         self._versions += 1

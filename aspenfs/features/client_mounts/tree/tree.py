@@ -17,6 +17,7 @@ from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, TREES
 from aspenfs.features.client_mounts.core.protocol import (
     CONTENT_BYTES_MAX,
     DATA_BYTES_MAX,
+    DESCRIPTION_AT,
     ENTRIES_MAX,
     NAMES_MAX,
     SMALL_SECRET_BYTES,
@@ -45,7 +46,6 @@ _LISTED_S: Final = 0.25  # for which a listing may hand on cached attributes
 _SECRET_ATTR_S: Final = 0.05  # as on a member: a secret's change has no notice of its own
 _NAME_S_MIN: Final = 0.001  # `PathTracker` has a name checked only if it has a timeout
 _ACL_BYTES_MAX: Final = 4 << 20  # in the cache
-_TIME_MAX: Final = (1 << 63) - 1
 _NAMESPACES: Final = (XATTR_PREFIX, b"trusted.", b"security.", b"system.")  # of xattr(7)
 _VALUES: Final[Mapping[int, type[RemoteFile]]] = {KV: RemoteKey, SECRETS: RemoteSecret}
 
@@ -401,13 +401,7 @@ class RemoteTree(Tree):
     # --- changing ---
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        inode, export = self._inodes.find(ino), self._remote.export
-        uid, gid = self._remote.owner_in(self._inodes.tree)
-        times = [time and max(-_TIME_MAX - 1, min(time, _TIME_MAX)) for time in wanted[4:]]
-        owners = (
-            export.uid if wanted.uid == uid else wanted.uid,
-            export.gid if wanted.gid == gid else wanted.gid,
-        )
+        inode = self._inodes.find(ino)
         check = None if wanted.size is None else partial(self._files.check_forfeited, inode)
         if check is not None:
             check()
@@ -419,7 +413,7 @@ class RemoteTree(Tree):
                 for file in self._files.by_inode.get(inode, ()):
                     file.draft = None  # the member may have resized its own
 
-        fields = wanted.mode, *owners, wanted.size, *times
+        fields = self._remote.for_member(wanted, self._inodes.tree)
         before = None if wanted.size is None else _ctime_of(inode)
         call = await self._remote.call_by_path(
             "setattr", inode, fields, check=check, done=done, truncates_at=before
@@ -471,7 +465,24 @@ class RemoteTree(Tree):
         return self._entry(await self._change_name("link", parent, name, source=self._inodes.find(ino)))
 
     async def unlink(self, parent: int, name: bytes) -> None:
+        writers = await self._secret_writers(parent, name)
         await self._change_name("unlink", parent, name)
+        for file in writers:
+            file.home = b""
+
+    async def _secret_writers(self, parent: int, name: bytes) -> list[RemoteFile]:
+        """Returns the open files that write the secret of this name. Its inode stands for a path, and does
+        not follow a rename.
+        """
+        if self._inodes.tree != SECRETS:
+            return []
+        files = [one for one in self._files.by_number.values() if one.key[0] == SECRETS]
+        if files := [one for one in files if one.flags & os.O_ACCMODE]:
+            with suppress(errors.NotFound):
+                path = self._inodes.find((await self.lookup(parent, name)).ino).ticket[DESCRIPTION_AT:]
+                tickets = ((one, one.inode.ticket if one.home is None else one.home) for one in files)
+                return [one for one, ticket in tickets if ticket[DESCRIPTION_AT:] == path]
+        return []
 
     async def rmdir(self, parent: int, name: bytes) -> None:
         await self._change_name("rmdir", parent, name)
@@ -491,7 +502,20 @@ class RemoteTree(Tree):
             self._files.before_link(moved)
         done = partial(self._names_changed, [(source, name), (target, new_name)], [moved, replaced])
         arguments = source, _checked(name), target, _checked(new_name), flags
+        movers, losers = (
+            await self._secret_writers(parent, name),
+            await self._secret_writers(new_parent, new_name),
+        )
         await self._remote.call_by_path("rename", *arguments, is_repeatable=False, done=done)
+        for file in (*losers, *movers):
+            file.home = b""
+        if movers:
+            with suppress(errors.AspenError):  # they then end with their member
+                home = self._inodes.find((await self.lookup(new_parent, new_name)).ino).ticket
+                for file in movers:
+                    file.home = home
+                    if file.draft is not None:
+                        file.draft.renamed()
         if moved is not None:
             moved.parent = new_parent
         if replaced is not None and flags & RENAME_EXCHANGE:
@@ -716,6 +740,7 @@ class RemoteTree(Tree):
         file = self._file_type.reopen(self._files, inode, fields["file"], after_crash=after_crash)
         if isinstance(file, RemoteSecret):
             file.size, file.content = fields["size"], fields.get("content")
+            file.home = fields.get("home")
             file.draft = KeptDraft(*fields["draft"]) if fields.get("draft") else None
         return file
 

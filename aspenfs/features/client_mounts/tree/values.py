@@ -6,14 +6,16 @@ checks each write; the client keeps a copy (`kept_draft.py`), and decides when i
 
 import os
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX
+from aspenfs.features.client_mounts.core.export import KV
+from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX, ITEMS_MAX
 from aspenfs.features.client_mounts.tree.files import RemoteFile
-from aspenfs.features.client_mounts.tree.link import RemoteCall
-from aspenfs.vfs.tree import SetAttr
-from aspenfs.vfs.values.files import KeyFile, Value, ValueFile
+from aspenfs.features.client_mounts.tree.link import CALLING_USER, RemoteCall
+from aspenfs.vfs.tree import Caller, SetAttr
+from aspenfs.vfs.values.files import KeyChange, KeyFile, Value, ValueFile
 
 _CHECKED_S: Final = 0.1  # for which a member's answer shows that it can store
 
@@ -33,9 +35,9 @@ class RemoteKey(RemoteValue, KeyFile):
     checked_at_s = float("-inf")
     _is_edit, origin = False, 0  # of `content`
 
-    def _check_member(self) -> None:
-        if not self._link.knows("values"):
-            raise errors.UpgradeNeeded("this member has no whole values")
+    def _check_member(self, ability: str = "values") -> None:
+        if not self._link.knows(ability):
+            raise errors.UpgradeNeeded(f"this member lacks the ability {ability}")
 
     async def load(self) -> Value:
         if self.content is not None:
@@ -63,10 +65,41 @@ class RemoteKey(RemoteValue, KeyFile):
                 await self.call("check_write", check=self._check_member)
             self.checked_at_s = self._link.now_s()
 
-    async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
+    async def check_attributes(self, wanted: SetAttr, caller: Caller) -> tuple[SetAttr, Any] | None:
+        with suppress(errors.UpgradeNeeded):
+            fields, check = self._files.for_member(wanted, KV), partial(self._check_member, "edits")
+            check()
+            await self.call("check_attributes", fields, check=check)
+            return wanted, CALLING_USER.get()
+        return None
+
+    async def store(self, change: KeyChange) -> None:
+        """An older member takes what it can in one call, and the rest as ordinary changes."""
+        kept, spans, wanted, since_ns, user = change
+        fields = self._files.for_member(wanted, KV)
+        if len(spans) <= ITEMS_MAX and await self._store(
+            "edits", "store", kept, spans, fields, since_ns, user=user
+        ):
+            return
+        if not (change.is_replacement and await self._store("values", "replace", spans[0][1], since_ns)):
+            _, attr = (await self._run(RemoteCall("getattr", (self.inode,)))).entries[0]
+            if kept is not None and kept < attr.size and since_ns in (None, attr.mtime_ns):
+                await self._resize(kept)
+            self.appends = False
+            for offset, data in spans:
+                if data:
+                    await self.write(offset, data)
+        if wanted != SetAttr():
+            call = self._change("setattr", (self.inode, fields))
+            call.user = user
+            await self._run_change(call)
+
+    async def _store(self, ability: str, name: str, *arguments: Any, **settings: Any) -> bool:
+        """Returns False if the member lacks the ability for this call."""
+
         def check() -> None:
             self.check_locks()
-            self._check_member()
+            self._check_member(ability)
 
         def done(call: RemoteCall) -> None:
             self.inode.changed_by = max(self.inode.changed_by, call.order)
@@ -74,14 +107,10 @@ class RemoteKey(RemoteValue, KeyFile):
 
         try:
             check()
-            await self.call("replace", content, unless_since_ns, check=check, done=done)
+            await self.call(name, *arguments, check=check, done=done, **settings)
         except errors.UpgradeNeeded:
-            _, attr = (await self._run(RemoteCall("getattr", (self.inode,)))).entries[0]
-            if attr.size and unless_since_ns in (None, attr.mtime_ns):
-                await self._resize(0)
-            if content:
-                self.appends = False
-                await self.write(0, content)
+            return False
+        return True
 
 
 class RemoteSecret(RemoteValue):
@@ -97,7 +126,8 @@ class RemoteSecret(RemoteValue):
 
     def describe_privately(self) -> dict[str, Any]:
         draft = self.draft.fields() if self.draft and not (self.syncing or self.unanswered) else None
-        return {"file": self.describe(), "size": self.size, "content": self.content, "draft": draft}
+        kept = {"size": self.size, "content": self.content, "draft": draft, "home": self.home}
+        return {"file": self.describe(), **kept}
 
     def _accepted(self, call: RemoteCall) -> None:
         super()._accepted(call)

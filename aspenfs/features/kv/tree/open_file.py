@@ -11,7 +11,16 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.kv.tree import provisional
-from aspenfs.features.kv.tree.attributes import CTIME, ORIGIN, edit_stamp, is_edited, origin_of, stamp, times
+from aspenfs.features.kv.tree.attributes import (
+    CTIME,
+    ORIGIN,
+    changed,
+    edit_stamp,
+    is_edited,
+    origin_of,
+    stamp,
+    times,
+)
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart
 from aspenfs.limits import KIB, VALUE_BYTES_MAX
@@ -33,8 +42,9 @@ from aspenfs.state_machine.types import (
     set_attributes,
 )
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.tree import is_write_back, must_append_whole
-from aspenfs.vfs.values.files import O_DRAFT, KeyFile, Value
+from aspenfs.vfs.permissions import check_setattr
+from aspenfs.vfs.tree import Caller, SetAttr, is_write_back, must_append_whole
+from aspenfs.vfs.values.files import O_DRAFT, KeyChange, KeyFile, Value
 
 _SHARED_BYTES_MIN: Final = 64 * KIB  # of a value for whose sake a single node raises its feature level
 
@@ -47,12 +57,14 @@ async def edit(
     *edits: Edit,
     appends: bool = False,
     unless_since_ns: int | None = None,
+    origin: int | None = None,
 ) -> int:
     """Applies edits, and then changes of attributes, to a file's key, or to its content in memory if it was
     unlinked. Returns the revision, or 0 for an unlinked file. Edits create the key of a provisional file.
 
     `changes` have the time of the call. `request` is the kernel's number for it, or 0: what the previous
-    daemon has applied for that request is not applied again. `unless_since_ns` is that of `KeyFile.replace`.
+    daemon has applied for that request is not applied again. `unless_since_ns` is that of `KeyChange`.
+    `origin` is given for a new value.
     """
     if request in space.edits.inherited and (revision := await space.edits.applied_at(request)):
         return revision
@@ -62,7 +74,7 @@ async def edit(
     # A client repeats its call at another member, and goes on. This proposal must not land after that.
     is_fenced = (not request and not space.store.alone and not appends) or unless_since_ns is not None
     if changes.get(CTIME):
-        changes = {**changes, ORIGIN: origin_of(space.content(inode))}
+        changes = {**changes, ORIGIN: origin or origin_of(space.content(inode))}
     locks, has_edits, edits = space.locks, bool(edits), (*edits, set_attributes(changes))
     fence = None if locks is None else locks.fence(inode)
     retry = Retry()
@@ -152,13 +164,30 @@ class KVFile(KeyFile):
         space = self.space  # an unlinked file changes without a commit
         return self._opened_at == (space.store.revision, space.changes) and self.inode.key is not None
 
-    async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
-        space, edits = self.space, (cut(0), append(content))
+    async def check_attributes(self, wanted: SetAttr, caller: Caller) -> tuple[SetAttr, None]:
+        space, inode = self.space, self.inode
+        if caller.uid and self.mount.owners_shown:
+            attr = space.file_attr(inode, space.content(inode))
+            wanted = check_setattr(attr, wanted, caller, space.clock.time_ns())
+        return wanted, None
+
+    async def store(self, change: KeyChange) -> None:
+        space, inode, wanted, now_ns = self.space, self.inode, change.attributes, self.space.clock.time_ns()
         self.check_locks()
-        changes = stamp(space.clock.time_ns())
+        edits = [] if change.kept is None else [cut(change.kept)]
+        if change.is_replacement:
+            changes, edits = stamp(now_ns), [*edits, *(append(data) for _, data in change.spans)]
+        else:
+            changes, edits = edit_stamp(now_ns), [*edits, *(patch(*span) for span in change.spans)]
+        edits += [] if wanted.size is None else [cut(wanted.size)]
+        asked = {} if wanted._replace(size=None) == SetAttr() else changed(wanted, now_ns)
+        origin = now_ns if change.is_replacement else None
+        since_ns = change.unless_since_ns
         revision = await edit(
-            space, self.inode, self.request, changes, *edits, unless_since_ns=unless_since_ns
+            space, inode, self.request, changes | asked, *edits, unless_since_ns=since_ns, origin=origin
         )
+        if asked and since_ns is not None and not revision:  # the value has yielded to a later one
+            revision = await edit(space, inode, self.request, asked)
         if self.waits and revision:
             await space.store.committed(revision)
 

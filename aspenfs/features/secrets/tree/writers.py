@@ -14,11 +14,10 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.router import Authorizer
-from aspenfs.host.callers import same_process
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.values.draft_buffer import DraftBuffer
 from aspenfs.vfs.values.files import DraftFile
 
 DRAFT: Final = "draft"  # describes a file that is open for writing, which a successor lacks after a crash
@@ -144,16 +143,16 @@ Opener = Callable[[], Awaitable[tuple[WrittenView, Authorizer]]]
 class SecretWriter(DraftFile):
     """A secret or key that is open for writing. `attach` must precede its use."""
 
+    buffer: DraftBuffer
     _opener: Opener
     _place: Any
     is_appender = is_shared = False
     version = -1  # the newest at its open, or the last that was stored from its buffer
-    appended_from: int | None = None  # the offset of the buffer's unstored bytes, if all were appended
     tail: bytes | None = None  # of a replacement: what other files have appended since the truncation
     former_buffer = 0  # identifies its buffer in the previous daemon
 
     def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
-        super().__init__(Buffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
+        super().__init__(DraftBuffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
         self._writers, self.writing = writers, writing
         writers.append(self)
 
@@ -170,7 +169,7 @@ class SecretWriter(DraftFile):
         if flags & (os.O_TRUNC | os.O_EXCL):
             self.tail = b""
         else:
-            self.appended_from = len(self.buffer)
+            self.buffer.appended_from = len(self.buffer)
         for other in reversed(self._writers) if own.pid else ():
             at = other.writing
             if other is self or at[:4] != own[:4] or other.version != version or not other.buffer.is_whole:
@@ -186,26 +185,14 @@ class SecretWriter(DraftFile):
 
     def share(self, other: "SecretWriter") -> None:
         self.buffer, self.writing = other.buffer, other.writing
-        self.appended_from, self.tail = other.appended_from, other.tail
+        self.tail = other.tail
         self.is_shared = other.is_shared = True
 
     def _sharers(self) -> list["SecretWriter"]:
         """Returns the files that have its buffer, including itself."""
         return [one for one in self._writers if one.buffer is self.buffer] if self.is_shared else [self]
 
-    def _set_appended_from(self, offset: int | None) -> None:
-        for one in self._sharers():
-            one.appended_from = offset
-
-    async def write(
-        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
-    ) -> int:
-        if not self.appends:
-            self._set_appended_from(None)
-        return await super().write(offset, data)
-
     def resize(self, size: int) -> None:
-        self._set_appended_from(None)
         super().resize(size)
         for one in self._sharers():
             if one.tail and not size:
@@ -242,10 +229,10 @@ class SecretWriter(DraftFile):
                     return await self._store_buffer(*await self._opener())
 
     async def _store_buffer(self, view: WrittenView, who: Authorizer) -> None:
-        content, start = self.buffer.whole(), self.appended_from
+        content, start = self.buffer.whole(), self.buffer.appended_from
         if start == len(content) and not self.writing.is_new:
             return  # another file has stored this buffer
-        self._set_appended_from(len(content))
+        self.buffer.appended_from = len(content)
         try:
             if start is None or not content:
                 await self._replace(view, who, content)
@@ -253,7 +240,7 @@ class SecretWriter(DraftFile):
                 await self._append(view, who, content[:start], content[start:])
         except BaseException:
             # It may be stored. So the daemon's successor must not append it again, nor replace with it.
-            self._set_appended_from(None)
+            self.buffer.appended_from = None
             if start is not None and self.writing.seen is None:
                 self.writing = self.writing._replace(seen=max(self.version, 0))
             raise
@@ -315,14 +302,19 @@ class SecretWriter(DraftFile):
             return None
         at = self.writing
         return DraftCopy(
-            self.buffer.whole(), self._is_changed, self.appended_from, at.seen, at.emptied_at, at.is_new
+            self.buffer.whole(),
+            self._is_changed,
+            self.buffer.appended_from,
+            at.seen,
+            at.emptied_at,
+            at.is_new,
         )
 
     def restore(self, copy: DraftCopy) -> None:
         seen = self.writing.seen if copy.seen is None else copy.seen
         self.writing = self.writing._replace(seen=seen, emptied_at=copy.emptied_at, is_new=copy.is_new)
-        self.buffer, self._is_changed = Buffer(copy.content, self.writing.bytes_max), copy.is_changed
-        self.appended_from, self.tail = copy.appended_from, b"" if seen is None else None
+        self.buffer, self._is_changed = DraftBuffer(copy.content, self.writing.bytes_max), copy.is_changed
+        self.buffer.appended_from, self.tail = copy.appended_from, b"" if seen is None else None
         self.version = -1 if copy.seen is None else copy.seen
 
     # --- takeover ---
@@ -338,7 +330,7 @@ class SecretWriter(DraftFile):
             "content": content,
             "changed": self._is_changed,
             "shared": (id(self.buffer), self.is_appender, self.version),
-            "appended": (self.appended_from, self.tail),
+            "appended": (self.buffer.appended_from, self.tail),
         }
 
     @classmethod
@@ -346,7 +338,7 @@ class SecretWriter(DraftFile):
         writer = cls(writers, Writing(*description["writing"]), description["content"] or b"")
         writer._is_changed = description["changed"]
         writer.former_buffer, writer.is_appender, writer.version = description.get("shared", (0, False, -1))
-        writer.appended_from, writer.tail = description.get("appended", (None, None))
+        writer.buffer.appended_from, writer.tail = description.get("appended", (None, None))
         for other in writers:
             if other is not writer and other.former_buffer == writer.former_buffer != 0:
                 writer.buffer, writer.is_shared, other.is_shared = other.buffer, True, True
@@ -363,11 +355,12 @@ async def truncate(
     size: int,
     stored_size: int | None,
 ) -> None:
-    """Resizes the newest of `writers` that the calling process has opened. Without one, it stores a resized
-    version at once, unless the size is right: the daemon's successor repeats the request after a crash.
+    """Resizes the newest of `writers` that the calling thread has opened, or the calling client: release
+    0.3.0 sends ftruncate(2) without its handle. Otherwise it stores a resized version at once, unless the
+    size is right: the daemon's successor repeats the request after a crash.
     """
     for writer in reversed(writers):
-        if same_process(writer.writing.pid, who.identity.pid or 0):
+        if who.identity.pid is None or writer.writing.pid == who.identity.pid != 0:
             writer.resize(size)
             return
     file = await open_file()
