@@ -125,6 +125,10 @@ class Callers:
     def is_alive(self, thread: int) -> bool | None:
         return os.path.exists(f"/proc/{thread}") if thread and abilities().has_proc else None
 
+    def runs(self, thread: int, program: bytes) -> bool | None:
+        """Whether a thread has the name of that program, of which the kernel keeps 15 bytes."""
+        return None if (process := self.process(thread)) is None else process.name == program[:15]
+
     def groups(self, thread: int) -> tuple[int, ...] | None:
         """Returns a thread's supplementary groups."""
         found = _GROUPS.search(self._status(thread))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.forge.gits import commit, git, make, run
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import Mount
@@ -77,7 +78,7 @@ def test_each_way_of_writing_makes_one_comment(issue: Path) -> None:
         f"cp comments/0001-{READER}.md comments/copy.md",
         r"printf 'a\nb\n' > comments/.x; mv comments/.x comments/x",
         r"echo swap > comments/.x.swp; echo a > comments/x; printf 'a\nb\n' > comments/x; rm comments/.x.swp",
-    )
+    )[: -1 if IS_HIDDEN else None]  # each save of a hidden editor makes a comment
     for count, (shell, script) in enumerate(itertools.product(("bash", "sh"), scripts), 1):
         sh(issue, script, READER, shell)
         assert comments(issue) == {f"{at + 1:04}-{READER}.md": "a\nb\n" for at in range(count)}, script

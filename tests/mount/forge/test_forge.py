@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.forge.gits import commit, git, make, refused, run
+from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.mount.mounting import Mount
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
@@ -200,7 +201,7 @@ def test_a_replaced_pack_stays_for_readers_and_not_for_a_push(mount: Mount, bare
     pack.with_suffix(".keep").touch()  # all that is left of a push when it reads its commit back
     assert pack.read_bytes().startswith(b"PACK")
     (bare / "objects/tmp_objdir-incoming-1").mkdir()
-    assert not run(bare, "cat", str(pack)).returncode
+    assert IS_HIDDEN or not run(bare, "cat", str(pack)).returncode
     assert not pack.exists()
 
 

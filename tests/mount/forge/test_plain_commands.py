@@ -66,12 +66,15 @@ def test_neither_a_pruning_fetch_nor_rm_takes_anything_from_a_patch(mount, tmp_p
     git(bare, "branch", "extra")
     git(forge, "-C", bare, "fetch", "--prune", work, "+refs/*:refs/*")
     assert not (bare / "refs/heads/extra").exists()
+    git(bare, "fetch", "--atomic", "--prune", "--no-write-fetch-head", work, "+refs/*:refs/*")
+    git(work, "push", "--mirror", "--receive-pack=git receive-pack", bare)  # under another name
     (patch / "state").write_text("open")  # that needs its refs
+    (patch / "labels/other").touch()
+    (patch / "labels/other").unlink()
 
     assert run(forge, "rm", "-rf", "pruned").returncode
     run(patch, "find", "title", *names, "-exec", "rm", "{}", ";")
-    for name in names:
-        (patch / name).unlink()
+    assert all((patch / name).exists() for name in names)
 
 
 class WithPassword(BaseHTTPRequestHandler):

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.forge.gits import commit, git, make, refused
+from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.mount.mounting import Mount
 
 _numbers = itertools.count(1)
@@ -106,6 +107,9 @@ def test_a_lock_ends_with_its_process(bare: Path) -> None:
     script = f"import os; os.open({locked!r}, os.O_CREAT | os.O_EXCL); os.kill(os.getpid(), 9)"
     subprocess.run(["python3", "-c", script], check=False, timeout=20)
     old, new = git(bare, "rev-parse", "main", "main~1").split()
+    if IS_HIDDEN:  # as on a disk
+        assert "File exists" in refused(bare, "update-ref", "refs/heads/main", new, old)
+        os.unlink(locked)
     git(bare, "update-ref", "refs/heads/main", new, old)
     git(bare, "update-ref", "refs/heads/main", old, new)
 

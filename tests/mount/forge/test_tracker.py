@@ -11,7 +11,7 @@ from click.shell_completion import ShellComplete
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from tests.support.forge.gits import commit, git, make, refused
+from tests.support.forge.gits import commit, git, make, refused, run
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.commanding import says
 from tests.support.mount.mounting import Mount
@@ -74,7 +74,8 @@ def test_a_patch_from_its_push_by_path_to_its_merge(mount: Mount) -> None:
         heads.append(commit(work, "g", f"{number}\n", uid=ANN))
         git(work, "push", bare, f"HEAD:refs/for/{ref}", uid=ANN)
     refused(work, "push", bare, "main", uid=ANN)
-    refused(work, "push", bare, ":refs/patches/1/1", uid=ANN)
+    assert run(work, "rm", "-f", f"{bare}/refs/patches/1/1", uid=ANN).returncode
+    git(work, "push", bare, ":refs/patches/1/1", uid=ANN)  # which does nothing
     listed = git(work, "ls-remote", bare, "refs/patches/*", "refs/for/*", uid=ANN)
     assert listed.split()[::2] == [*heads, heads[-1]]
     assert says(mount, "patch diff reviewed 1 --revision 2").endswith("\n+1\n")
@@ -97,8 +98,8 @@ def test_a_patch_from_its_push_by_path_to_its_merge(mount: Mount) -> None:
     assert (newest["uid"], newest["old"]) == (ANN, oldest["new"])
     assert f"main  {newest['old'][:12]}  {newest['new'][:12]}" in says(mount, "forge reflog reviewed main")
     assert f"merged (commit: {newest['new'][:12]})" in says(mount, "patch show reviewed 1")
-    deletions = git(Path(bare), "for-each-ref", "--format=delete %(refname)", "refs/patches/1/")
-    git(Path(bare), "update-ref", "--stdin", stdin=f"{deletions}\n".encode())
+    for ref in git(Path(bare), "for-each-ref", "--format=%(refname)", "refs/patches/1/").split():
+        Path(bare, ref).unlink()
     says(mount, "forge gc reviewed --prune now --force")
     refused(Path(bare), "cat-file", "-e", heads[0])
 

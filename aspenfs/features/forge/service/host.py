@@ -4,7 +4,6 @@
 
 import logging
 import os
-import re
 import shutil
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
@@ -36,14 +35,12 @@ from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.saved_indexes import SavedIndexes
 from aspenfs.features.forge.service.spool import FileSpool, leave, take
 from aspenfs.features.forge.service.ssh_socket import SshSocket
+from aspenfs.host.callers import CALLERS
 from aspenfs.seams import Clock, Succession
 
 log = logging.getLogger(__name__)
 
 AT_ONCE_BYTES: Final = 1024  # a loose object of that size inflates to 1 MiB at most, and needs no thread
-_GIT_COMMAND: Final = re.compile(
-    rb"(?:[^\0]*/)?git\0(?:(?:-[cC]|--git-dir|--work-tree|--namespace)\0[^\0]*\0|-[^\0]*\0)*+([^\0]+)"
-)
 
 
 class GitHost:
@@ -53,7 +50,7 @@ class GitHost:
     """
 
     def __init__(self, directory: Path, succession: Succession | None = None) -> None:
-        self.directory, self._succession = directory, succession
+        self.directory, self._succession, self.callers = directory, succession, CALLERS
         directory.mkdir(mode=0o700, exist_ok=True)  # it is kept, since a full disk could not make it again
         for path in directory.iterdir():
             shutil.rmtree(path, ignore_errors=True)  # the git of a killed daemon may still write there
@@ -80,30 +77,6 @@ class GitHost:
 
     def take_spools(self, left: Any) -> list[FileSpool] | None:
         return take(self._succession, left, self.directory)
-
-    def is_alive(self, pid: int) -> bool:
-        """Returns whether a process exists. Pid 0 is a process of another PID namespace, and counts
-        as alive.
-        """
-        return not pid or os.path.exists(f"/proc/{pid}")
-
-    def runs(self, pid: int, program: bytes) -> bool:
-        try:
-            return Path(f"/proc/{pid}/comm").read_bytes() == program[:15] + b"\n"  # the kernel keeps 15 bytes
-        except OSError:
-            return False
-
-    def git_command(self, pid: int) -> bytes:
-        with suppress(OSError):
-            if matched := _GIT_COMMAND.match(Path(f"/proc/{pid}/cmdline").read_bytes()):
-                return matched[1]
-        return b""
-
-    def parent_of(self, pid: int) -> int:
-        try:
-            return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
-        except OSError:
-            return 0
 
     def begin_index(self, pack: Any) -> Callable[[], Awaitable[bytes]]:
         index = index_small_pack(pack)

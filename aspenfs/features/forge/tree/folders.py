@@ -42,7 +42,7 @@ class RepositoryFolder(ForgeNode):
         path: str = "",
     ) -> None:
         self._forge, self._area, self._fresh, self.path = forge, area, fresh, path
-        self.key, self._below = ("folder", path), f"{path}/" if path else ""
+        self.key, self.below = ("folder", path), f"{path}/" if path else ""
         self._made_ns = forge.clock.time_ns()
         self._listed: tuple[int, Sequence[bytes]] = -1, ()  # each page of a listing asks for all names
         if not path:
@@ -68,7 +68,7 @@ class RepositoryFolder(ForgeNode):
     def _find(self, name: str) -> ForgeNode:
         if not name.isascii():
             raise errors.NotFound(name)
-        path = self._below + name
+        path = self.below + name
         if name.endswith(SUFFIX):
             return GitDirectory(self._area(path), path.removesuffix(SUFFIX))
         return self._folder(path) or BrowseRoot(self._area(path))
@@ -86,7 +86,7 @@ class RepositoryFolder(ForgeNode):
             return self._listed[1]
         found: set[str] = set()
         for name in await self._forge.all_names(self.path):
-            first, _, rest = name.removeprefix(self._below).partition("/")
+            first, _, rest = name.removeprefix(self.below).partition("/")
             found.update((first,) if rest else (first, first + SUFFIX))
         self._listed = version, [name.encode() for name in sorted(found)]
         return self._listed[1]
@@ -129,7 +129,7 @@ class WritableFolder(RepositoryFolder):
         return [one for one in self._empty if f"{one}/".startswith(f"{path}/")]
 
     async def names(self) -> Sequence[bytes]:
-        inner = [one.removeprefix(self._below) for one in self._empty if one.startswith(self._below)]
+        inner = [one.removeprefix(self.below) for one in self._empty if one.startswith(self.below)]
         stored = await super().names()
         return sorted({*stored, *(one.partition("/")[0].encode() for one in inner)}) if inner else stored
 
@@ -141,7 +141,7 @@ class WritableFolder(RepositoryFolder):
         """Raises Stale in a working directory that has moved, where a new entry would get the former name."""
         if self.path and self._folder(self.path) is None:
             raise errors.Stale(f"the folder {self.path} was moved or removed: change to its new path")
-        return check_repository(self._below + check_repository(os.fsdecode(name)))
+        return check_repository(self.below + check_repository(os.fsdecode(name)))
 
     def _keep(self, path: str, uid: int) -> bool:
         """Keeps a folder while it is empty. Returns False if the user has too many."""

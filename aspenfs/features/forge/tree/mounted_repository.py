@@ -7,11 +7,10 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core.audit import record_read
-from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.tree.bare.creation import Creation
+from aspenfs.features.forge.tree.bare.creation import Creation, Makers
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
 from aspenfs.features.forge.tree.bare.work_files import WorkFiles
 from aspenfs.features.forge.tree.principals import PrincipalResolver
@@ -75,13 +74,13 @@ class MountedRepository:
         fresh: Callable[[], Awaitable[None]],
         owner: ApparentOwner,
         local: LocalFileTable,
-        makers: dict[bytes, tuple[int, int]] | None = None,
+        makers: Makers | None = None,
         recent: RevisionCache[Hashable, int] | None = None,
     ) -> None:
         self._recent = recent
         self.forge, self.id, self.host, self.people = forge, identity, host, people
         self.fresh, self.owner, self.local = fresh, owner, local
-        self.creation = Creation(forge, identity, host, {} if makers is None else makers)
+        self.creation = Creation(forge, identity, host, makers or Makers({}))
         self.work = WorkFiles(identity, host, forge.clock)
         # The changes that the update hook has accepted, by uid, push and ref.
         self.accepted = Lru[Hashable, RefChange].of_bytes(ACCEPTED_BYTES_MAX)
@@ -142,17 +141,6 @@ class MountedRepository:
     def ref_below(self, path: bytes) -> bool:
         return next(self.repository.refs.below(path + b"/"), None) is not None
 
-    def hides_patches(self, caller: Caller | None) -> bool:
-        """Returns whether the caller serves a push, and so is not to see the refs of patches.
-
-        `git push --mirror` would delete refs that it sees, and git rejects those that `hideRefs` hides.
-        """
-        return (
-            caller is not None
-            and self.ref_below(PATCHES[:-1])
-            and self.host.runs(caller.pid, b"git-receive-pack")
-        )
-
     def has_loose(self, first: bytes) -> bool:
         """Returns whether the id of a loose object begins with this byte.
 
@@ -166,8 +154,8 @@ class MountedRepository:
     def drop_abandoned(self) -> None:
         """Removes the host-local files of processes that have exited."""
         for table in (self.local, self.work.table):
-            table.drop_abandoned(self.host.is_alive, self.forge.clock.time_ns())
+            table.drop_abandoned(self.host.callers, self.forge.clock.time_ns())
         with suppress(errors.AspenError):  # the repository is deleted, or the state cannot be read
             self.creation.end_if_over()
-        for push in [push for push in self.push_deletions if not self.host.is_alive(push[1])]:
+        for push in [push for push in self.push_deletions if not self.host.callers.is_alive(push[1])]:
             del self.push_deletions[push]

@@ -12,6 +12,7 @@ from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree import unfinished
+from aspenfs.features.forge.tree.bare.creation import Makers
 from aspenfs.features.forge.tree.bare.files import BareDirectory, directory_key, top_key
 from aspenfs.features.forge.tree.bare.layout import LASTING_DIRECTORIES
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
@@ -59,7 +60,7 @@ class ForgeTree(Tree):
         self._opened: dict[int, Sequence[bytes]] = {}  # the names at the last OPENDIR
         self._areas: dict[bytes, MountedRepository] = {}
         self._local_records, self._owners = mount.table("forge local files"), mount.table("forge owners")
-        self._makers, self._empty_folders = mount.table("forge makers"), mount.table("forge folders")
+        self._makers, self._empty_folders = Makers(mount.table("forge makers")), mount.table("forge folders")
         self._permit, self._recent = permit, RevisionCache[Hashable, int](forge.store)
         workspace_of(forge).record_drafts(mount.table("forge drafts"))
         self._inodes = InodeTable[ForgeNode](self._folder(""), attrgetter("key"))
@@ -131,7 +132,14 @@ class ForgeTree(Tree):
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
         above = await self._node(parent, caller)
         await above.enter(caller)
-        return self._attr(_routed(await above.find(name, caller), above, name))
+        try:
+            return self._attr(_routed(await above.find(name, caller), above, name))
+        except errors.NotFound:
+            if caller and isinstance(above, WritableFolder):
+                self._makers.missed.keep(
+                    (above.below + os.fsdecode(name), caller.pid), self.forge.clock.monotonic_ns()
+                )
+            raise
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
@@ -301,7 +309,7 @@ class ForgeTree(Tree):
                 )
             elif event.key.startswith(rows.SETTINGS):
                 self._owners.pop(event.key.removeprefix(rows.SETTINGS), None)
-                self._makers.pop(event.key.removeprefix(rows.SETTINGS), None)
+                self._makers.made.pop(event.key.removeprefix(rows.SETTINGS), None)
                 area = self._areas.pop(event.key.removeprefix(rows.SETTINGS), None)
                 if area is not None:
                     area.local.drop_all()

@@ -10,11 +10,13 @@ from aspenfs.features.forge.tree.bare.config import own_settings, strip_credenti
 from aspenfs.features.forge.tree.bare.layout import CONFIG
 from aspenfs.features.forge.tree.folders import EMPTY_FOLDERS_MAX
 from aspenfs.fuse.extra_requests import RawCaller
+from aspenfs.host.callers import CALLERS
 from tests.features.forge.paths import Paths, user
 from tests.support.forge.teams import ADMIN, ANN, in_team
 
 REMOTE = b'[remote "origin"]\n\turl = https://ann:hunter2@host/x\n'
 OTHER_PROCESS = RawCaller(0, 0, 1, 0o022)
+HIDDEN = RawCaller(0, 0, 0, 0o022)
 
 
 async def allow(*_):
@@ -248,7 +250,10 @@ async def test_a_folder_stays_whole_if_another_host_takes_one_of_the_new_names(t
 @in_team
 async def test_a_clone_that_has_lost_the_mkdir_cannot_disturb_the_winner(team, tmp_path):
     here, there = Paths(team, tmp_path, allow), Paths(team, tmp_path)
-    here.tree.host.git_command = there.tree.host.git_command = lambda pid: b"clone"
+    here.tree.host.callers = there.tree.host.callers = Mock(wraps=CALLERS, runs=lambda *_: True)
+    for paths, paths.caller in ((here, OTHER_PROCESS), (there, user(0)), (here, user(0))):
+        with pytest.raises(errors.NotFound):
+            await paths.ino("new.git")
     await here.mkdir("new.git")
     await configure(here, "new.git", REMOTE)
     await here.create("new.git/config.lock")
@@ -259,3 +264,17 @@ async def test_a_clone_that_has_lost_the_mkdir_cannot_disturb_the_winner(team, t
         await here.rmdir("new.git")
     with pytest.raises(errors.AlreadyExists):
         await there.create("new.git/config.lock")
+    there.caller = OTHER_PROCESS  # which has not missed it there
+    await there.create("new.git/config.lock")
+
+
+@in_team
+async def test_a_hidden_process_is_not_taken_for_the_maker_when_it_removes_a_repository(team, tmp_path):
+    paths = Paths(team, tmp_path, allow)
+    paths.caller = HIDDEN
+    for name in ("made", "failed"):
+        await paths.mkdir(f"{name}.git")
+    await configure(paths, "failed.git", REMOTE)
+    await paths.rmdir("failed.git")
+    with pytest.raises(errors.NotPermitted):
+        await paths.rmdir("made.git")

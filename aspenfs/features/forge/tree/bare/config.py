@@ -92,7 +92,9 @@ def strip_credentials(settings: bytes) -> bytes:
 
 
 def sparing_patches(settings: bytes) -> bytes:
-    """Excludes the refs of patches from each remote of `clone --mirror`, whose fetches would prune them."""
+    """Excludes the refs of patches from each remote of `clone --mirror`, whose fetches would try to
+    prune them each time.
+    """
     return _FETCHES_ALL.sub(_SPARES_PATCHES, settings)
 
 

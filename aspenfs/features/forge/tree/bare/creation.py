@@ -3,6 +3,9 @@
 Git expects an empty directory. It copies templates into it, writes HEAD only if there is none, and removes
 everything when a clone fails. The exceptions for that hold on one host, for the user who made the directory,
 and until the repository has a ref or an issue.
+
+Hidden processes all have the pid 0. Any of that user's may be the maker, so each gets the exceptions that do
+no harm, and none may remove the repository for that reason alone.
 """
 
 import os
@@ -11,30 +14,39 @@ import stat
 from typing import Any, Final
 
 from aspenfs.access.core.audit.acts import administering, by_process
+from aspenfs.features.forge.core.names import SUFFIX
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repositories import Forge, is_unused
 from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.tree.bare.config import stored_settings
 from aspenfs.features.forge.tree.bare.layout import LOOSE_FILE
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
-from aspenfs.host.callers import same_process
+from aspenfs.lru import Lru
 from aspenfs.vfs.tree import Caller, SetAttr
 
 HIDDEN_NS: Final = 60_000_000_000  # in case git dies before it writes HEAD, and its pid is unknown or reused
+MISSES_MAX: Final = 256
 _STOCK_TEMPLATE: Final = re.compile(rb"hooks/[^/]+\.sample|info/exclude")
 _COPIED: Final = re.compile(rb"objects/(?!.*(tmp|incoming|alternates|pack_git2_|\.lock$|\.keep$)).+")
 
 
-class Creation:
-    """The making of one repository on this host.
+class Makers:
+    """The threads on this host that have made a repository, or may be about to.
 
-    `makers` is a table of the ledger, with the uid and pid of each mkdir(2) by repository.
+    `made` is a table of the ledger, with the uid and thread of each mkdir(2) by repository. `missed` has the
+    time at which a thread has found no repository, by path and thread.
     """
 
-    def __init__(
-        self, forge: Forge, identity: bytes, host: ForgeHost, makers: dict[bytes, tuple[int, int]]
-    ) -> None:
-        self._forge, self._id, self._host, self._makers = forge, identity, host, makers
+    def __init__(self, made: dict[bytes, tuple[int, int]]) -> None:
+        self.made, self.missed = made, Lru[tuple[str, int], int](MISSES_MAX)
+
+
+class Creation:
+    """The making of one repository on this host."""
+
+    def __init__(self, forge: Forge, identity: bytes, host: ForgeHost, makers: Makers) -> None:
+        self._forge, self._id, self._host = forge, identity, host
+        self._makers, self._missed = makers.made, makers.missed
         self._headless: tuple[int, int] | None = None  # the uid and pid that find no HEAD
         self._hidden_ns = 0
         self._settings = b""  # with the credentials of a clone, which reads its URL back from `config`
@@ -45,7 +57,8 @@ class Creation:
 
     def begin(self, caller: Caller) -> None:
         self._makers[self._id] = caller.uid, caller.pid
-        if self._host.runs(caller.pid, b"git"):
+        self._missed.drop((self._repository.settings.name + SUFFIX, caller.pid))
+        if self._host.callers.runs(caller.pid, b"git"):  # else its first template shows that
             self._hide_head(caller)
 
     def describe(self) -> tuple[Any, ...]:
@@ -58,33 +71,32 @@ class Creation:
 
     def end_if_over(self) -> None:
         if maker := self._makers.get(self._id):
-            is_used, is_alive = not is_unused(self._repository), self._host.is_alive(maker[1])
-            if is_used or not is_alive:
+            is_used = not is_unused(self._repository)
+            if is_used or self._host.callers.is_alive(maker[1]) is False:
                 self._settings = b""
-            if is_used and self._host.git_command(maker[1]) != b"clone":  # `is_rival` needs it until then
+            if is_used:
                 del self._makers[self._id]
 
     def _is_makers_user(self, caller: Caller) -> bool:
         maker = self._makers.get(self._id)
         return maker is not None and maker[0] == caller.uid and is_unused(self._repository)
 
-    def _is_maker(self, caller: Caller) -> bool:
+    def _may_be_maker(self, caller: Caller) -> bool:
         return self._is_makers_user(caller) and self._makers[self._id][1] == caller.pid
 
     def is_rival(self, caller: Caller) -> bool:
-        """Whether the caller is a clone whose mkdir(2) came second, on any host.
+        """Whether the caller is a git that has just found no such repository, and has not made it.
 
-        Git ignores that error. It would mix its settings with the first clone's, and then remove its files.
+        That is a clone whose mkdir(2) came second, on any host. Git ignores that error. It would mix its
+        settings with the first clone's, and then remove its files. A hidden one does so, as on a disk.
         """
-        maker = self._makers.get(self._id)
-        if maker is None and len(self._repository.refs.known) > 1:
-            return False
-        is_clone = self._host.git_command(caller.pid) == b"clone"
-        return is_clone and not (maker and same_process(caller.pid, maker[1]))
+        missed_ns = self._missed.get((self._repository.settings.name + SUFFIX, caller.pid))
+        is_recent = missed_ns is not None and self._forge.clock.monotonic_ns() - missed_ns < HIDDEN_NS
+        return is_recent and bool(self._host.callers.runs(caller.pid, b"git"))
 
     def may_undo(self, caller: Caller) -> bool:
         """Whether the caller is a failed clone, or its user who removes what a killed one has left."""
-        return self._is_maker(caller) or (
+        return (bool(caller.pid) and self._may_be_maker(caller)) or (
             self._is_makers_user(caller)
             and not self.is_rival(caller)
             and b"[remote " in stored_settings(self._repository, caller.uid)
@@ -95,7 +107,7 @@ class Creation:
         if wanted.mode is None or wanted._replace(ctime_ns=None) != SetAttr(mode=wanted.mode & 0o755):
             return False
         is_public = "*" in self._repository.settings.readers
-        return self._is_maker(caller) and is_public == bool(wanted.mode & stat.S_IROTH)
+        return self._may_be_maker(caller) and is_public == bool(wanted.mode & stat.S_IROTH)
 
     # --- HEAD and templates ---
 
@@ -130,15 +142,15 @@ class Creation:
 
     def note_settings(self, settings: bytes, caller: Caller) -> None:
         if self._is_makers_user(caller):
-            self._settings = settings if self._is_maker(caller) else b""
+            self._settings = settings if self._may_be_maker(caller) else b""
 
     def unstored_settings(self, caller: Caller) -> bytes:
-        return self._settings if self._settings and self._is_maker(caller) else b""
+        return self._settings if self._settings and self._may_be_maker(caller) else b""
 
     # --- a clone from a path, which copies objects/ file by file ---
 
     def is_copied(self, path: bytes, caller: Caller) -> bool:
-        return self._is_maker(caller) and bool(_COPIED.fullmatch(path))
+        return self._may_be_maker(caller) and bool(_COPIED.fullmatch(path))
 
     async def store_copy(self, local: LocalFileTable, path: bytes, file: LocalFile) -> None:
         """Verifies and stores a pack or a loose object. Other files derive from those, and are dropped."""

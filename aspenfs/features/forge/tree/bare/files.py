@@ -36,10 +36,9 @@ from aspenfs.features.forge.tree.bare.layout import (
     NEVER,
     PACK_FILE,
     TOP,
-    UNHIDE_PATCHES,
     VERDICT,
 )
-from aspenfs.features.forge.tree.bare.local_files import LocalDirectory, LocalFile, OpenLocalFile
+from aspenfs.features.forge.tree.bare.local_files import LocalDirectory, LocalFile, OpenLocalFile, is_left
 from aspenfs.features.forge.tree.bare.receive import GitWriteHandler
 from aspenfs.features.forge.tree.bare.update_hook import OpenUpdateHookFile
 from aspenfs.features.forge.tree.bare.work_files import WORK_FILE
@@ -122,7 +121,7 @@ class CommonConfigFile(FixedContentFile):
 
     async def enter(self, caller: Caller | None = None) -> None:
         await super().enter(caller)
-        if caller and (stored_settings(self.area.repository, caller.uid) or self.area.hides_patches(caller)):
+        if caller and stored_settings(self.area.repository, caller.uid):
             raise errors.Stale("the caller has another config by now")  # the kernel looks the name up again
 
 
@@ -244,8 +243,7 @@ class BareDirectory(BareNode):
         if isinstance(local, LocalDirectory):
             return QuarantineDirectory(area, path, local)
         if local is not None:
-            is_own = caller is not None and caller.pid == local.pid
-            if is_own or not name.endswith(b".lock") or area.host.is_alive(local.pid):
+            if not (name.endswith(b".lock") and is_left(local, area.host.callers)):
                 return LocalFileNode(area, local)
             area.local.drop(path)
         if name.endswith(b".lock"):
@@ -275,14 +273,13 @@ class BareDirectory(BareNode):
 
     def _config(self, caller: Caller | None) -> ForgeNode:
         area = self.area
-        if not area.ref_below(PATCHES[:-1]) and not has_any_settings(area.repository):
+        if not has_any_settings(area.repository):
             return CommonConfigFile(area)
-        text = CONFIG + UNHIDE_PATCHES * area.hides_patches(caller)
         if caller is not None and (stored := stored_settings(area.repository, caller.uid)):
             own = area.creation.unstored_settings(caller) or stored
-            text += sparing_patches(own) if area.ref_below(PATCHES[:-1]) else own
+            text = CONFIG + (sparing_patches(own) if area.ref_below(PATCHES[:-1]) else own)
             return OwnConfigFile(area, caller.uid, text, is_stored=own == stored)
-        return FixedContentFile(area, (b"config", text), text)
+        return FixedContentFile(area, (b"config", CONFIG), CONFIG)
 
     async def _packed(self, caller: Caller | None) -> ForgeNode:
         """Returns the node for packed-refs.
@@ -293,16 +290,18 @@ class BareDirectory(BareNode):
         lock = self.area.local.file(b"packed-refs.lock")
         is_locker = lock is not None and caller is not None and caller.pid and lock.pid == caller.pid
         found = (lock.packed if lock and is_locker else None) or await packed_refs(self.area.repository)
-        if not is_locker and self._would_prune_patches(caller):
+        if not is_locker and self._hides_patches(caller):
             return FixedContentFile(self.area, (PATCHES, found.digest), without_patches(found.content))
         return FixedContentFile(self.area, (b"packed-refs", found.digest), found.content)
 
-    def _would_prune_patches(self, caller: Caller | None) -> bool:
-        """Whether the caller serves a push or fetches, and so may delete refs that the other side lacks."""
-        area = self.area
-        if caller is None or not area.ref_below(PATCHES[:-1]):
+    def _hides_patches(self, caller: Caller | None) -> bool:
+        """Whether the caller is known to serve a push, which is not shown the refs of patches.
+
+        That only saves time: `git push --mirror` would try to delete them one by one, without effect.
+        """
+        if caller is None or not self.area.ref_below(PATCHES[:-1]):
             return False
-        return area.hides_patches(caller) or area.host.git_command(caller.pid) == b"fetch"
+        return bool(self.area.host.callers.runs(caller.pid, b"git-receive-pack"))
 
     async def _lfs_object(self, path: bytes, oid: str, caller: Caller | None) -> ForgeNode:
         """Returns the node of an LFS object. A pusher's git-lfs that finds it will not upload it again."""
@@ -326,7 +325,7 @@ class BareDirectory(BareNode):
     def _ref(self, path: bytes, caller: Caller | None) -> ForgeNode:
         area = self.area
         value = area.repository.refs.get(path)
-        if value is not None and not (path.startswith(PATCHES) and self._would_prune_patches(caller)):
+        if value is not None and not (path.startswith(PATCHES) and self._hides_patches(caller)):
             return FixedContentFile(area, (path, value), value + b"\n")
         if path in area.local.made or area.ref_below(path):
             return BareDirectory(area, path)
@@ -356,7 +355,7 @@ class BareDirectory(BareNode):
         path, below, repository = self.path, self.below, self.area.repository
         if path == b"objects":
             self.area.drop_abandoned()
-        found = self.area.local.listed(path, self.area.host.is_alive)
+        found = self.area.local.listed(path, self.area.host.callers)
         found.update(made[len(below) :] for made in self.area.local.made if _is_in(made, path))
         found.update(known[len(below) :] for known in LASTING_DIRECTORIES if known and _is_in(known, path))
         if not path:

@@ -32,7 +32,6 @@ CONFIG: Final = b"""\
 \tauto = false
 [receive]
 \tautogc = false
-\thideRefs = refs/patches
 \tunpackLimit = 1
 [fetch]
 \tunpackLimit = 1
@@ -49,8 +48,6 @@ CONFIG: Final = b"""\
 test -z \\"$reason\\" && return; \
 printf 'error: failed to update ref: %s\\\\n' \\"$reason\\"; return 1; }; ask"
 """
-# Appended for a process from which the daemon itself hides these refs.
-UNHIDE_PATCHES: Final = b"[receive]\n\thideRefs = !refs/patches\n"
 VERDICT: Final = b"hooks/verdict"
 PACK_FILE: Final = re.compile(rb"objects/pack/pack-([0-9a-f]{40})\.(pack|idx)")
 LOOSE_FILE: Final = re.compile(rb"objects/([0-9a-f]{2})/([0-9a-f]{38})")

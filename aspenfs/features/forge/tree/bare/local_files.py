@@ -1,8 +1,9 @@
 """Host-local files of a bare repository: ref locks, unfinished objects, and the objects of a pending push.
 
 Git creates such files next to the ones that they will replace. They are kept on this host's own disk, and
-other hosts never see them. A lock ends with the process that created it. A descriptor refers to the file that
-it opened, never to its name, because another process may have a new lock of that name by then.
+other hosts never see them. A lock ends with the process that created it. If that process is hidden, the lock
+stays for a day or until its user removes it. A descriptor refers to the file that it opened, never to its
+name, because another process may have a new lock of that name by then.
 
 A restart hands these files over (`unfinished.py`). After a crash, the daemon's successor inherits only the
 names of locks and of what is in a quarantine, as files that give EIO and can only be removed. If the names
@@ -24,6 +25,7 @@ from aspenfs.features.forge.core.refs.tags import PackedRefs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.layout import QUARANTINE
 from aspenfs.features.forge.tree.nodes import UNFINISHED
+from aspenfs.host.callers import Callers
 from aspenfs.seams import Clock
 from aspenfs.vfs.tree import Caller, OpenFile
 
@@ -65,24 +67,14 @@ class ForgeHost(Protocol):
     def git(self) -> GitRunner: ...
     @property
     def indexes(self) -> IndexStore: ...
+    @property
+    def callers(self) -> Callers: ...
     def spool(self) -> Spool: ...
     def leave_spools(self, spools: Sequence[Spool]) -> Any:
         """Leaves spools to the daemon's successor, and returns the argument for its `take_spools`."""
 
     def take_spools(self, left: Any) -> Sequence[Spool] | None:
         """Returns all spools of the previous daemon in their order, or None if one is lost."""
-
-    def is_alive(self, pid: int) -> bool:
-        """Returns whether the process still exists; True if that cannot be determined."""
-
-    def runs(self, pid: int, program: bytes) -> bool:
-        """Returns whether the process runs that program; False if that cannot be determined."""
-
-    def git_command(self, pid: int) -> bytes:
-        """Returns the git command that the process runs, such as fetch; empty if it runs none."""
-
-    def parent_of(self, pid: int) -> int:
-        """Returns the pid of the process's parent; 0 if that cannot be determined."""
 
     def begin_index(self, pack: Spool) -> Callable[[], Awaitable[bytes]]:
         """Starts verifying a pack. Returns an async function that waits for the result and returns the pack's
@@ -185,6 +177,11 @@ class LocalDirectory:
 LocalEntry = LocalFile | LocalDirectory
 
 
+def is_left(local: LocalEntry, callers: Callers) -> bool:
+    """Whether the process that made it is known to have ended."""
+    return callers.is_alive(local.pid) is False
+
+
 class OpenLocalFile(OpenFile):
     """An open host-local file. If the callback `at_close` raises an error, close(2) returns that error."""
 
@@ -256,7 +253,7 @@ class LocalFileTable:
         return {path: local for path, local in self._known.items() if isinstance(local, LocalFile)}
 
     def files_of(self, pid: int) -> Iterator[tuple[bytes, LocalFile]]:
-        """Yields the files that a process has made, with their paths."""
+        """Yields the paths and files that a process has made; for the pid 0, those of all hidden ones."""
         for path, local in self._known.items():
             if local.pid == pid and isinstance(local, LocalFile):
                 yield path, local
@@ -264,7 +261,7 @@ class LocalFileTable:
     def names(self, path: bytes) -> set[bytes]:
         return self._below.get(path, set())
 
-    def listed(self, path: bytes, is_alive: Callable[[int], bool]) -> set[bytes]:
+    def listed(self, path: bytes, callers: Callers) -> set[bytes]:
         """Returns `names` without the objects in transit, which their writers find by name.
 
         A clone by path copies all that objects/ lists, and fails if one of those files goes meanwhile.
@@ -278,12 +275,13 @@ class LocalFileTable:
                 stem = name.partition(b".")[0]
                 return {stem + b".pack", stem + b".idx"} <= names
             # `git repack` lists its own new packs, and `git prune` the files of dead processes.
-            return name.startswith(b".tmp-") or not is_alive(self._known[path + b"/" + name].pid)
+            return name.startswith(b".tmp-") or is_left(self._known[path + b"/" + name], callers)
 
         return set(filter(is_listed, names))
 
     def brings_pack(self, caller: Caller) -> bool:
-        """Whether the caller may be about to give a pack its name.
+        """Whether the caller may be about to give a pack its name. A hidden one may own any quarantine of its
+        user that a hidden process has made.
 
         A push with only its .keep file left has done so, and now reads packs that a merge may just replace.
         """
@@ -380,17 +378,15 @@ class LocalFileTable:
         for path in list(self.made):
             self.unmake(path)
 
-    def drop_abandoned(self, is_alive: Callable[[int], bool], now_ns: int) -> None:
+    def drop_abandoned(self, callers: Callers, now_ns: int) -> None:
         """Removes the locks and quarantine directories of processes that have exited, and other files after a
         day.
 
         Age decides for the other files because one git process leaves them for the next, and also where the
-        process is unknown (pid 0).
+        process is hidden.
         """
         for path, local in list(self._known.items()):
             is_quarantine = isinstance(local, LocalDirectory) and path.count(b"/") == 1
-            if local.pid and (is_quarantine or path.endswith(b".lock")):
-                if not is_alive(local.pid):
-                    self.drop_tree(path)
-            elif now_ns - local.time_ns > ABANDONED_NS:
+            is_alive = callers.is_alive(local.pid) if is_quarantine or path.endswith(b".lock") else None
+            if is_alive is False or (is_alive is None and now_ns - local.time_ns > ABANDONED_NS):
                 self.drop_tree(path)

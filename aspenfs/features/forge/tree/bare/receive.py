@@ -16,7 +16,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.lfs.pointers import Pointer
-from aspenfs.features.forge.core.names import check_ref
+from aspenfs.features.forge.core.names import PATCHES, check_ref
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.core.refs.update import RefChange
@@ -43,6 +43,7 @@ from aspenfs.features.forge.tree.bare.local_files import (
     LocalDirectory,
     LocalEntry,
     LocalFile,
+    is_left,
 )
 from aspenfs.features.forge.tree.bare.transaction import NEW_PACKED, RefTransaction, is_ref_lock
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
@@ -113,7 +114,9 @@ class GitWriteHandler:
                 f"{path.decode(errors='replace')}: git makes no such file, and `aspen forge` does"
             )
         there = area.local.get(path)
-        if isinstance(there, LocalFile) and (not path.endswith(b".lock") or area.host.is_alive(there.pid)):
+        if isinstance(there, LocalFile) and not (
+            path.endswith(b".lock") and is_left(there, area.host.callers)
+        ):
             if flags & os.O_EXCL or path.endswith(b".lock"):
                 raise errors.AlreadyExists(path)
             self._check_own(there)
@@ -201,7 +204,8 @@ class GitWriteHandler:
     # --- removing ---
 
     async def remove(self, path: bytes) -> None:
-        """Removes a host-local file, or a symbolic ref that is locked. Ignores the removal of anything else.
+        """Removes a host-local file, or a symbolic ref that is locked, or a ref of a patch that is not, as by
+        rm(1). Ignores the removal of anything else.
 
         Git removes loose refs and objects after packing them, but other clients may rely on those by now.
         """
@@ -209,7 +213,11 @@ class GitWriteHandler:
         if (local := self.local.get(path)) is not None:
             self._check_own(local)
             self.local.drop(path)
-        elif path in area.repository.refs.symbolic and (lock := self.local.file(path + b".lock")) is not None:
+        elif (lock := self.local.file(path + b".lock")) is None:
+            if path.startswith(PATCHES):
+                with logging_refusal(self._user.uid, path):
+                    await self._transaction().change([RefChange(path, area.repository.refs.get(path), None)])
+        elif path in area.repository.refs.symbolic:
             lock.check_kept()
             await self._transaction().change(
                 [RefChange(path, lock.base, None)]

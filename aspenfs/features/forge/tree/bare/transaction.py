@@ -4,13 +4,15 @@ Git writes and closes all locks of a transaction, and packed-refs.new for its de
 first of them. If a rename fails, it reports all refs as rejected. So the first rename commits everything,
 and the later ones change nothing and cannot be refused.
 
-There are three special cases:
+There are four special cases:
 
 - More than 100 refs: all are checked first, and the first of several transactions compares them all. If a
   later one is refused, the earlier ones are undone.
 - A symbolic ref is deleted: its lock is as empty as that of a ref which is only read, so it changes alone, at
   its unlink(2).
-- The daemon cannot see the process's PID: each lock is committed alone.
+- A ref of a patch is deleted: that is left out, and git reports success. The calls of `git fetch --prune` and
+  `git push --mirror` are the same as those of `git update-ref -d`, and they must neither fail nor prune it.
+- The process is hidden: each lock is committed alone, since the other locks may be another process's.
 """
 
 import logging
@@ -20,12 +22,12 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core.audit.acts import by_process
-from aspenfs.features.forge.core.names import printable_ref
+from aspenfs.features.forge.core.names import PATCHES, printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC, parse, read_ref
 from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs, check_refs
 from aspenfs.features.forge.core.remotes import IMPORT_LOCK
-from aspenfs.features.forge.tree.bare.local_files import REF_FILE_BYTES_MAX, LocalFile
+from aspenfs.features.forge.tree.bare.local_files import REF_FILE_BYTES_MAX, LocalFile, is_left
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 
 log = logging.getLogger(__name__)
@@ -37,6 +39,10 @@ _COMMITTED: Final = b"committed"  # as a file's `base`, which the daemon's succe
 
 def is_ref_lock(path: bytes) -> bool:
     return path.startswith((b"refs/", b"HEAD")) and path.endswith(b".lock")
+
+
+def is_patch_deletion(change: RefChange) -> bool:
+    return change.new is None and change.name.startswith(PATCHES)
 
 
 class RefTransaction:
@@ -59,7 +65,6 @@ class RefTransaction:
         if file.base == _COMMITTED:
             return
         files, verified = {path: file}, {}
-        # All processes of other PID namespaces have the pid 0.
         for other, one in self._local.files_of(self._pid) if self._pid else ():
             if one.uid != file.uid or one.base == _COMMITTED or one.is_lost:
                 continue
@@ -67,7 +72,7 @@ class RefTransaction:
                 verified[other.removesuffix(b".lock")] = one.base
             elif one.size and path != NEW_PACKED and (is_ref_lock(other) or other == NEW_PACKED):
                 files[other] = one
-        if (lock := self._local.file(b"packed-refs.lock")) and lock.pid == self._pid:
+        if (lock := self._local.file(b"packed-refs.lock")) and (lock.uid, lock.pid) == (file.uid, self._pid):
             lock.check_kept()  # the deletions were lost with it
         await self.change([change for one in files.items() for change in self._changes_of(*one)], verified)
         for one in files.values():
@@ -80,7 +85,7 @@ class RefTransaction:
         Changes beyond one transaction of the store take several. The first one compares all refs.
         """
         area, lock = self._area, self._local.file(IMPORT_LOCK.encode())
-        is_import = lock is not None and lock.uid == self._who.uid and area.host.is_alive(lock.pid)
+        is_import = lock is not None and lock.uid == self._who.uid and not is_left(lock, area.host.callers)
         verified = {**verified, **{one.name: one.old for one in changes}}
         at, count = 0, CHANGES_MAX
         async with self._undoing():
@@ -138,7 +143,7 @@ class RefTransaction:
         was locked.
         """
         lock = self._local.file(b"packed-refs.lock")
-        if lock is None or lock.pid != file.pid:
+        if lock is None or (lock.uid, lock.pid) != (file.uid, file.pid):
             raise errors.InvalidArgument("packed-refs is replaced by whoever has locked it")
         lock.check_kept()
         locked, wanted = (
@@ -150,11 +155,13 @@ class RefTransaction:
             old, new = locked.get(name), wanted.get(name)
             if old == new or name == b"HEAD" or (old is not None and old.startswith(SYMBOLIC)):
                 continue
-            own = self._local.file(name + b".lock")
-            if own is not None and own.pid == file.pid:
-                own.check_kept()
-                old = own.base  # what git has compared
-            changes.append(RefChange(name, old, new))
+            if is_patch_deletion(change := RefChange(name, old, new)):
+                continue
+            if (ref_lock := self._local.file(name + b".lock")) is not None:
+                ref_lock.check_kept()
+                if ref_lock.base != old:  # git has compared the value that it found under that lock
+                    raise errors.Stale(f"{printable_ref(name)} has changed since it was locked")
+            changes.append(change)
         return changes
 
 

@@ -13,6 +13,7 @@ from aspenfs.features.forge.core.names import HEADS, check_ref
 from aspenfs.features.forge.core.pkt_line import NO_OBJECT
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.update import RefChange, check_refs
+from aspenfs.features.forge.tree.bare.transaction import is_patch_deletion
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import UNFINISHED
 from aspenfs.vfs.tree import OpenFile
@@ -57,8 +58,10 @@ class OpenUpdateHookFile(OpenFile):
         name = symbolic_ref_chain(repository, name)[-1]
         change = RefChange(name, repository.refs.get(name), new)  # git compares the old value under its lock
         accepted, uid, now_ns = self._area.accepted, self._who.uid, self._area.forge.clock.time_ns()
+        if is_patch_deletion(change):
+            return
         await check_refs(repository, [change], self._who, now_ns, lambda ref: accepted.get((uid, push, ref)))
-        if new is None and push.isdigit() and int(push) and self._area.host.is_alive(int(push)):
+        if new is None and push.isdigit() and self._area.host.callers.is_alive(int(push)):
             self._area.push_deletions.setdefault((uid, int(push)), [])
         if name.startswith(HEADS):
             accepted.keep((uid, push, name), change, len(name))

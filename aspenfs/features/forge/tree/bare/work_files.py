@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
+from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable, is_left
 from aspenfs.limits import MIB
 from aspenfs.seams import Clock
 from aspenfs.vfs.tree import Caller
@@ -40,7 +40,7 @@ class WorkFiles:
                 index.spool.write(0, saved[0])
                 self.table.add(path, index)
         file = self.table.file(path)
-        if file is None or (name.endswith(b".lock") and not self._host.is_alive(file.pid)):
+        if file is None or (name.endswith(b".lock") and is_left(file, self._host.callers)):
             raise errors.NotFound(name)
         return file
 

@@ -14,7 +14,6 @@ from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
 from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.features.forge.tree.nodes import describe_reader
-from aspenfs.host.callers import same_process
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
 from aspenfs.vfs.tree import Attr, Caller, SetAttr
@@ -76,9 +75,9 @@ class FieldFile(BrowseNode):
         """Returns the value that a save by this process must compare against.
 
         That is the base of the file that the process has open, as `sed -i` has, or else the field's current
-        base.
+        base. Any file that its user has open counts if the processes are hidden.
         """
-        return next((edit.base for edit in self.edits if edit.is_of(caller)), self.field.base())
+        return next((edit.base for edit in self.edits if edit.may_be_of(caller)), self.field.base())
 
     async def open(self, flags: int, caller: Caller) -> "OpenFieldFile":
         with self.view.recording_errors(caller.uid):
@@ -90,23 +89,21 @@ class FieldFile(BrowseNode):
         """Returns the dict in which a newly opened file keeps its base.
 
         For a new issue or comment it belongs to vim's swap file, so each `:w` of one session saves the same
-        one. Raises Lost for a save if a takeover has lost that file, since it could make a second one.
+        one. Each save of a hidden process makes another, since it must not overwrite that of other programs.
+        Raises Lost for a save if a takeover has lost that file, since it could make a second one.
         """
         swap = self.view.workspace.draft(caller.uid, self._swap) if self.field.is_new else None
-        if swap is None or swap.pid != caller.pid:
+        if swap is None or not self.view.area.host.callers.same_process(caller.pid, swap.pid):
             return {}
         if flags & os.O_ACCMODE:
             swap.check_kept()
         return swap.bases
 
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
-        """Truncates the text. Changes of owner, mode and times are ignored, because editors and `cp -p` make
-        them.
+        """Truncates the stored text; ftruncate(2) does not come here. Changes of owner, mode and times are
+        ignored, because editors and `cp -p` make them.
         """
         if wanted.size is None:
-            return
-        if own := [edit for edit in self.edits if edit.writes and edit.is_of(caller)]:
-            own[-1].resize(wanted.size)
             return
         await self.enter(caller)
         edit = await self.open(os.O_WRONLY, caller)
@@ -163,8 +160,10 @@ class OpenFieldFile(LimitedBufferedFile, DraftFile):
     def base(self) -> str:
         return self._bases[_OWN]
 
-    def is_of(self, caller: Caller) -> bool:
-        return not self._is_released and caller.uid == self.uid and same_process(caller.pid, self._pid)
+    def may_be_of(self, caller: Caller) -> bool:
+        if self._is_released or caller.uid != self.uid:
+            return False
+        return self.view.area.host.callers.same_process(caller.pid, self._pid) is not False
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None

@@ -107,11 +107,8 @@ class ItemNode(BrowseNode):
         return self.item.updated_ns
 
     def removal_key(self, caller: Caller) -> Hashable:
-        """Identifies one command's attempt to remove the item. find and xargs spread it over processes."""
-        host = self.view.area.host
-        parent = host.parent_of(caller.pid)
-        is_part = host.runs(parent, b"find") or host.runs(parent, b"xargs")
-        return self.view.area.id, self.number, caller.uid, parent if is_part else caller.pid
+        """Identifies a user's attempt to remove the item. find and xargs spread it over processes."""
+        return self.view.area.id, self.number, caller.uid
 
     def line(self, name: str, text: str) -> ForgeNode:
         """Returns a read-only file that contains `text` and a newline."""
@@ -217,7 +214,9 @@ class LabelsDirectory(ItemNode):
         refused_ns = self.view.workspace.refused_removals.get(self.removal_key(caller))
         with self.view.changing(caller.uid):
             if refused_ns is not None and self.view.area.forge.clock.monotonic_ns() < refused_ns + REMOVAL_NS:
-                raise errors.NotPermitted(f"{self.item.kind} {self.number} cannot be removed: close it")
+                raise errors.NotPermitted(
+                    f"{self.item.kind} {self.number} cannot be removed: close it, or retry in a minute"
+                )
             await self._change(caller, [], [_decoded(name)])
 
     async def rename(

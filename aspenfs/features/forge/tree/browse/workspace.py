@@ -69,7 +69,7 @@ class EditWorkspace:
         self._open = Counter[int]()
         self._held_bytes = Counter[int]()
         self._records: dict[tuple[int, Hashable], Any] = {}
-        # When a process last tried to remove a file of an issue or patch, by `ItemNode.removal_key`.
+        # When a user last tried to remove a file of an issue or patch, by `ItemNode.removal_key`.
         self.refused_removals = Lru[Hashable, int](REFUSALS_MAX)
 
     def record_drafts(self, records: dict[tuple[int, Hashable], Any]) -> None:
