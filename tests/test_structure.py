@@ -136,3 +136,27 @@ def test_no_test_asserts_that_little_real_time_has_passed() -> None:
             f"{REAL_CLOCK} - ", ast.unparse(left if isinstance(operator, ast.Lt | ast.LtE) else right)
         )
     ]
+
+
+READERS_OF_PROC = {
+    "host/callers.py",
+    "host/echo.py",  # in a process of its own
+    "host/descendants.py",  # the children of a supervisor or a command
+    "daemon/state_lock.py",  # who keeps an earlier daemon alive
+    "fuse/mounts.py",  # the mount tables of other namespaces
+    "vfs/processes.py",
+}
+
+
+def test_the_daemon_asks_about_other_processes_only_through_the_port() -> None:
+    """Some files of /proc wait for their process, and no answer may be guessed where /proc has none."""
+    of_others = re.compile(r"/proc(/?$|/(\d|%|\{))")  # an f-string is split before its field
+    readers = {
+        str(path.relative_to(ROOT / "aspenfs"))
+        for path in (ROOT / "aspenfs").rglob("*.py")
+        if "cli" not in path.relative_to(ROOT).parts and b"/proc" in path.read_bytes()
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Constant) and of_others.match(str(node.value))
+    }
+    assert "host/callers.py" in readers
+    assert not readers - READERS_OF_PROC

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.forge.gits import commit, git, make, run
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.mount.mounting import Mount
 
 WRITER, READER = 4711, 4712

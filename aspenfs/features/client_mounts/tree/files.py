@@ -29,7 +29,7 @@ from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.kept_writes import KeptWrites
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall
 from aspenfs.features.client_mounts.tree.uploads import MemberRoom, UploadWindow
-from aspenfs.host.callers import same_process
+from aspenfs.host.callers import CALLERS
 from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX, LOST_INODES_MAX, MIB
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
@@ -819,7 +819,7 @@ class RemoteFile(OpenFile):
         # A secret that release 0.3.0 has opened is stored when its opener closes it.
         is_secret = self.inode.table.tree == SECRETS
         if (
-            (self.needs_flush and same_process(thread, self._opener))
+            (self.needs_flush and CALLERS.same_process(thread, self._opener))
             if is_secret
             else (self.changed_by > self.synced_by or (self.needs_flush and self.key[0] == FILES))
         ):

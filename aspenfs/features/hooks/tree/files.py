@@ -21,7 +21,6 @@ from aspenfs.features.cluster_status.api import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry
-from aspenfs.host.callers import same_process
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.mount import Mount
@@ -151,7 +150,7 @@ class HookFiles:
             raise errors.IsADirectory(ino)
         text = self._text(ino)
         content = None if text is None or flags & os.O_TRUNC else text.content
-        return OpenHookFile(self, ino, content, flags, caller.pid, by=_ids(caller))
+        return OpenHookFile(self, ino, content, flags, by=_ids(caller))
 
     def forgotten(self, ino: int) -> None:
         if ino in self._names:
@@ -174,13 +173,13 @@ class HookFiles:
         """Returns an open file with its text. After a crash that is a reader's, and must be unchanged."""
         text = self._text(ino)
         if isinstance(description, tuple):
-            file = OpenHookFile(self, ino, *description[:3], by=description[4:])
+            file = OpenHookFile(self, ino, *description[:2], by=description[4:])
             if description[3]:
                 file.resize(len(file.buffer))  # which counts as a change
             return file
         if text is None or _digest(text.content) != description:
             raise errors.Lost("the hook has changed since its file was opened")
-        return OpenHookFile(self, ino, text.content, os.O_RDONLY, 0)
+        return OpenHookFile(self, ino, text.content, os.O_RDONLY)
 
     # --- changing ---
 
@@ -199,15 +198,12 @@ class HookFiles:
         return self.getattr(ino), self.open(ino, flags, caller)
 
     def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        """Truncates the caller's open copy of the file. Owner, mode and times, which editors and `cp -p` set,
-        are ignored.
+        """Refuses truncate(2); ftruncate(2) does not come here. Owner, mode and times, which editors and
+        `cp -p` set, are ignored.
         """
         self._check(caller)
         if wanted.size is not None:
-            own = [edit for edit in self.edits if edit.ino == ino and edit.is_written_by(caller.pid)]
-            if not own:
-                raise errors.NotSupported("write the whole text")
-            own[-1].resize(wanted.size)
+            raise errors.NotSupported("write the whole text")
         return self.getattr(ino)
 
     async def unlink(self, name: bytes, caller: Caller | None) -> None:
@@ -276,11 +272,10 @@ class OpenHookFile(DraftFile):
         ino: int,
         content: bytes | None,
         flags: int,
-        pid: int,
         *,
         by: Sequence[int] = (),
     ) -> None:
-        self._files, self.ino, self._pid, self._by = files, ino, pid, by
+        self._files, self.ino, self._by = files, ino, by
         self._writes = flags & os.O_ACCMODE != os.O_RDONLY
         too_large = f"the file of a hook has {FILE_BYTES_MAX} bytes at most"
         buffer = Buffer(content or b"", _BYTES_MAX, too_large)
@@ -299,10 +294,7 @@ class OpenHookFile(DraftFile):
         if not self.buffer.is_whole:
             return None
         flags = os.O_RDWR if self._writes else os.O_RDONLY
-        return self.buffer.whole(), flags, self._pid, self._is_changed, *self._by
-
-    def is_written_by(self, thread: int) -> bool:
-        return self._writes and same_process(thread, self._pid)
+        return self.buffer.whole(), flags, 0, self._is_changed, *self._by  # release 0.4.0 reads a pid
 
     async def store(self, content: bytes) -> None:
         await self._files.save(self.ino, content, self._by)

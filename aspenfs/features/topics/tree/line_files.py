@@ -17,7 +17,7 @@ from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.tree.drafts import UnpublishedBudget
 from aspenfs.features.topics.tree.layout import TopicPath, TopicPathKind
 from aspenfs.features.topics.tree.publisher import FailedWrite, FilePublisher
-from aspenfs.host.callers import same_process
+from aspenfs.host.callers import CALLERS
 from aspenfs.limits import MIB
 from aspenfs.vfs.tree import OpenFile
 
@@ -157,9 +157,9 @@ class LineFile(OpenFile):
 
     async def flush(self, thread: int = 0) -> None:
         """Raises InvalidArgument if the opener closes the file in the middle of a line. After a child's close
-        the line may go on.
+        the line may go on, and a hidden process may be a child.
         """
-        if self._unfinished and self._unfinished.is_whole and same_process(thread, self._pid):
+        if self._unfinished and self._unfinished.is_whole and CALLERS.same_process(thread, self._pid):
             raise errors.InvalidArgument("the last line has no newline, and does not count")
 
     async def sync(self, data_only: bool) -> None:

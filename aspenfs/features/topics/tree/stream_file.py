@@ -2,7 +2,8 @@
 
 tail(1) reads to the end before it prints, and then polls the size, so reads here never wait. Each process
 gets an inode of its own with a window on the topic. The window advances as it is read: a slow reader misses
-nothing, holds nobody up, and costs a bounded memory.
+nothing, holds nobody up, and costs a bounded memory. Hidden processes share one window, in which a reader
+that falls too far behind another gets ESTALE.
 """
 
 import heapq
