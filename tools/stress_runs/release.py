@@ -51,6 +51,7 @@ STRESS_RUNS: Final = [
     "kubernetes --minutes 5",
     "clients",
     "durability --faults 20",
+    "model",
     "whole-values --minutes 3",
     "etcd",
     "vault",

@@ -1,0 +1,37 @@
+"""Members and clients under model kernels keep their promises. `tools/stress model` runs more seeds."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.sizes import long_only
+
+STRESS = Path(__file__).resolve().parents[2] / "tools" / "stress"
+
+
+def model(*options: str) -> str:
+    """Runs in a process of its own, which has fixed hashes and whose clock is replaced."""
+    done = subprocess.run(
+        [sys.executable, STRESS, "model", *options], capture_output=True, text=True, check=False
+    )
+    assert not done.returncode, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_all_promises_are_kept_while_the_runs_reach_each_part() -> None:
+    counts = model("--seeds", "1-30")
+    for part in ("quick opens", "prepared replies", "restarts", "crashes", "cuts"):
+        assert part in counts
+
+
+def test_the_same_seed_gives_the_same_run() -> None:
+    assert model("--seed", "56") == model("--seed", "56")
+
+
+@long_only
+@pytest.mark.parametrize("workload", ["contents", "permissions", "directories", "mounts"])
+def test_many_seeds_of_a_workload_keep_all_promises(workload: str) -> None:
+    """The faults of tests/mutants/model.toml need these."""
+    model("--seeds", "1-2000", "--workload", workload)

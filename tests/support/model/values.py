@@ -1,0 +1,237 @@
+"""Workloads with whole values, which are keys and secrets, and with locks."""
+
+import errno
+import fcntl
+import os
+from typing import Any
+
+import trio
+
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.secrets.core.engines import ENGINES
+from tests.support.coherence.hosts import HostStore
+from tests.support.model.daemons import open_access
+from tests.support.model.files import AREAS, first_content
+from tests.support.model.processes import Process
+from tests.support.model.reference import Change, Register
+from tests.support.model.workload import Workload
+from tests.support.model.world import HIDDEN, VISIBLE, Broken, shown
+from tests.support.secrets.cores import ROOT
+
+KEY, SECRET = "kv/key", "secrets/secret/app"
+_WRITE = os.O_WRONLY | os.O_CREAT
+_REPLACEMENTS = 8  # an engine keeps ten versions of a secret
+_SHARED_S = 1.0  # after its open, in which sendfile(2) and mappings give one value
+
+
+class Values(Workload):
+    """One or two programs at a time replace a value, while all hosts read it."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.path = self.random.choice((KEY, KEY, SECRET))
+        self.value = Register(first_content(self.path))
+        self.writer_count = self.random.choice((1, 1, 2))
+        programs = [
+            self._builtin,
+            self._command,
+            self._killed,
+            self._synced,
+            self._rename_over,
+            self._overwrite,
+        ]
+        if self.path == KEY and self.writer_count == 1:
+            programs.append(self._append)
+        self.programs = self.some(programs)
+        self.reads = [way for way in self.reads if way != "copy_file_range"] or ["sendfile"]
+
+    async def run(self) -> None:
+        async def write_all() -> None:
+            async with trio.open_nursery() as nursery:
+                for _ in range(self.writer_count):
+                    nursery.start_soon(self._write_often)
+
+        await self.beside(write_all, *[self._read] * self.random.randint(0, 4))
+        await self._read()
+        written = [change.value for change in self.value.changes]
+        for value in await self._revisions():
+            if value not in written:
+                raise Broken("each revision is a whole value", f"{self.path} was {shown(value)}")
+
+    async def _revisions(self) -> list[bytes]:
+        store, found = HostStore(self.cluster, 0, float), list[bytes]()
+        store.observe(
+            lambda _, events, __: found.extend(new.value for key, new, _ in events if key == b"k/key" and new)
+        )
+        store.catch_up()
+        if self.path == KEY:
+            return found
+        core = open_access(store)
+        core.register(ENGINES)
+        await core.seal.unseal(self.cluster.share)
+        metadata = await core.request(ROOT, SecretsOperation.READ, "secret/metadata/app", {})
+        answers = [
+            await core.request(ROOT, SecretsOperation.READ, "secret/data/app", {"version": version})
+            for version in metadata.data["versions"]
+        ]
+        return [answer.data["data"]["value"].encode() for answer in answers]
+
+    async def _read(self) -> None:
+        way = self.random.choice(self.reads)
+        async with self.process() as process:
+            start_s = self.world.now()
+            self.world.counts["checked calls"] += 1
+            try:
+                number = await process.open(self.path)
+                opened_s = self.world.now()
+                data = await self.read_all(process, number, way)
+                is_late = way in ("sendfile", "mapping") and self.world.now() > opened_s + _SHARED_S
+                await process.close(number)
+            except OSError as failure:
+                # After EINVAL, programs use read(2).
+                permitted = [errno.EINVAL] * (way == "sendfile" and self.path == SECRET)
+                return self.check_error(process, failure, permitted, start_s)
+            if data not in (values := self.value.since(start_s, process.host)) and not is_late:
+                is_whole = any(change.value == data for change in self.value.changes)
+                promise = (
+                    "an open sees the value that was closed"
+                    if is_whole
+                    else f"a reader gets one whole value, by {way}"
+                )
+                self.broken(promise, process, f"it read {shown(data)}, and not one of {shown(values)}")
+
+    async def _write_often(self) -> None:
+        for _ in range(_REPLACEMENTS // self.writer_count):
+            self.disturb()
+            async with self.process() as process:
+                start_s = self.world.now()
+                try:
+                    await self.random.choice(self.programs)(process, self.new_data())
+                except OSError as failure:
+                    self.check_error(process, failure, (), start_s)
+            for _ in range(self.random.choice((0, 1, 2))):
+                await self._read()
+            await self.pause()
+
+    async def _close(self, process: Process, number: int, change: Change) -> None:
+        """Ends a change. Other hosts have that of an unknown caller only after the RELEASE."""
+
+        async def end_at_release() -> None:
+            await file.is_released.wait()
+            if not process.host.is_disrupted(change.begun_s):  # else nobody has got its error
+                change.ended_s = self.world.now()
+
+        file = process.files[number]
+        await process.close(number)
+        if process.visibility == VISIBLE:
+            change.ended_s = self.world.now()
+        else:
+            if not process.host.is_disrupted(change.begun_s):
+                change.host, change.ended_there_s = process.host, self.world.now()
+            self.faults.start_soon(end_at_release)
+
+    async def _redirect(self, shell: Process) -> int:
+        """Opens the file as a shell does for `>`."""
+        number = shell.dup(first := await shell.open(self.path, _WRITE | os.O_TRUNC))
+        await shell.close(first)
+        return number
+
+    async def _builtin(self, shell: Process, data: bytes) -> None:
+        change, number = self.value.begin(data, self.world.now()), await self._redirect(shell)
+        await self.write_all(shell, number, data)
+        await self._close(shell, number, change)
+
+    async def _command(self, shell: Process, data: bytes) -> None:
+        """`{ one; another; } > FILE`"""
+        change, number = self.value.begin(data, self.world.now()), await self._redirect(shell)
+        for piece in (data[:2], data[2:]):
+            child = shell.fork()
+            try:
+                await child.write(number, piece)
+            finally:
+                await child.exit()
+        await self._close(shell, number, change)
+
+    async def _killed(self, process: Process, data: bytes) -> None:
+        if process.visibility != HIDDEN:  # else the daemon cannot know
+            await process.write(await process.open(self.path, _WRITE | os.O_TRUNC), data[:-1])
+            await process.exit(True)
+
+    async def _synced(self, process: Process, data: bytes) -> None:
+        change = self.value.begin(data, self.world.now())
+        await self.write_all(process, number := await process.open(self.path, _WRITE | os.O_TRUNC), data)
+        await process.fsync(number)
+        change.ended_s = self.world.now()
+        await process.close(number)
+
+    async def _overwrite(self, process: Process, data: bytes) -> None:
+        """As scp does."""
+        change = self.value.begin(data, self.world.now())
+        await self.write_all(process, number := await process.open(self.path, _WRITE), data)
+        await process.ftruncate(number, len(data))
+        await self._close(process, number, change)
+
+    async def _rename_over(self, process: Process, data: bytes) -> None:
+        new = f"{self.path}.{data.partition(b';')[0].decode()}"
+        await self.write_all(process, number := await process.open(new, _WRITE | os.O_EXCL), data)
+        await process.close(number)
+        change = self.value.begin(data, self.world.now())
+        await process.rename(new, self.path)
+        change.ended_s = self.world.now()
+
+    async def _append(self, process: Process, data: bytes) -> None:
+        if len(values := self.value.since(self.world.now(), process.host)) == 1:
+            change = self.value.begin(values[0] + data, self.world.now())
+            await process.write(number := await process.open(self.path, _WRITE | os.O_APPEND), data)
+            change.ended_s = self.world.now()
+            await process.close(number)
+
+
+class Locks(Workload):
+    """All hosts read and rewrite one file or key under flock(2). Each must find what the last one wrote."""
+
+    async def run(self) -> None:
+        self._path = self.random.choice((KEY, f"{AREAS[0]}/f"))
+        self._value: bytes | None = first_content(self._path)  # None: unknown, after an error
+        self._holder: Process | None = None
+        self._truncates_first = self.random.random() < 0.5
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(self._update_often)
+
+    async def _update_often(self) -> None:
+        for _ in range(4):
+            self.disturb()
+            async with self.process() as process:
+                start_s = self.world.now()
+                try:
+                    await self._update(process)
+                except OSError as failure:
+                    self._value = self._holder = None
+                    self.check_error(process, failure, (), start_s)
+            await self.pause()
+
+    async def _update(self, process: Process) -> None:
+        number, data = await process.open(self._path, os.O_RDWR), self.new_data()
+        await process.flock(number, fcntl.LOCK_EX)
+        self.world.counts["checked calls"] += 1
+        if self._holder is not None and not self._holder.host.is_disrupted(0):
+            self.broken("a lock has one holder", process, f"{self._holder.name} has it too")
+        self._holder, way = process, self.random.choice(("read", "cat"))
+        found = await self.read_all(process, number, way)
+        if self._value not in (None, found) and not any(host.disruptions for host in self.hosts):
+            self.broken(
+                "a lock's holder sees the last one's data",
+                process,
+                f"{shown(found)} is not {shown(self._value)}",
+            )
+        process.seek(number, 0)
+        if self._truncates_first:
+            await process.ftruncate(number, 0)
+        await self.write_all(process, number, data)
+        if not self._truncates_first:
+            await process.ftruncate(number, len(data))
+        self._value, self._holder = data, None
+        if self.random.random() < 0.5:
+            await process.flock(number, fcntl.LOCK_UN)
+        await process.close(number)

@@ -1,0 +1,197 @@
+"""What the workloads share: their processes, the ways to read and write a file, and the faults."""
+
+import errno
+import math
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from typing import Any
+
+import trio
+
+from tests.support.model.caches import MoveInUse
+from tests.support.model.daemons import Cluster, Keeper
+from tests.support.model.processes import Host, Process
+from tests.support.model.world import HIDDEN, Broken, shown
+
+READS = "read", "cat", "slow read", "sendfile", "copy_file_range", "mapping"
+RESTART, CRASH, CUT = "restart", "crash", "cut"
+DENIALS = {errno.EACCES, errno.EPERM}
+_REFUSALS = {*DENIALS, errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY}
+_FAULTS_MAX = 3
+
+
+class Undecided(Exception):
+    """A change has failed in a way that leaves its outcome open, so its program cannot go on."""
+
+
+class Workload:
+    """Programs on all hosts, with their checks. Each seed uses only some of their variants."""
+
+    faults: trio.Nursery  # for what goes on beside the programs
+
+    def __init__(self, cluster: Cluster, excused: Collection[str]) -> None:
+        self.cluster, self.world, self.random, self.excused = cluster, cluster.world, cluster.random, excused
+        self.hosts = [keeper.host for keeper in cluster.keepers]
+        self.reads = self.some(READS)
+        self._word_counts = self.some((3, 3, 20, 1000, 4000))
+        self._pauses_s = self.some((0.0, 0.0, 0.003, 0.003, 0.1, 1.2))
+        self._numbers, self._faults_left = count(1), _FAULTS_MAX
+        self._lasting: dict[tuple[Host, int], Process] = {}
+
+    async def run(self) -> None:
+        raise NotImplementedError
+
+    def some(self, items: Sequence[Any]) -> list[Any]:
+        return self.random.sample(items, self.random.randint(1, len(items)))
+
+    def new_data(self) -> bytes:
+        return b"v%d;" % next(self._numbers) * self.random.randint(1, self.random.choice(self._word_counts))
+
+    async def pause(self) -> None:
+        await trio.sleep(self.random.random() * self.random.choice(self._pauses_s))
+
+    # --- checks ---
+
+    def broken(self, promise: str, process: Process, detail: str) -> None:
+        """Ends the run, unless the fault is known."""
+        if process.visibility == HIDDEN and promise not in self.excused:
+            promise += " (hidden caller)"
+        self.world.note(process.name, "BROKEN:", promise)
+        if promise not in self.excused:
+            raise Broken(promise, f"{process.name}: {detail}")
+        self.world.counts[f"known fault: {promise}"] += 1
+
+    def check_error(
+        self, process: Process, failure: OSError, permitted: Collection[int], start_s: float
+    ) -> None:
+        """Checks the error of a program that began at `start_s`."""
+        is_lost = failure.errno in (errno.EIO, errno.ESTALE) and process.host.is_disrupted(start_s)
+        # It matters that a call without permission fails, and not which of its errors comes first.
+        if failure.errno in permitted or (DENIALS & {*permitted} and failure.errno in _REFUSALS):
+            return
+        if is_lost or isinstance(failure, MoveInUse):
+            self.world.counts["errors that the manual allows"] += 1
+        elif failure.errno in DENIALS:
+            self.broken("a granted permission holds at once", process, f"{process.call[0]} was denied")
+        else:
+            self.broken(f"no spurious {shown(failure)}", process, f"{process.call[0]} has failed")
+
+    # --- programs ---
+
+    @asynccontextmanager
+    async def process(self, host: Host | None = None, uid: int = 0) -> AsyncIterator[Process]:
+        """Starts a process, or takes one that has run other programs. It closes what an error leaves open."""
+        host, visibility = (
+            host or self.random.choice(self.hosts),
+            self.random.choice(self.world.plan.visibilities),
+        )
+        process = self._lasting.pop((host, uid), None) or Process(host, uid, visibility)
+        try:
+            yield process
+        except (OSError, Undecided):
+            await process.exit()
+            raise
+        if process.files or (not process.is_exiting and self.random.random() < 0.5):
+            await process.exit()
+        elif not process.is_exiting:
+            self._lasting[host, uid] = process
+
+    async def read_all(self, process: Process, number: int, way: str) -> bytes:
+        """Reads an open file from its position on, as some program does."""
+        data, size = b"", 1 << 17
+        if way == "mapping":
+            return await process.read_mapped(number, (await process.fstat(number)).size)
+        if way == "copy_file_range":
+            copy = await process.open(f"files/copies/{next(self._numbers)}", os.O_RDWR | os.O_CREAT)
+            while await process.copy_file_range(number, copy):
+                pass
+            process.seek(copy, 0)
+            data = await self.read_all(process, copy, "read")
+            await process.close(copy)
+            return data
+        if way == "cat":
+            await process.fstat(number)
+        while piece := await (process.sendfile(number) if way == "sendfile" else process.read(number, size)):
+            data += piece
+            if way == "slow read":
+                await trio.sleep(self.world.delay(0.02))
+        return data
+
+    async def contents(self, process: Process, path: str, way: str = "cat") -> bytes:
+        number = await process.open(path)
+        data = await self.read_all(process, number, way)
+        await process.close(number)
+        return data
+
+    async def write_all(self, process: Process, number: int, data: bytes) -> None:
+        """Writes in one piece or in two."""
+        middle = self.random.choice((0, self.random.randrange(len(data))))
+        for piece in filter(None, (data[:middle], data[middle:])):
+            await process.write(number, piece)
+
+    async def beside(
+        self, work: Callable[[], Awaitable[None]], *background: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Runs `work`, and repeats each of the others until it has ended."""
+        over = trio.Event()
+
+        async def repeat(one: Callable[[], Awaitable[None]]) -> None:
+            pause_s = self.random.choice((0.005, 0.05, 0.5))
+            for _ in range(8):
+                with trio.move_on_after(self.random.random() * pause_s):
+                    await over.wait()
+                    return
+                with suppress(Undecided):
+                    await one()
+
+        async with trio.open_nursery() as nursery:
+            for one in background:
+                nursery.start_soon(repeat, one)
+            await work()
+            over.set()
+
+    # --- faults ---
+
+    def disturb(self) -> None:
+        """Perhaps frees some of a kernel's cache, or starts one of the plan's faults."""
+        random, faults = self.random, self.world.plan.faults
+        if random.random() < 0.05:
+            caches = random.choice(self.hosts).kernel.caches
+            caches.shrink(caches.root, lambda: random.random() < 0.7)
+        if faults and self._faults_left and random.random() < 0.25:
+            self._faults_left -= 1
+            self.faults.start_soon(self._inject, random.choice(faults))
+
+    async def _inject(self, fault: str) -> None:
+        await trio.sleep(self.random.choice((0, self.world.delay(0.02))))
+        keeper = self.random.choice(self.cluster.clients if fault == CUT else self.cluster.keepers)
+        if keeper.is_serving.is_set() and not keeper.is_busy:
+            self.world.counts[f"{fault}s" if fault != CRASH else "crashes"] += 1
+            keeper.is_busy = True
+            await {RESTART: self._restart, CRASH: self._crash, CUT: self._cut}[fault](keeper)
+            keeper.is_busy = False
+
+    async def _restart(self, keeper: Keeper) -> None:
+        keeper.daemon.restart()
+        await keeper.replaced()
+
+    async def _crash(self, keeper: Keeper) -> None:
+        daemon, span = keeper.daemon, [self.world.now(), math.inf]
+        for one in (keeper, *(self.cluster.clients if keeper.node_id else ())):
+            one.host.disruptions.append(span)
+        daemon.crashes_in_replies = self.random.randint(1, 8)
+        with trio.move_on_after(self.random.choice((0, 0.01))):
+            await daemon.is_over.wait()
+        daemon.crash()
+        await keeper.is_serving.wait()
+        span[1] = self.world.now()
+
+    async def _cut(self, keeper: Keeper) -> None:
+        self.world.note(keeper.host.name, "IS CUT OFF")
+        keeper.is_offline = True
+        for stream in keeper.daemon.streams:
+            stream.reset()
+        await trio.sleep(self.world.delay(1.0))
+        keeper.is_offline = False
