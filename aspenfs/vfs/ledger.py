@@ -131,6 +131,7 @@ class Ledger:
         self._due_bytes = 0  # that the compaction should have written by now, and has not
         self.known: dict[int, int] = {}
         self._tables: dict[str, LoggedTable] = {}
+        self._unreplied: dict[int, Any] = {}  # the handles that `_read` has dropped
         self._read(self._words[_REPLIED if is_waiting(self._words[_REQUEST]) else _REPLYING])
         self._handles = self.table(HANDLES)
         self.compact()  # without the records that `_read` has dropped
@@ -165,6 +166,12 @@ class Ledger:
         """Puts a new item into the table HANDLES."""
         _put(self._handles, handle, record)
         self._append((_PUT, HANDLES, handle, record))
+
+    def keep_handles(self, handles: Iterable[int]) -> None:
+        """Keeps inherited handles that no reply to the kernel had followed, because they are a client's."""
+        for handle in self._unreplied.keys() & handles:
+            self.opened(handle, self._unreplied[handle])
+        self._unreplied.clear()
 
     def released(self, handle: int) -> None:
         _pop(self._handles, handle, None)
@@ -236,7 +243,11 @@ class Ledger:
                     table = tables.setdefault(subject, {})
                     if is_replied or subject != HANDLES or rest[0] in table:
                         table[rest[0]] = rest[1]
+                    else:
+                        self._unreplied[rest[0]] = rest[1]
                 elif kind == _DELETE:
+                    if subject == HANDLES:
+                        self._unreplied.pop(rest[0], None)
                     tables.get(subject, {}).pop(rest[0], None)
                 elif kind == _ALL_COUNTS:
                     known.update(zip(array("Q", subject), array("Q", rest[0]), strict=True))

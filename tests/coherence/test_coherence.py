@@ -459,6 +459,8 @@ def test_a_state_that_was_replaced_makes_all_doubtful() -> None:
         await trio.sleep(30)
         assert await file.read(0, 10) == b"data"
         await b.fs.release(fh)
+        for mount in (a, b):
+            mount.fs.inodes.forget(inode, 1)
         await trio.sleep(30)
         assert [key for key, _ in hosts.rows(layout.ORPHAN_PREFIX)] == []
 

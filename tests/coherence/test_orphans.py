@@ -277,6 +277,9 @@ def test_a_node_that_was_alone_keeps_what_it_has_open_when_others_come() -> None
         await file.release()
         await gone.release()
         await trio.sleep(LONG_S)
+        assert inodes(hosts) == 2  # as for a bind mount
+        a.mount.known.clear()
+        await trio.sleep(LONG_S)
         assert inodes(hosts) == 1
         assert left_over(hosts) == []
 

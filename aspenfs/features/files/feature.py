@@ -18,9 +18,11 @@ if TYPE_CHECKING:
 def _make(resources: Resources) -> Tree:
     from aspenfs.features.files.tree.tree import FilesTree
 
-    return FilesTree(
+    tree = FilesTree(
         resources.volume, resources.usage, resources.mount, atime=resources.atime, sync=resources.sync
     )
+    tree.follow_pause()
+    return tree
 
 
 def _essential() -> Sequence[bytes]:

@@ -72,7 +72,8 @@ def test_the_tree_is_the_same_after_a_remount(own_mount: Mount, end: str) -> Non
         own_mount.kill()
         with pytest.raises(OSError, match=r"not connected|connection abort"):
             os.read(unnamed, 1)
-        os.close(unnamed)
+        with pytest.raises(OSError, match="not connected"):
+            os.close(unnamed)
     else:
         os.close(unnamed)
         if end == "umount":

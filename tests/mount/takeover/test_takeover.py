@@ -20,6 +20,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from tests.support.mount import forking
 from tests.support.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in
+from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, wait_for
 
@@ -44,7 +45,7 @@ def started(options: str = "") -> Iterator[Mount]:
 
 @pytest.fixture(scope="module")
 def kept() -> Iterator[Mount]:
-    with started() as mount:
+    with started(f"listen=127.0.0.1:{free_port()}") as mount:  # a test needs a port that is taken
         yield mount
 
 

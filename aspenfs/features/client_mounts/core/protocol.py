@@ -56,6 +56,7 @@ ABILITIES: Final = (
     "drafts",  # open, create and fsync return a secret's draft; the calls restore_draft and resize_draft
     "directories",  # the notice DIRECTORY and the call restore_directories
     "edits",  # the calls store and check_attributes
+    "pins",  # the notice REMOVED and the call keep
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -84,6 +85,7 @@ class Notice(IntEnum):
     SHARE = 23  # 0, the bytes of writes that the client may have on their way
     PERMISSIONS = 24  # number of an inode with a new mode, owner or ACL; the count of these notices
     DIRECTORY = 25  # 0, the table and path of an empty or removed directory of secrets, its value unless gone
+    REMOVED = 26  # number of a file or key that has lost its last name; older clients ignore it
 
 
 class Watched(IntEnum):
@@ -301,6 +303,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "test_lock": _fields(_HANDLE, _LOCK),
     "close_locks": _fields(_HANDLE, _U64),
     "forget": _fields(_array(_U63, ITEMS_MAX)),
+    "keep": _fields(_array(_INODE, ENTRIES_MAX)),
     "watch": _fields(_U63, _INODE, _U63, _is_flag),
     "unwatch": _fields(_array(_U63, ENTRIES_MAX)),
     "writers": _fields(_array(_fields(_U63, _bytes(NAME_BYTES_MAX), _U63), ENTRIES_MAX)),

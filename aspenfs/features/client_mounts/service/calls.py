@@ -954,6 +954,15 @@ class ClientCall:
 
     # --- the session ---
 
+    async def keep(self, references: Sequence[Reference]) -> None:
+        """Takes inodes of an earlier connection into the cache. It leaves out the removed ones: the client
+        has missed that notice, so its kernel would keep them for their names alone.
+        """
+        for reference in references:
+            with suppress(errors.Stale, errors.NotFound):
+                if self._cache.is_removed(known := await self._cache.find(reference)):
+                    self._cache.forget([known.number])
+
     async def forget(self, numbers: Sequence[int]) -> None:
         self._cache.forget(numbers)
 

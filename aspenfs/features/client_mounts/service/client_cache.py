@@ -233,8 +233,15 @@ class ClientCache:
             self.permission_notices += 1
             self._notify((Notice.PERMISSIONS, number, self.permission_notices))
 
+    def is_removed(self, known: Known) -> bool:
+        member = self._session.member
+        scope = member.files if known.path.tree == FILES else member.kv
+        return known.scope is scope and scope.is_removed(known.ino)
+
     def inode_changed(self, tree: Tree, ino: int) -> None:
         known = self.known[self._bases[tree] | ino]
+        if self.is_removed(known):
+            self._notify((Notice.REMOVED, known.number))
         if known.path.tree != KV:  # only its inodes change their description
             return
         self.weigh(known.number)

@@ -89,6 +89,8 @@ class ClientServer:
             CacheReserve(scopes[0]),
             self._recover,
         )
+        if (ledger := filesystem.inodes.ledger) is not None:
+            ledger.keep_handles(record[0] for record in self.member.records.values())
         self._records = filesystem.inodes.table("exports.sessions")  # by key: the salt and the revision
         self.directories = ExportedDirectories(self.member.files, filesystem.inodes)
         self._sessions: dict[bytes, Session] = {}

@@ -844,6 +844,9 @@ class RemoteFile(OpenFile):
             raise failure.with_traceback(None)
 
     async def release(self) -> None:
+        self.close()
+
+    def close(self) -> None:
         self._files.remove(self)
         if self.is_plain and len(self._files.by_number) < _CONTENTS_MAX:  # far from the member's limit
             self._files.closed.append(self.number)

@@ -21,6 +21,7 @@ from aspenfs.features.client_mounts.tree.cache import GETATTR, ReadCache
 from aspenfs.features.client_mounts.tree.files import RemoteFiles
 from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall, RemoteStep
+from aspenfs.features.client_mounts.tree.pins import Pins
 from aspenfs.features.client_mounts.tree.recovery import Recovery
 from aspenfs.limits import LISTING_NAMES_MAX
 from aspenfs.lru import Lru
@@ -62,6 +63,7 @@ class RemoteExport:
         self.cache = ReadCache(export, lambda: clock.monotonic_ns() / 10**9, is_strict=is_strict)
         self._directories: dict[tuple[str, str], bool | None] = filesystem.inodes.table("client.directories")
         self.files = RemoteFiles(link, filesystem.inodes.table, self.cache.content_changed, self.for_member)
+        self.pins = Pins(self.files, filesystem.values.host.tasks, filesystem.inodes.table)
         self._secrets_revision: int | None = None  # as of the last confirmation
         self.missing: set[str] = set()  # the exported or mounted paths that lead to no directory
         self.moved: Callable[[], None] = lambda: None  # called when the mounted directory may have left
@@ -145,6 +147,7 @@ class RemoteExport:
     def sweep(self) -> None:
         """Drops the inodes that the kernel does not have, and has old writes committed. Call it often."""
         self.files.commit(only_old=True)
+        self.pins.name_some()
         now_s, inodes, numbers = self.link.now_s(), self.filesystem.inodes, list[int]()
         for tree, table in self.tables.values():
             for ino, since_s in list(table.unused.items()):
@@ -231,6 +234,8 @@ class RemoteExport:
             (kept.before if kind == Notice.BEFORE else kept.writing)(value, *later)
         elif kind == Notice.TICKET:
             table.set_ticket(inode, value)
+        elif kind == Notice.REMOVED:
+            self.pins.removed(inode)
         elif kind in (Notice.BOUND, Notice.UNBOUND):
             # Each call that was sent with a ticket brings a BOUND, and a needless invalidation makes the
             # kernel discard the reply to a GETATTR.
@@ -329,6 +334,7 @@ class RemoteExport:
         self.filesystem.paths.all_changed()
         self.filesystem.paths.permission_notices = 0
         self.files.resume(kept, queued, may_reclaim=may_reclaim)
+        self.pins.connected([table for _, table in self.tables.values()])
         self.noticed(None, 0)
 
     def _spare_fixed_names(self) -> None:
@@ -346,6 +352,7 @@ class RemoteExport:
     async def recover(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]:
         recovery = Recovery(self.files)
         await recovery.restore_directories([(*key, value) for key, value in self._directories.items()])
+        self.pins.name_some()
         return await recovery.run(mount_id, former)
 
     def synced(self, numbers: Collection[int]) -> None:

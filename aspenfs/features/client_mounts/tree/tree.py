@@ -733,6 +733,7 @@ class RemoteTree(Tree):
 
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
         self._inodes.adopt(described, last_ino)
+        self._remote.pins.adopt(self._inodes)
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
         fields = description if isinstance(description, dict) else {"file": description, "size": 0}
@@ -749,6 +750,7 @@ class RemoteTree(Tree):
             await self._call("sync")
 
     def forgotten(self, ino: int) -> None:
+        self._remote.pins.forgotten(self._inodes.tree, ino)
         self._inodes.unused.setdefault(ino, self._link.now_s())
 
 

@@ -371,8 +371,8 @@ class Namespace:
     ) -> UnlinkedInode:
         """Adds the removal of a name to the transaction `change`. The caller updates the parent's row.
 
-        A file that loses its last name stays as an orphan if `keep` is set or it is open. In a cluster it
-        always does, because another node may have it open.
+        A file that loses its last name stays as an orphan if `keep` is set, it is open, or the kernel knows
+        it: a bind mount or O_PATH may still lead to it. In a cluster it always does.
         """
         key, name_key = inode_key(ino), dirent_key(parent, name)
         record = self.store.get(key)
@@ -409,7 +409,7 @@ class Namespace:
             return UnlinkedInode(ino, inode._replace(nlink=inode.nlink - 1, ctime=now), False)
         after = inode._replace(nlink=0, ctime=now)
         released = None
-        if self.store.alone and not keep and not self.in_use(ino):
+        if self.store.alone and not (keep or self.in_use(ino) or self.is_known(ino)):
             released = (
                 self.content.release_operations(ino, inode.size) if inode.allocated else ([], References())
             )

@@ -1,11 +1,14 @@
 """Orphans: inodes that lost their last name while a process on any node may still use them.
 
-On a single node only this mount can have a file open, so the last unlink can check whether it is in use. In a
-cluster the inode always becomes an orphan first, and these rules delete it (docs/dev/design/files.md):
+A node *uses* an inode that it has open, or that its kernel or a client has not forgotten. A kernel forgets an
+inode as soon as it has lost the name, unless a bind mount or an O_PATH descriptor still leads there.
+
+On a single node the last unlink can check whether a file is in use. In a cluster the inode always becomes an
+orphan first, and these rules delete it (docs/dev/design/files.md):
 
 1. A node that applies the unlink records the orphan. It may still open it for a moment: a lookup of the old
    name may be in flight, and a rename must look atomic to that lookup.
-2. A round later the node writes a hold row for each recorded orphan that it has open. In the same transaction
+2. A round later the node writes a hold row for each recorded orphan that it uses. In the same transaction
    its session acknowledges all orphans up to that revision. From just before then on, the node never opens an
    orphan for which it has no hold row.
 3. An orphan is deleted when it has no hold rows and every session older than it has acknowledged its
@@ -93,6 +96,9 @@ class Orphans:
         self._decided = self._acknowledged = 0  # revisions: decided on this node, and noted in its session
         self._cared_for = 0  # the revision at the last search for abandoned orphans
 
+    def _is_used(self, ino: int) -> bool:
+        return self.is_open(ino) or self.is_known(ino)
+
     # --- at once, when a change is applied or a handle closed ---
 
     def on_change(self, event: Event) -> None:
@@ -122,7 +128,7 @@ class Orphans:
 
     def removed(self, ino: int) -> None:
         """Records an orphan that this mount made, by an unlink or with O_TMPFILE."""
-        if self.store.alone and (self.is_open(ino) or self.is_known(ino)):
+        if self.store.alone and self._is_used(ino):
             self.openable[ino] = self.store.revision
         else:
             self.to_delete[ino] = None
@@ -225,7 +231,7 @@ class Orphans:
         if not self.session.created:
             self.held.clear()
             self._letting_go.clear()
-        in_use = [ino for ino in self.openable if self.is_open(ino)]
+        in_use = [ino for ino in self.openable if self._is_used(ino)]
         self.held.update(await self.session.refresh(in_use))
         if not self.store.alone:
             if len(self._marks) == GRACE_ROUNDS:
@@ -245,12 +251,12 @@ class Orphans:
         self._marks.clear()
         if not self._is_clustered:
             for ino in list(self.openable):
-                if not self.is_open(ino) and not self.is_known(ino):
+                if not self._is_used(ino):
                     self._schedule_deletion(ino)
 
     async def _acknowledge(self, upto: int) -> None:
-        """Writes hold rows for the open orphans up to a revision, and acknowledges that revision."""
-        for ino in [ino for ino in self.held if not self.is_open(ino)]:
+        """Writes hold rows for the used orphans up to a revision, and acknowledges that revision."""
+        for ino in [ino for ino in self.held if not self._is_used(ino)]:
             self._schedule_deletion(ino)
         due = [ino for ino, revision in self.openable.items() if revision <= upto and ino not in self.held]
         if due:
@@ -258,7 +264,7 @@ class Orphans:
         if self._decided <= self._acknowledged and not self._letting_go:
             return
         # From now on this node refuses to open the due orphans that it does not hold.
-        holding = [ino for ino in due if self.is_open(ino) and not self._is_going(ino)]
+        holding = [ino for ino in due if self._is_used(ino) and not self._is_going(ino)]
         for ino in set(due).difference(holding):
             del self.openable[ino]
         while len(holding) > HOLDS_A_STEP:

@@ -39,6 +39,7 @@ async def begin(resources: Resources, tree: FilesTree) -> None:
     """Opens this node's session, which shows other nodes that it may have files open. If that fails or takes
     longer than BEGIN_MAX_S, the mount is served without one for now.
     """
+    tree.end_pause()
     forced = partial(log.info, "node=%d did not answer a recall: its delegations are revoked")
     tree.volume.delegations.recalls.on_force.append(forced)
     is_inherited = bool(tree.orphans.session.created)

@@ -76,6 +76,9 @@ class FilesScope:
                 found[path] = self.contains(path, ino)
         return found[path]
 
+    def is_removed(self, ino: int) -> bool:
+        return self._store.get(layout.orphan_key(ino)) is not None
+
     def maker_of(self, ino: int) -> bytes:
         """Returns the record of the client's user who has made an inode, or nothing."""
         row = self._store.get(layout.xattr_key(ino, layout.MAKER))

@@ -139,6 +139,7 @@ class FilesTree(Tree):
         self.inotify = FileChanges(self.open_files)
         self.removers = Removers(volume)
         self.listing = DirectoryLister(self.store, self.names, self.stats)
+        self.end_pause: Callable[[], None] = lambda: None
 
     @property
     def origin(self) -> object:
@@ -378,6 +379,7 @@ class FilesTree(Tree):
             self.stats.keep_deleted(ino, inode)
         elif not inode.nlink:
             self.orphans.removed(ino)
+            self.mount.inode_changed(ino)
             self.volume.quota_accounting.note_orphan(ino, inode)
 
     def before_changes(self, events: Sequence[Event]) -> None:
@@ -394,6 +396,8 @@ class FilesTree(Tree):
                 self.stats.forget(int.from_bytes(key[3:11], "big"))
         elif kind == layout.ORPHAN_PREFIX or kind == layout.SESSION_PREFIX:
             self.orphans.on_change(event)
+            if kind == layout.ORPHAN_PREFIX and previous is None:
+                self.mount.inode_changed(self.inode_of_key(key))
         if kind == layout.LOCK_PREFIX or kind == layout.SESSION_PREFIX:
             self.locks.on_change(event)
 
@@ -466,6 +470,18 @@ class FilesTree(Tree):
         await self.gate.leave(ino)
 
     # --- takeover ---
+
+    def follow_pause(self) -> None:
+        """Invalidates the names whose removal a successor applies before `end_pause`. The kernel would keep
+        them, and so their files.
+        """
+        self.end_pause = self.store.observe(self._invalidate_removed, self.keyspaces)
+
+    def _invalidate_removed(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        for key, _, previous in events:
+            row = previous if key.startswith(layout.DIRENT_PREFIX) else None
+            if row is not None and self.mount.knows(child := layout.DIRENT.unpack(row.value)[0]):
+                self.mount.invalidate_name(self.inode_of_key(key), key[11:], child)
 
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
         self.stats.in_doubt = opened = set(self.mount.inherited_handles().values())

@@ -128,16 +128,18 @@ class KeySpace:
 
     def _inode_changed(self, ino: int) -> None:
         inode = self.inodes.by_ino.get(ino)
-        if isinstance(inode, FileInode) and self.mount.is_open(ino):
+        is_unlinked = isinstance(inode, FileInode) and inode.key is None
+        is_kept = is_unlinked and (self.mount.is_open(ino) or self.mount.knows(ino))
+        if isinstance(inode, FileInode) and is_kept:
             self.record_orphan(inode)
         elif isinstance(inode, DirectoryInode):
             self._saw_markers(self.store.revision)
         self.mount.inode_changed(ino)
-        if not isinstance(inode, FileInode) or inode.key is not None or not self.mount.is_open(ino):
+        if not is_kept:
             self.orphans.pop(ino, None)
 
     def record_orphan(self, inode: FileInode) -> None:
-        """Leaves the content of an open file that has no key to the daemon's successor."""
+        """Leaves the content of a file that has no key to the daemon's successor, until it is forgotten."""
         if inode.key is None and (record := inode.orphan) is not None:
             self.orphans[inode.ino] = record._replace(attributes=dict(record.attributes)), inode.plan
 

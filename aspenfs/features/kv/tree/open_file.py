@@ -238,8 +238,6 @@ class KVFile(KeyFile):
             if not writers[self.inode]:
                 del writers[self.inode]
                 provisional.abandon(self.space, self.inode)
-        if self.inode.key is None and not self.mount.is_open(self.inode.ino):
-            self.space.orphans.pop(self.inode.ino, None)
 
     async def sync(self, data_only: bool) -> None:
         record = self.space.record(self.inode)

@@ -79,6 +79,10 @@ class KvScope:
         # The key `a` is the file %value in the directory a/.
         return inode is not None and (inode.key is None or (inode.key + b"/").startswith(KEYS + prefix))
 
+    def is_removed(self, ino: int) -> bool:
+        inode = self._space.inodes.by_ino.get(ino)
+        return isinstance(inode, FileInode) and inode.orphan is not None and not (inode.key or inode.plan)
+
     def removed_bytes(self, ino: int) -> int:
         """Returns the size of a removed key, whose last content stays in memory while its inode is used."""
         inode = self._space.inodes.by_ino.get(ino)

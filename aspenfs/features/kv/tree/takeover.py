@@ -1,7 +1,8 @@
 """Takes over the inodes of `kv/` from the previous daemon, and catches up with the changes of the pause.
 
 No event was reported for those changes. Most inodes need none, because each use compares them with the store.
-For open files the events are read from the history, so that they follow a rename or keep their last content.
+For files whose keys are gone the events are read from the history. Open files follow a rename, and the others
+keep their last content, since a bind mount may lead to them.
 """
 
 from bisect import bisect_left
@@ -15,7 +16,7 @@ from aspenfs.features.kv.tree.rename import follow_renames
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
-from aspenfs.vfs.values.paths import levels
+from aspenfs.vfs.values.paths import levels, place_of
 
 
 def adopt(
@@ -28,14 +29,18 @@ def adopt(
         for level in levels(prefix):  # `invalidations` walks from the root, also to a mounted subtree
             space.directory_inode(level.directory)
     files = {inode for inode in map(inodes.by_ino.get, opened) if isinstance(inode, FileInode)}
-    for ino in space.orphans.keys() - {file.ino for file in files}:
+    for ino in space.orphans.keys() - inodes.by_ino.keys():
         del space.orphans[ino]
     inodes.adopt_orphans(space.orphans)
+    for file in set(inodes.provisional.values()) - files:
+        inodes.abandon(file)
     with suppress(errors.Diverged, errors.Corrupt):  # every cache is invalidated after the repair
         space.find_new_directories(space.inherited_markers)
         for prefix, directory in inodes.directories.items():
             directory.absent = not space.is_directory(prefix)
         _replay_deletions(space, files)
+        for key, file in list(inodes.files.items()):
+            _keep_if_deleted(space, key, file)
     space.lost = {file for file in files if file.key is None and file.orphan is None}
 
 
@@ -62,6 +67,17 @@ def _replay_deletions(space: KeySpace, files: set[FileInode]) -> None:
                     left[file] = next_revision
     finally:
         inodes.writers.clear()
+
+
+def _keep_if_deleted(space: KeySpace, key: bytes, file: FileInode) -> None:
+    """Unlinks a file that is not open if its key is gone, and has the kernel drop its name."""
+    head = space.head(key)
+    if (head is None or head.create_revision != file.created) and (at := _deleted_at(space.store, file)):
+        with suppress(errors.Compacted):
+            space.inodes.orphan(key, space.store.get(key, revision=at - 1))
+        prefix, name = place_of(key[len(KEYS) :])
+        if (directory := space.inodes.directories.get(prefix)) is not None:
+            space.mount.invalidate_name(directory.ino, name, file.ino)
 
 
 def _deleted_at(store: Store, file: FileInode) -> int:

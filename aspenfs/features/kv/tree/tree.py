@@ -426,6 +426,7 @@ class KVTree(Tree):
         if ino in self._opening:
             return
         self.space.inodes.forget(ino)
+        self.space.orphans.pop(ino, None)
 
     def before_changes(self, events: Sequence[Event]) -> None:
         if self.space.inodes.writers:

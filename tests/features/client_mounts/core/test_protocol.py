@@ -49,6 +49,7 @@ CALLS = {
     "recover": (b"mount", 1, b"session"),
     "restore_draft": (INODE, 1, 1, (b"data", True, 1, 1, 1, False)),
     "restore_directories": ((("table", "a/b", True),),),
+    "keep": ((INODE,),),
     "settle": (1,),
     "reclaim": (1, (((1, (1, False, True, 0, 9, 1)),),)),
     "reclaimed": (),

@@ -108,7 +108,9 @@ async def test_an_unlinked_key_keeps_its_content_and_its_number_is_not_used_agai
     node.start()
     assert [await node.read(handle) for handle in handles] == [b"Gone", b"old"]
     for handle in handles:
+        inode = node.fs.handles[handle].inode
         await node.fs.release(handle)
+        node.fs.inodes.forget(inode, 9)
     assert not node.ledger.table("kv.orphans")
 
 
@@ -154,9 +156,9 @@ async def test_no_number_passes_to_what_replaced_its_key_during_the_pause(node):
     node.start()
     await node.put("changed")
     await node.rename(b"d", b"e")
-    for inode in inodes:
-        with pytest.raises(errors.Stale):
-            await node.fs.getattr(inode)
+    assert [(await node.fs.getattr(inode))[1].nlink for inode in inodes[:2]] == [0, 0]
+    with pytest.raises(errors.Stale):
+        await node.fs.getattr(inodes[2])
 
 
 @pytest.mark.parametrize(("names", "flags"), [(("a", "b"), 0), (("d", "e"), RENAME_EXCHANGE)])

@@ -1,0 +1,86 @@
+"""Keeps the removed files and keys that a client's kernel still has, as for a bind mount or O_PATH.
+
+A member keeps a removed inode while a connection's cache has it. That ends with the connection, so the client
+*pins* the inode: it opens it, and closes it when the kernel has forgotten it. Like any open file, a pin
+outlasts restarts of both daemons and a change of members.
+
+A new connection begins with an empty cache. So the client names its inodes again, a few at a time.
+"""
+
+import os
+from typing import Final
+
+from aspenfs.features.client_mounts.core.export import FILES, KV
+from aspenfs.features.client_mounts.tree.files import RemoteFile, RemoteFiles
+from aspenfs.features.client_mounts.tree.inodes import RemoteInode, RemoteInodes
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.vfs.ledger import Tables
+from aspenfs.vfs.tasks import Tasks
+
+PINS_MAX: Final = 1024  # an eighth of the files that a client may have open
+NAMED_MAX: Final = 4096  # inodes, for each connection; their directories come on top
+_NAMED_A_CALL: Final = 128
+_FORGET_S: Final = 0.05  # for the kernel to forget an inode whose name it has lost
+
+
+class Pins:
+    def __init__(self, files: RemoteFiles, tasks: Tasks, table: Tables) -> None:
+        self._files, self._link, self._tasks = files, files.link, tasks
+        self._handles: dict[tuple[int, int], int] = table("client.pins")  # by tree and inode
+        self._removed: set[RemoteInode] = set()
+        self._unnamed: list[RemoteInode] = []  # the most recently used last
+
+    def removed(self, inode: RemoteInode) -> None:
+        """Pins an inode that has lost its last name, unless the kernel forgets it in a moment."""
+        if not self._removed:
+            self._tasks.spawn(self._pin_removed)
+        self._removed.add(inode)
+
+    async def _pin_removed(self) -> None:
+        await self._tasks.wait(self._tasks.event(), _FORGET_S)
+        removed, self._removed = self._removed, set()
+        for inode in removed:
+            table, key = inode.table, (inode.table.tree, inode.ino)
+            # Without the notices of its directory, the kernel may only have kept the name.
+            directory = table.by_ino.get(inode.parent)
+            is_used = table.mount.knows(inode.ino) and directory is not None and directory.number
+            if is_used and key not in self._handles and len(self._handles) < PINS_MAX:
+                self._handles[key] = self._files.new_number()
+                self._add(inode).need_handle()
+
+    def _add(self, inode: RemoteInode) -> RemoteFile:
+        file = RemoteFile(self._files, inode, self._handles[inode.table.tree, inode.ino], os.O_RDONLY)
+        file.has_handle = False
+        self._files.add(file)
+        return file
+
+    def forgotten(self, tree: int, ino: int) -> None:
+        if (handle := self._handles.pop((tree, ino), None)) is not None:
+            self._files.by_number[handle].close()
+
+    def adopt(self, table: RemoteInodes) -> None:
+        """Goes on with the pins of the previous daemon. The next connection opens them again."""
+        for tree, ino in [key for key in self._handles if key[0] == table.tree]:
+            if ino in table.by_ino:
+                self._add(table.by_ino[ino])
+            else:
+                del self._handles[tree, ino]
+
+    # --- a new connection ---
+
+    def connected(self, tables: list[RemoteInodes]) -> None:
+        inodes = (one for table in tables if table.tree in (FILES, KV) for one in table.by_ino.values())
+        self._unnamed = sorted(inodes, key=lambda inode: inode.attr_at_s)[-NAMED_MAX:]
+
+    def name_some(
+        self,
+    ) -> None:
+        """Asks the member for the notices of some more inodes. Call it often."""
+        some: dict[RemoteInode, None] = {}
+        while self._unnamed and len(some) < _NAMED_A_CALL and self._link.is_connected:
+            inode = self._unnamed.pop()
+            if inode.table.mount.knows(inode.ino) and not inode.is_directory:
+                pair = inode.table.by_ino.get(inode.parent), inode
+                some.update((one, None) for one in pair if one and one.ticket and not one.number)
+        if some and self._link.knows("pins"):
+            self._link.start(RemoteCall("keep", (list(some),), is_repeatable=False))
