@@ -31,7 +31,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 @long_only
-@pytest.mark.parametrize("workload", ["contents", "permissions", "directories", "mounts"])
+@pytest.mark.parametrize("workload", ["contents", "permissions", "absences", "mounts"])
 def test_many_seeds_of_a_workload_keep_all_promises(workload: str) -> None:
     """The faults of tests/mutants/model.toml need these."""
     model("--seeds", "1-2000", "--workload", workload)

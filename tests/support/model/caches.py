@@ -204,7 +204,8 @@ class Caches:
             raise error(errno.ELOOP)
         if former is not parent and not (self.rename_lock.admits_reader and former.inode.lock.admits_reader):
             self._world.note(self._host, "  cannot move the entry", dentry.name)
-            raise (MoveInUse if self._is_used(dentry) else OSError)(errno.ESTALE, "")
+            # An entry outlasts its invalidation only if it was in use then.
+            raise (MoveInUse if self._is_used(dentry) or not dentry.is_hashed else OSError)(errno.ESTALE, "")
 
     def _is_used(self, dentry: Dentry) -> bool:
         return dentry.users > len(dentry.children) or any(map(self._is_used, dentry.children.values()))

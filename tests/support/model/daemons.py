@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Collection
 from contextvars import Context, ContextVar
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -72,6 +71,7 @@ class Keeper:
 
     daemon: "Daemon | None" = None
     is_busy = is_offline = False  # a fault is under way; a client reaches no member
+    pause_s = 0.0  # between two daemons
 
     def __init__(self, cluster: Cluster, name: str, node_id: int = 0) -> None:
         self.cluster, self.node_id, self.host = cluster, node_id, Host(cluster.world, name)
@@ -80,7 +80,6 @@ class Keeper:
         self.is_serving = trio.Event()
 
     async def run(self) -> None:
-        world = self.cluster.world
         try:
             self.copy_memory()
             struct.pack_into("=I", head := bytearray(8), 4, SLOT_BYTES)
@@ -90,15 +89,10 @@ class Keeper:
                 self.daemon = (Member if self.node_id else Client)(self, is_successor=is_successor)
                 await self.daemon.live()
                 is_successor = True
-                await trio.sleep(world.delay(1.5))
+                await trio.sleep(self.pause_s)
         finally:
             for descriptor in (*self.memory, *self.left.values()):
                 os.close(descriptor)
-
-    async def replaced(self) -> None:
-        """Waits until the daemon has ended, and its successor serves."""
-        await self.daemon.is_over.wait()
-        await self.is_serving.wait()
 
     def copy_memory(self) -> None:
         """Gives the next daemon a copy, since the tasks of a dead one still run their `finally` blocks."""
@@ -253,7 +247,21 @@ class Client(Daemon):
 
 
 class _Store(HostStore):
-    space = SimpleNamespace(is_refusing=False)
+    """It is also its own `DiskSpace`."""
+
+    is_refusing = False
+
+    @property
+    def space(self) -> "_Store":
+        return self
+
+    def check(self, operations: object) -> None:
+        raise errors.NoSpace("the disk is full")
+
+    async def txn(self, *arguments: Any, **options: Any) -> Any:
+        if self.is_refusing:
+            self.check(arguments)
+        return await super().txn(*arguments, **options)
 
     def try_barrier(self, inodes: Collection[int] | None = None) -> bool:
         return self.is_current()

@@ -3,16 +3,18 @@
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 import trio
 
+from tests.support.model.daemons import Keeper
 from tests.support.model.processes import Host, Process
-from tests.support.model.reference import ANYTHING, Change, Node, Register, View, names_of
-from tests.support.model.workload import DENIALS, Undecided, Workload
-from tests.support.model.world import VISIBLE, shown
+from tests.support.model.reference import Change, Node, Register, Unfinished, View, names_of
+from tests.support.model.workload import CRASH, CUT, DENIALS, RESTART, Undecided, Workload
+from tests.support.model.world import shown
 
 USERS = 1000, 1001
 AREAS = "files/u", "files/w"
@@ -69,6 +71,8 @@ class Names(Workload):
         self.uids = self.random.choice(((0,), (0, *USERS), USERS))
         self.changes = self.some(self.CHANGES)[:4]
         self.looks = self.some((self._read, self._read, self._stat, self._list, self._open_to_write))
+        self.directory_modes = 0o777, 0o755, 0o700, 0o1777
+        self.changers = {area: list(self.hosts) for area in AREAS}
         self._spans: dict[str, list[Change]] = {area: [] for area in AREAS}
 
     async def run(self) -> None:
@@ -78,6 +82,9 @@ class Names(Workload):
                     nursery.start_soon(self._change_area, area)
 
         await self.beside(change_all, *[self._look_somewhere] * self.random.randint(0, 3))
+        await self._read_everything()
+
+    async def _read_everything(self) -> None:
         for area in self.areas:
             for path in self._paths(area, View(self.root, 0, self.world.now()).nodes(area)[0]):
                 await self._read(None, 0, path, "cat")
@@ -103,18 +110,18 @@ class Names(Workload):
         except Undecided:
             self.world.counts["programs that had to stop"] += 1
 
-    async def _warm(self, area: str, share: float = 0.8) -> None:
+    async def _warm(self, area: str, share: float = 0.8, hosts: Sequence[Host] = ()) -> None:
         """Fills the kernels' caches."""
-        for host in self.hosts:
+        for host in hosts or self.hosts:
             for name in self.files:
                 if self.random.random() < share:
                     await self.random.choice((self._stat, self._stat, self._read))(host, 0, f"{area}/{name}")
 
     # --- looking ---
 
-    async def _look_somewhere(self, area: str = "") -> None:
+    async def _look_somewhere(self, area: str = "", host: Host | None = None) -> None:
         path = f"{area or self.random.choice(self.areas)}/{self.random.choice(self.files)}"
-        await self.random.choice(self.looks)(None, self.random.choice(self.uids), path)
+        await self.random.choice(self.looks)(host, self.random.choice(self.uids), path)
 
     async def _look(
         self,
@@ -144,6 +151,9 @@ class Names(Workload):
             elif not nodes:
                 self._unrefused(process, view.errors, path)
             elif not any(fits(node, result, view.start_s) for node in nodes):
+                former = set(View(self.root, 0, 0.0).nodes(path)).difference(nodes)
+                if not lag_s and any(fits(node, result, view.start_s) for node in former):
+                    promise = "a call uses current names"
                 expected = [content for node in nodes for content in node.content.since(view.start_s)]
                 self.broken(promise, process, f"{path} gave {shown(result)}, and has {shown(expected)}")
 
@@ -153,7 +163,7 @@ class Names(Workload):
         self.broken(promise, process, f"{what} should have given {[errno.errorcode[one] for one in errors]}")
 
     async def _read(self, host: Host | None, uid: int, path: str, way: str = "") -> None:
-        way = way or self.random.choice(self.reads)
+        way = way or ("late read" if self.random.random() < 0.02 else self.random.choice(self.reads))
 
         async def program(process: Process) -> bytes | None:
             try:
@@ -164,7 +174,10 @@ class Names(Workload):
                 return b"SIGBUS"
 
         def fits(node: Node, data: bytes, start_s: float) -> bool:
-            return not {ANYTHING, data}.isdisjoint(node.content.since(start_s))
+            contents = node.content.since(start_s)
+            return data in contents or any(
+                data.startswith(one.kept) for one in contents if type(one) is Unfinished
+            )
 
         await self._look(host, uid, path, os.R_OK, program, fits, f"an open sees what was closed, by {way}")
 
@@ -176,7 +189,9 @@ class Names(Workload):
 
     async def _stat(self, host: Host | None, uid: int, path: str) -> None:
         def fits(node: Node, found: Any, start_s: float) -> bool:
-            has_size = any(one is ANYTHING or len(one) == found.size for one in node.content.since(start_s))
+            has_size = any(
+                type(one) is Unfinished or len(one) == found.size for one in node.content.since(start_s)
+            )
             return has_size and stat.S_IMODE(found.mode) in node.mode.since(start_s)
 
         promise = "stat(2) lags by a second at most"
@@ -203,6 +218,14 @@ class Names(Workload):
     def _view(self, uid: int | None = None) -> View:
         return View(self.root, self.random.choice(self.uids) if uid is None else uid, self.world.now())
 
+    def _next_host(self, area: str) -> Host:
+        """Returns a host for a change; mostly another one than last time."""
+        hosts = self.changers[area]
+        hosts.append(
+            hosts.pop(self.random.randrange(len(hosts) - (len(hosts) > 1 and self.random.random() < 0.6)))
+        )
+        return hosts[-1]
+
     def _path(self, area: str, names: Sequence[str], *, exists: bool) -> str:
         """Returns a path that mostly exists, or mostly does not."""
         for _ in range(3):
@@ -219,13 +242,13 @@ class Names(Workload):
         program: Callable[[Process], Awaitable[Any]],
         *effects: tuple[Register, Any],
         rewritten: tuple[Node, bytes] | None = None,
-        host: Host | None = None,
+        kept: bytes = b"",
     ) -> bool:
         """Runs a program, which must fail with one of the view's errors if it has any. Otherwise it has the
         `effects`, and gives a file new content. Returns whether it has succeeded.
         """
-        effects += ((rewritten[0].content, ANYTHING),) if rewritten else ()
-        async with self.process(host, view.uid) as process:
+        effects += ((rewritten[0].content, Unfinished(kept)),) if rewritten else ()
+        async with self.process(self._next_host(area), view.uid) as process:
             start_s = self.world.now()
             changes = [] if view.errors else [register.begin(value, start_s) for register, value in effects]
             self._spans[area] += changes[:1]
@@ -233,6 +256,8 @@ class Names(Workload):
             try:
                 await program(process)
             except OSError as failure:
+                if view.errors and failure.errno == errno.EINVAL:  # the kernel's own, by a cached name
+                    return False
                 self.check_error(process, failure, view.errors, start_s)
                 if view.errors:
                     return False
@@ -279,7 +304,8 @@ class Names(Workload):
             await process.close(number)
 
         rewritten = node and (node, content(node.content.changes[-1].value, data))
-        return await self._change(area, view, whole, *effects, rewritten=rewritten)
+        kept = node.content.changes[-1].value if node and flags & os.O_APPEND else b""
+        return await self._change(area, view, whole, *effects, rewritten=rewritten, kept=kept)
 
     async def _replace(self, area: str) -> None:
         await self._write(area, _WRITE | os.O_TRUNC, lambda _, data: data)
@@ -311,7 +337,7 @@ class Names(Workload):
             area, view, lambda one: one.truncate(path, len(left)), rewritten=node and (node, left)
         )
 
-    async def rename(self, area: str, view: View, path: str, new_path: str, host: Host | None = None) -> None:
+    async def rename(self, area: str, view: View, path: str, new_path: str) -> None:
         parent, entry, node = view.place(path)
         new_parent, new_entry, replaced = view.place(new_path) if parent else (None, Register(), None)
         if new_parent and not node:
@@ -326,11 +352,18 @@ class Names(Workload):
             if replaced and names_of(replaced):
                 view.errors.add(errno.ENOTEMPTY)
         effects = () if node is replaced else ((entry, None), (new_entry, node))
-        await self._change(area, view, lambda one: one.rename(path, new_path), *effects, host=host)
+        await self._change(area, view, lambda one: one.rename(path, new_path), *effects)
 
     async def _rename_file(self, area: str) -> None:
         paths = self._path(area, self.files, exists=True), f"{area}/{self.random.choice(self.files)}"
-        await self.rename(area, self._view(), *paths)
+        if self._view(0).nodes(paths[0]) != self._view(0).nodes(paths[1]):  # else the kernel asks nobody
+            await self.rename(area, self._view(), *paths)
+
+    async def _claim(self, area: str) -> None:
+        """Two hosts take the same job, so the second must fail."""
+        path = self._path(area, self.files, exists=True)
+        for _ in range(2):
+            await self.rename(area, self._view(), path, f"{path}.done")
 
     async def _rename_over(self, area: str) -> None:
         path = self._path(area, self.files, exists=True)
@@ -339,8 +372,9 @@ class Names(Workload):
             await self.rename(area, self._view(view.uid), new, path)
 
     async def _rename_directory(self, area: str) -> None:
-        paths = (self._path(area, self.directories, exists=exists) for exists in (True, False))
-        await self.rename(area, self._view(), *paths)
+        paths = [self._path(area, self.directories, exists=exists) for exists in (True, False)]
+        if paths[0] != paths[1]:
+            await self.rename(area, self._view(), *paths)
 
     async def _replace_directory(self, area: str) -> None:
         """Moves a directory aside, and puts a new one in its place."""
@@ -386,7 +420,7 @@ class Names(Workload):
         path = random.choice((path, path.rpartition("/")[0].removesuffix("/s")))
         if (node := next(iter(view.nodes(path)), None)) is None:
             return
-        modes = (0o777, 0o755, 0o700, 0o1777) if node.kind == stat.S_IFDIR else (0o666, 0o644, 0o600)
+        modes = self.directory_modes if node.kind == stat.S_IFDIR else (0o666, 0o644, 0o600)
         is_mode = random.random() < 0.75
         register, values = (node.mode, modes) if is_mode else (node.owner, (0, *USERS))
         value = random.choice([one for one in values if one != register.changes[-1].value])
@@ -400,7 +434,16 @@ class Names(Workload):
 
     CHANGES = (
         *(_replace, _create, _append, _overwrite, _edit_mapped, _truncate),
-        *(_rename_file, _rename_over, _rename_directory, _replace_directory, _mkdir, _switch_link, _remove),
+        *(
+            _rename_file,
+            _claim,
+            _rename_over,
+            _rename_directory,
+            _replace_directory,
+            _mkdir,
+            _switch_link,
+            _remove,
+        ),
         _change_rights,
     )
 
@@ -415,14 +458,22 @@ class Contents(Names):
 
 
 class Permissions(Names):
-    """The same, with users whose rights change all the time."""
+    """The same, with users who act on one file right after a change of their rights."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.files, self.uids = self.files[:2], USERS
-        self.changes = [Names._change_rights] * 2 + [
-            self.random.choice((Names._remove, Names._rename_over, *self.changes))
-        ]
+        self.areas, self.files, self.uids = AREAS[:1], self.files[:1], USERS
+        self.directory_modes = 0o777, self.random.choice((0o755, 0o700, 0o1777, 0o1777))
+        self._acts = [self.random.choice((Names._remove, Names._rename_over)), *self.some(self.CHANGES)[:1]]
+        self.changes = [Permissions._change_and_act]
+
+    async def _change_and_act(self, area: str) -> None:
+        if not self._view(0).nodes(path := f"{area}/{self.files[0]}"):
+            await self._write(area, _WRITE, lambda _, data: data, path=path)
+        await self._warm(area, 0.5)
+        await self._change_rights(area)
+        if self.random.random() < 0.6:
+            await self.random.choice(self._acts)(self, area)
 
 
 class Directories(Names):
@@ -437,39 +488,87 @@ class Directories(Names):
         )
 
 
-class Mounts(Names):
-    """One host renames a directory with a mount inside, while its other processes walk the same paths."""
+class Absences(Names):
+    """The same, while one host is away and so gets no notices."""
 
     async def run(self) -> None:
-        area, host, names = AREAS[0], self.random.choice(self.hosts), ["a", self.random.choice(("d", "b/d"))]
+        self.areas, self.directories, self.uids = AREAS, DIRECTORIES[2:], self.uids[:1]
+        with suppress(Undecided):
+            for _ in range(2):
+                keeper = self.random.choice([*self.cluster.clients * 3, *self.cluster.keepers])
+                others = [host for host in self.hosts if host is not keeper.host]
+                self.changers = dict(zip(AREAS, (others, [keeper.host]), strict=True))
+                await self.random.choice((self._miss_files, self._miss_move))(keeper, *AREAS)
+        await self._read_everything()
+
+    @asynccontextmanager
+    async def _away(self, keeper: Keeper, pause_s: float) -> AsyncIterator[None]:
+        fault = self.random.choice((RESTART, CRASH, CRASH) if keeper.node_id else (RESTART, CRASH, CUT, CUT))
+        is_back = trio.Event()
+
+        async def come_back() -> None:
+            await self.inject(fault, keeper, pause_s)
+            is_back.set()
+
+        self.faults.start_soon(come_back)
+        await trio.sleep(0.015)
+        yield
+        await is_back.wait()
+
+    async def _miss_files(self, keeper: Keeper, area: str, _: str) -> None:
+        """Programs of the absent host wait, with names that its kernel had cached."""
+        random, look = self.random, partial(self._look_somewhere, area, keeper.host)
+        self.files = [random.choice(FILES[:4])]
+        await self._warm(area, 1.0, [keeper.host])
+        if random.random() < 0.8:  # so that the kernel has the name without the attributes
+            await self._append(area)
+            await trio.sleep(self.world.plan.network_s + self.world.plan.notifier_s)
+        async with self._away(keeper, random.choice((0.05, 0.5, 3.5, 3.5))):
+            for _ in range(random.randint(1, 2)):
+                self.faults.start_soon(look)
+            for _ in range(random.randint(1, 2)):
+                await random.choice((Names._rename_over, Names._rename_over, self.changes[0]))(self, area)
+        for _ in range(3):
+            await look()
+
+    async def _miss_move(self, keeper: Keeper, area: str, own: str) -> None:
+        """The host finds a directory under its new name, while it is busy with renames of its own."""
+        self.files = ["a/c/f", "b/c/f"]
+        await self._warm(area, 1.0, [keeper.host])
+        async with self._away(keeper, self.random.choice((0.05, 0.3))):
+            await self._rename_directory(area)
+        await self._warm(own, 1.0, [keeper.host])
+        for name in self.random.sample(self.files, 2):
+            self.faults.start_soon(self._soon, partial(self._read, keeper.host, 0, f"{area}/{name}"))
+        for _ in range(6):
+            await self._rename_directory(own)
+
+    async def _soon(self, work: Callable[[], Awaitable[None]]) -> None:
+        await trio.sleep(self.random.random() * self.world.delay(3 * self.world.plan.network_s))
+        await work()
+
+
+class Mounts(Absences):
+    """One host renames a directory with a mount inside, just when its name expires and others walk it."""
+
+    async def run(self) -> None:
+        random, area = self.random, AREAS[0]
+        host, paths = random.choice(self.hosts), [f"{area}/a", f"{area}/{random.choice(('d', 'b/d'))}"]
+        self.changers[area] = [host]
         async with self.process(host) as process:
             mountpoint, start_s = await process.mount(f"{area}/a/c"), self.world.now()
-        for _ in range(3):
-            await trio.sleep(self.random.choice((0, 1.0, 1.0)))
-            self.disturb()
-            with suppress(Undecided):
-                async with trio.open_nursery() as nursery:
-                    for name in self.random.choices(names, (3, 1), k=3):
-                        nursery.start_soon(self._walk_soon, host, f"{area}/{name}/f")
-                    await self._soon()
-                    try:
-                        await self.rename(area, self._view(0), *(f"{area}/{name}" for name in names), host)
-                    except Undecided:
-                        return
-            names.reverse()
-        if not (mountpoint.is_mountpoint or host.is_disrupted(start_s)) and self.world.plan.visibilities == (
-            VISIBLE,
-        ):
+        with suppress(Undecided):
+            for _ in range(4):
+                expires_s = min(mountpoint.parent.expires_s, trio.current_time() + 1)
+                await trio.sleep_until(expires_s - self.world.delay(self.world.plan.network_s))
+                self.disturb()
+                for path in random.choices(paths, (3, 1), k=random.randint(1, 3)):
+                    self.faults.start_soon(self._soon, partial(self._stat, host, 0, f"{path}/f"))
+                await self.rename(area, self._view(0), *paths)
+                await self._stat(host, 0, f"{paths[1]}/f")
+                paths.reverse()
+        if not (mountpoint.is_mountpoint or host.is_disrupted(start_s)):
             self.broken("a local rename keeps the mounts inside", process, "the mount is detached")
-
-    async def _soon(self) -> None:
-        await trio.sleep(
-            self.random.random() * self.random.choice((self.world.plan.thread_s, self.world.plan.network_s))
-        )
-
-    async def _walk_soon(self, host: Host, path: str) -> None:
-        await self._soon()
-        await self.random.choice((self._stat, self._read))(host, 0, path)
 
 
 class Logs(Workload):

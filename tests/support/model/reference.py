@@ -14,7 +14,12 @@ from typing import Any
 
 from tests.support.model.kernel import may
 
-ANYTHING = None  # as the content of a file: it is being rewritten in place
+
+@dataclass(frozen=True)
+class Unfinished:
+    """The content of a file that is being written in place. Only its start `kept` is certain."""
+
+    kept: bytes
 
 
 @dataclass

@@ -48,12 +48,13 @@ WORKLOADS = {
     "contents": files.Contents,
     "permissions": files.Permissions,
     "directories": files.Directories,
+    "absences": files.Absences,
     "mounts": files.Mounts,
     "logs": files.Logs,
     "values": values.Values,
     "locks": values.Locks,
 }
-_WEIGHTS = 4, 2, 3, 2, 1, 1, 4, 1
+_WEIGHTS = 4, 2, 3, 2, 2, 1, 1, 5, 1
 _RUN_S_MAX = 120  # of virtual time
 
 
@@ -69,17 +70,18 @@ class Result(NamedTuple):
 
 
 def choose_plan(random: Random) -> Plan:
-    members, clients = random.choice(
-        ((1, 0), (1, 1), (1, 1), (1, 2), (2, 0), (2, 0), (2, 0), (3, 0), (2, 1), (2, 1))
-    )
+    workload = random.choices(list(WORKLOADS), _WEIGHTS)[0]
+    layouts = [(1, 0)] * (workload in ("values", "locks", "names")) + [(1, 1), (2, 0), (2, 1)] * 2
+    members, clients = random.choice([*layouts, (1, 2), (2, 0), (3, 0)])
+    visibilities = random.choice((*[(VISIBLE,)] * 4, (HIDDEN,), (OPAQUE,), (VISIBLE, OPAQUE, HIDDEN)))
     faults = random.choice(((), (), (RESTART,), (CRASH,), (CUT,), (RESTART, CRASH, CUT)))
     return Plan(
-        workload=random.choices(list(WORKLOADS), _WEIGHTS)[0],
+        workload=workload,
         members=members,
         clients=clients,
         consistency="strict" if random.random() < 0.08 else "open",
-        nowsync=members > 1 and CRASH not in faults and random.random() < 0.15,
-        visibilities=random.choice((*[(VISIBLE,)] * 4, (HIDDEN,), (OPAQUE,), (VISIBLE, OPAQUE, HIDDEN))),
+        nowsync=members > 1 and CRASH not in faults and workload != "absences" and random.random() < 0.15,
+        visibilities=(VISIBLE,) if workload == "mounts" else visibilities,  # as the manual demands
         faults=tuple(fault for fault in faults if clients or fault != CUT),
         thread_s=random.choice((0.0002, 0.002, 0.01)),
         network_s=random.choice((0.001, 0.01, 0.05)),

@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import os
+from contextlib import suppress
 from typing import Any
 
 import trio
@@ -39,9 +40,10 @@ class Values(Workload):
             self._synced,
             self._rename_over,
             self._overwrite,
+            self._sync_command,
         ]
-        if self.path == KEY and self.writer_count == 1:
-            programs.append(self._append)
+        if self.writer_count == 1:
+            programs += [self._refused, self._append, self._preserving][: 3 if self.path == KEY else 1]
         self.programs = self.some(programs)
         self.reads = [way for way in self.reads if way != "copy_file_range"] or ["sendfile"]
 
@@ -92,12 +94,11 @@ class Values(Workload):
                 permitted = [errno.EINVAL] * (way == "sendfile" and self.path == SECRET)
                 return self.check_error(process, failure, permitted, start_s)
             if data not in (values := self.value.since(start_s, process.host)) and not is_late:
-                is_whole = any(change.value == data for change in self.value.changes)
-                promise = (
-                    "an open sees the value that was closed"
-                    if is_whole
-                    else f"a reader gets one whole value, by {way}"
-                )
+                promise = f"a reader gets one whole value, by {way}"
+                if any(change.value == data for change in self.value.changes):
+                    promise = "an open sees the value that was closed"
+                elif self._append in self.programs and data.rstrip(b"\0") in values:
+                    promise = "an append to a key adds no zeros for its readers"
                 self.broken(promise, process, f"it read {shown(data)}, and not one of {shown(values)}")
 
     async def _write_often(self) -> None:
@@ -118,8 +119,10 @@ class Values(Workload):
 
         async def end_at_release() -> None:
             await file.is_released.wait()
-            if not process.host.is_disrupted(change.begun_s):  # else nobody has got its error
-                change.ended_s = self.world.now()
+            if process.host.is_disrupted(change.begun_s):  # nobody gets its error
+                change.host = None
+            else:
+                change.ended_s = min(change.ended_s, self.world.now())
 
         file = process.files[number]
         await process.close(number)
@@ -129,6 +132,10 @@ class Values(Workload):
             if not process.host.is_disrupted(change.begun_s):
                 change.host, change.ended_there_s = process.host, self.world.now()
             self.faults.start_soon(end_at_release)
+        if self.random.random() < 0.3:
+            start_s, size = self.world.now(), (await process.stat(self.path)).size
+            if self.writer_count == 1 and size not in map(len, self.value.since(start_s, process.host)):
+                self.broken("stat(2) sees what its own host has closed", process, f"the size is {size}")
 
     async def _redirect(self, shell: Process) -> int:
         """Opens the file as a shell does for `>`."""
@@ -164,12 +171,57 @@ class Values(Workload):
         change.ended_s = self.world.now()
         await process.close(number)
 
+    async def _sync_command(self, process: Process, data: bytes) -> None:
+        """`sync FILE` in another process, before or after the writer's close(2)."""
+        change, is_open = self.value.begin(data, self.world.now()), self.random.random() < 0.2
+        await self.write_all(process, number := await process.open(self.path, _WRITE | os.O_TRUNC), data)
+        if not is_open:
+            await process.close(number)
+        async with self.process(process.host) as other:
+            await other.fsync(own := await other.open(self.path))
+            if not process.host.is_disrupted(change.begun_s):
+                change.ended_s = self.world.now()
+            await other.close(own)
+        if is_open:
+            await self._read()
+            await process.close(number)
+
+    async def _refused(self, process: Process, data: bytes) -> None:
+        """The disks fill up in the middle of a replacement, which must leave the old value."""
+        stores = [keeper.daemon.store for keeper in self.cluster.members.values()]
+        if not self.world.plan.faults:  # a successor would have room
+            number = await process.open(self.path, self.random.choice((_WRITE, _WRITE | os.O_TRUNC)))
+            await process.write(number, data[:2])
+            for store in stores:
+                store.is_refusing = True
+            with suppress(OSError):
+                await process.write(number, data[2:])
+            with suppress(OSError):
+                await process.fsync(number)
+            for store in stores:
+                store.is_refusing = False
+            with suppress(OSError):
+                await process.write(number, data[2:])
+            await process.exit()
+
+    async def _preserving(self, process: Process, data: bytes) -> None:
+        """`cp -p`"""
+        change = self.value.begin(data, self.world.now())
+        await self.write_all(process, number := await process.open(self.path, _WRITE | os.O_TRUNC), data)
+        await process.fchmod(number, self.random.choice((0o600, 0o644)))
+        await self._close(process, number, change)
+
     async def _overwrite(self, process: Process, data: bytes) -> None:
         """As scp does."""
         change = self.value.begin(data, self.world.now())
-        await self.write_all(process, number := await process.open(self.path, _WRITE), data)
-        await process.ftruncate(number, len(data))
-        await self._close(process, number, change)
+        try:
+            await self.write_all(process, number := await process.open(self.path, _WRITE), data)
+            await process.ftruncate(number, len(data))
+            await self._close(process, number, change)
+        except BlockingIOError:  # the edit of a secret has met a newer version
+            if self.path == KEY or sum(one.ended_s > change.begun_s for one in self.value.changes) < 2:
+                raise
+            self.value.changes.remove(change)
 
     async def _rename_over(self, process: Process, data: bytes) -> None:
         new = f"{self.path}.{data.partition(b';')[0].decode()}"

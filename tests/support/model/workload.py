@@ -111,6 +111,8 @@ class Workload:
             data = await self.read_all(process, copy, "read")
             await process.close(copy)
             return data
+        if way == "late read":
+            await trio.sleep(1.5)
         if way == "cat":
             await process.fstat(number)
         while piece := await (process.sendfile(number) if way == "sendfile" else process.read(number, size)):
@@ -162,20 +164,24 @@ class Workload:
             caches.shrink(caches.root, lambda: random.random() < 0.7)
         if faults and self._faults_left and random.random() < 0.25:
             self._faults_left -= 1
-            self.faults.start_soon(self._inject, random.choice(faults))
+            fault = random.choice(faults)
+            keeper = random.choice(self.cluster.clients if fault == CUT else self.cluster.keepers)
+            delay_s = random.choice((0, self.world.delay(0.02)))
+            self.faults.start_soon(self.inject, fault, keeper, self.world.delay(1.5), delay_s)
 
-    async def _inject(self, fault: str) -> None:
-        await trio.sleep(self.random.choice((0, self.world.delay(0.02))))
-        keeper = self.random.choice(self.cluster.clients if fault == CUT else self.cluster.keepers)
+    async def inject(self, fault: str, keeper: Keeper, pause_s: float, delay_s: float = 0.0) -> None:
+        """Keeps a host away for `pause_s`, unless it is away already."""
+        await trio.sleep(delay_s)
         if keeper.is_serving.is_set() and not keeper.is_busy:
             self.world.counts[f"{fault}s" if fault != CRASH else "crashes"] += 1
-            keeper.is_busy = True
+            keeper.is_busy, keeper.pause_s = True, pause_s
             await {RESTART: self._restart, CRASH: self._crash, CUT: self._cut}[fault](keeper)
             keeper.is_busy = False
 
     async def _restart(self, keeper: Keeper) -> None:
         keeper.daemon.restart()
-        await keeper.replaced()
+        await keeper.daemon.is_over.wait()
+        await keeper.is_serving.wait()
 
     async def _crash(self, keeper: Keeper) -> None:
         daemon, span = keeper.daemon, [self.world.now(), math.inf]
@@ -193,5 +199,5 @@ class Workload:
         keeper.is_offline = True
         for stream in keeper.daemon.streams:
             stream.reset()
-        await trio.sleep(self.world.delay(1.0))
+        await trio.sleep(keeper.pause_s)
         keeper.is_offline = False
