@@ -80,6 +80,18 @@ class ValueHandle(OpenFile):
         content = None if self.reader is None else self.reader.content
         return content is not None and content is not newest and not newest.startswith(content)
 
+    def fits_size_of(self, other: "ValueHandle") -> bool:
+        """Prepares a reader for an fstat(2) that reports the size of another. If it has read nothing, and its
+        value is longer, it takes the other's, which is newer. Returns False if its user may not have that.
+        """
+        own, newer = self.reader, other.reader
+        if own and newer and own.start < 0 and own.size > newer.size:
+            if newer.content is None or not (self.is_key or self.uid == other.uid):
+                return False
+            self.begin_reading(Value(newer.content, origin=newer.origin))
+            self.record()
+        return True
+
     # --- takeover ---
 
     def describe(self) -> Any:

@@ -228,7 +228,7 @@ class WholeValues:
                 await handle.follow()
                 sizes += [] if handle.size is None else [handle.size]
                 sizes += [attr.size] if is_by_path and handle.draft_size is None else []
-            if isinstance(handle, WriterHandle) and handle.thread == thread:
+            if isinstance(handle, WriterHandle) and handle.thread == thread != 0:
                 handle.end_truncation()
         set_by = [
             one.attributes for one in own if isinstance(one, WriterHandle) and one.attributes != SetAttr()
@@ -269,7 +269,11 @@ class WholeValues:
         if is_by_path:  # a read under way still counts, since the LOOKUP may have been another call's
             sized = [one for one in sized if one.draft_size is not None or _is_reading(one)]
         if not (process and (is_by_path or any(one.process == process for one in view.handles))):
-            return sized
+            shown = view.claimant()
+            if process or shown is None or shown.writes:
+                return sized
+            # Another size would make this reader wait for the end of its own claim.
+            return [shown, *(one for one in sized if not (one.writes or one.fits_size_of(shown)))]
         own = [one for one in sized if one.process == process]
         return [one for one in own if one.writes or not (one.reader and one.reader.is_finished)] or own
 

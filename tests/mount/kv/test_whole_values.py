@@ -24,6 +24,7 @@ from tests.support.mount import whole_readers
 from tests.support.mount.calls import error
 from tests.support.mount.clients import ClientHost, add_client, open_secrets
 from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.forking.confinement import CALLERS, IS_HIDDEN
 from tests.support.mount.mounting import Mount
 from tests.support.mount.releases import THIRD, upgrade
 from tests.support.sizes import cases, long_only, sized
@@ -65,6 +66,14 @@ SHELL_COMMANDS = {
     "! sh -c 'echo a; kill -9 $$' > $f # new": [],
     "! cat huge > $f": [],
     '! echo "$(cat huge)" > $f': [],
+}
+# What they store in place of that if the daemon cannot see them, and so not their death.
+HIDDEN_DEATHS = {
+    "{ sh -c 'echo a; kill $$'; :; } > $f; ! sync $f": None,
+    "! sh -c 'echo a; kill -9 $$' > $f": [A],
+    "! sh -c '/bin/echo a; kill -9 $$' > $f": [A],
+    "! sh -c 'kill $$' > $f": [b""],
+    "! sh -c 'echo a; kill -9 $$' > $f # new": [A],
 }
 PROGRAMS = {
     "cp big $f": [BIG],
@@ -117,8 +126,13 @@ class Site:
             os.listxattr(path)
         else:
             (self.member.mountpoint / self.top / path.name).write_bytes(value)
+            os.close(os.open(self.member.mountpoint / self.top, os.O_RDONLY))  # as in `history`
 
     def history(self, path):
+        if (
+            CALLERS and self.host is not self.member
+        ):  # only the writer's host waits for an unknown caller's value
+            os.close(os.open(path.parent, os.O_RDONLY))
         if self.top != "kv":
             versions = self.member.mountpoint / "secrets/.versions/secret" / path.name
             return [one.read_bytes() for one in sorted(versions.glob("*"), key=lambda one: int(one.name))]
@@ -207,6 +221,10 @@ def test_a_command_has_stored_one_whole_value_or_none_when_it_returns(site, shel
     for name, content in {"ab": AB, "big": BIG, "huge": b"x" * 1_100_000}.items():
         (work / name).write_bytes(content)
     for command, values in (SHELL_COMMANDS | (PROGRAMS if "programs" in which else {})).items():
+        if IS_HIDDEN and (values := HIDDEN_DEATHS.get(command, values)) is None:
+            continue
+        if CALLERS and site.top != "kv" and values == [b""] and "sync" not in command:
+            values = []
         path = site.fresh(None if "# new" in command else OLD)
         if uid and site.top == "kv" and path.exists():
             os.chown(path, uid, uid)
@@ -299,8 +317,8 @@ def test_a_wider_mode_comes_with_the_new_value_and_a_narrower_one_at_once(site):
         os.fchmod(file, 0o604)
         assert os.fstat(file).st_mode & 0o777 == 0o604
         os.write(file, A)
-    first = site.keys.record(path.name).mod_revision
     assert (site.history(path)[2:], mode()) == ([OLD, A], (0o604, A))
+    first = site.keys.record(path.name).mod_revision
     assert site.keys.record(path.name, revision=first - 1).attributes["mode"] == 0o600
 
 
@@ -343,7 +361,7 @@ def test_a_new_key_has_a_name_only_on_its_host_until_it_is_stored(site, hosts):
     assert (site.history(moved), site.history(removed), removed.exists()) == ([A, AB], [], False)
     assert (moved.stat().st_ino, (other / moved.name).stat().st_mode & 0o777) == (number, 0o600)
     sh("sh -c 'echo a; kill -9 $$' > $f", path)
-    assert wait_for(lambda: not path.exists())
+    assert wait_for(lambda: path.exists() == IS_HIDDEN)
 
 
 @on("member")
@@ -375,7 +393,7 @@ def test_a_late_failure_reaches_close_rename_the_next_fsync_and_the_status(site)
     os.write(file, b"O")
     site.put(path, A)
     assert error(os.close, os.dup(file)) == ""
-    assert error(os.close, file) == "EAGAIN"
+    assert error(os.close, file) == ("" if CALLERS else "EAGAIN")
     assert error(os.rename, path, site.fresh()) == "EIO"
     with opened(path) as reader:
         assert [error(os.fsync, reader), error(os.fsync, reader)] == ["EIO", ""]
@@ -483,7 +501,8 @@ def test_a_reader_keeps_its_value_and_its_size_and_a_key_is_read_anew_from_its_s
     with opened(path) as file:
         head = os.read(file, 5)
         site.put(path, A)
-        assert wait_for(lambda: sh("stat -c %s $f", path) == b"2\n")
+        # A hidden caller may be this reader.
+        assert IS_HIDDEN or wait_for(lambda: sh("stat -c %s $f", path) == b"2\n")
         assert os.fstat(file).st_size == len(BIG)
         os.close(os.open(path, os.O_PATH))  # a LOOKUP without a GETATTR
         assert os.fstat(file).st_size == len(BIG)
@@ -680,26 +699,31 @@ def test_a_clients_drafts_outlast_its_member_and_without_a_majority_echo_fails()
             assert [shell.wait() for shell in shells] == [1] * 3
 
 
-@long_only
-def test_a_daemon_that_cannot_look_into_processes_stores_whole_values_too(own_mount):
-    own_mount.stop()
-    options = f"state_dir={own_mount.state}"
-    command = [
-        "setpriv",
-        "--bounding-set=-sys_ptrace",
-        "mount.aspen",
-        "demo",
-        own_mount.mountpoint,
-        "-o",
-        options,
-    ]
-    subprocess.run(command, env=os.environ | own_mount.environment, check=True)
-    with Client(own_mount.state) as keys:
-        site = Site(own_mount, own_mount, "kv", keys)
-        commands = {"echo a > $f": A, "{ /bin/echo a; /bin/echo b; } > $f": AB, ": > $f": b""}
-        for (line, value), shell in itertools.product(commands.items(), ("bash", "dash")):
+@pytest.mark.parametrize("confinement", ["setpriv --bounding-set=-sys_ptrace", "unshare --pid"])
+def test_an_unknown_callers_value_is_stored_whole_and_its_empty_secret_is_dropped(confinement):
+    """In the new PID namespace /proc is the outer one, whose numbers would name other processes."""
+    with closing(Mount()) as node, ExitStack() as stack:
+        command = ["mount.aspen", "-f", "demo", node.mountpoint, "-o", f"create,state_dir={node.state}"]
+        words = confinement.replace("--pid", "--pid --fork --kill-child").split()
+        daemon = subprocess.Popen(
+            [*words, *command], env=os.environ | node.environment, stderr=subprocess.PIPE
+        )
+        stack.enter_context(daemon)
+        stack.callback(subprocess.run, ["umount", "-l", node.mountpoint], check=True)
+        assert any(b"mount.aspen: warning:" in line and b"sync FILE" in line for line in daemon.stderr)
+        node.aspen("secrets", "init")
+        keys = stack.enter_context(Client(node.state))
+        for top in ("kv", "secrets/secret"):
+            site = Site(node, node, top, keys)
             path = site.fresh()
-            assert (sh(f"{line}; cat $f", path, shell=shell), site.history(path)) == (value, [OLD, value])
+            assert sh("{ /bin/echo a; /bin/echo b; } > $f; stat -c %s $f", path) == b"4\n"
+            for number in range(20):
+                path.write_bytes(b"%d" % number)
+                assert top != "kv" or keys.get(path.name) == b"%d" % number
+            assert sh(": > $f; sync $f || echo failed", path) == (b"" if top == "kv" else b"failed\n")
+            assert site.history(path)[-1] == (b"" if top == "kv" else b"19")
+        warnings = node.aspen("status").decode()
+        assert ("sync FILE" in warnings, "it was empty" in warnings) == (True, True)
 
 
 @long_only
