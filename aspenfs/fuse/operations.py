@@ -448,7 +448,7 @@ class Operations(pyfuse3.Operations):
         await self.fs.values.wait_for_late()
         same = await tree.compare_listing(ino)
         fh = await self.fs.directories.opendir(inode, ctx)
-        if coherence.may_cache_listings():
+        if not self.fs.guests.opened_directory(inode, fh, ctx) and coherence.may_cache_listings():
             fresh = self.listed.is_fresh(inode) if same is None else same
             fresh = fresh and coherence.is_cached_listing_current(inode)
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_CACHE_DIR | (FOPEN_KEEP_CACHE if fresh else 0))
@@ -456,7 +456,7 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def readdir(self, fh: int, start_id: int, token: Any) -> None:
-        inode, size = tap.header().inode, tap.arguments(READ_IN)[2]
+        inode, size = self.fs.guests.listed_inode(tap.header().inode, fh), tap.arguments(READ_IN)[2]
         if not start_id:
             self.listed.began(inode)
         if await self._list(inode, start_id, size, token):
@@ -514,6 +514,7 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def releasedir(self, fh: int) -> None:
         self.fs.directories.release(fh)
+        self.fs.guests.released_directory(fh)
 
     # --- the rest ---
 

@@ -20,6 +20,7 @@ from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.directory_moves import Name
 from aspenfs.vfs.fronts import Front
+from aspenfs.vfs.guests import Guests
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.lock_table import Lock
@@ -116,6 +117,7 @@ class FileSystem:
         host = value_host or host_without_loop(now_ns)
         self.values, self._tasks, self.callers = WholeValues(self.inodes, host), host.tasks, host.callers
         self.quick_opens = QuickOpens(self.values, self.paths, ledger)
+        self.guests = Guests(self.inodes, self.values)
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
         self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
@@ -214,6 +216,8 @@ class FileSystem:
         self, tree: Tree, inode: int, timeouts: CacheTimeouts, attr: Attr, walker: int = 0
     ) -> tuple[CacheTimeouts, Attr]:
         """Adapts a reply to the open files of a whole value; see `WholeValues.for_kernel`."""
+        if tree.user_inodes is not None:
+            timeouts, attr = self.guests.for_kernel(inode, timeouts, attr)
         if tree.has_values or inode in self.values.views:
             return self.values.for_kernel(inode, timeouts, attr, walker)
         return timeouts, attr
@@ -336,6 +340,10 @@ class FileSystem:
         timeouts = self.inodes.timeouts(tree, ino)
         if caller and (tree.has_values or inode in self.values.views):
             file = self.handles[fh].target if fh in self.handles else None
+            if (users := tree.user_inodes) and (
+                reply := await self.guests.getattr(users, inode, attr, caller, file)
+            ):
+                return reply
             return await self.values.for_caller(inode, timeouts, attr, caller.pid, file)
         return timeouts, attr
 
@@ -365,7 +373,7 @@ class FileSystem:
                     attr = await tree.getattr_by(ino, caller)
                 except errors.NotFound:
                     _, attr = await self.getattr(inode, caller)  # which answers for a removed secret
-                return UNCACHED, attr._replace(size=size)
+                return self.guests.for_kernel(inode, UNCACHED, attr._replace(size=size))
             if (at_once := await self.values.before_setattr(inode, wanted, caller)) is None:
                 return self.for_kernel(tree, inode, UNCACHED, await tree.getattr_by(ino, caller))
             change = partial(tree.setattr, ino, at_once, caller)

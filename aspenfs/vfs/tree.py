@@ -273,6 +273,19 @@ class ReadGate(Protocol):
         """Waits for changes to the inodes of these listed names. Called after `before_listing`."""
 
 
+class UserInodes(Protocol):
+    """What a tree in which each user has other inodes offers to the others who reach one (`guests.py`)."""
+
+    def is_guest(self, ino: int, caller: Caller) -> bool:
+        """Whether an inode was looked up for another user."""
+
+    async def for_guest(self, attr: Attr, caller: Caller, *, is_audited: bool) -> Attr | None:
+        """Returns the attributes of an inode as a guest sees its path, or None if it may not see that."""
+
+    def own_inode(self, ino: int, uid: int, gid: int) -> int:
+        """Returns a user's own inode for the path of `ino`."""
+
+
 class QuickReader(NamedTuple):
     """Stands for a file that is open for reading, until `open` makes that (`quick_opens.py`)."""
 
@@ -292,6 +305,7 @@ class Tree:
     shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
     read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
     inotify: ChangeSource | None = None  # None: its watchers get only the kernel's own events
+    user_inodes: UserInodes | None = None  # None: all users share its inodes
     checks_paths = False  # calls by path never use a name that another node has changed (`path_tracker.py`)
     # Its requests go to a member, which runs their barriers and checks their paths (`CACHED_PATH`).
     is_remote = False

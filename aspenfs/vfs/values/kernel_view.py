@@ -188,6 +188,10 @@ class KernelView(Generic[H]):
             return self._host.clock.monotonic_ns() - self._since_ns < WAIT_NS_MAX
         return self.access == (attr.mode, attr.uid, attr.gid)
 
+    def doubt_access(self) -> None:
+        """Makes the kernel keep the next reply, since it may lack that mode and owner."""
+        self.access = 0, 0, 0
+
     def note_kept(self, attr: Attr) -> None:
         """Records attributes that the kernel is about to keep."""
         self.access = attr.mode, attr.uid, attr.gid

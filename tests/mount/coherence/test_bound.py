@@ -1,6 +1,8 @@
 """Files, keys and secrets that are bound elsewhere, as by `docker run -v FILE:FILE`."""
 
 import itertools
+import json
+import re
 from contextlib import ExitStack
 
 import pytest
@@ -9,7 +11,7 @@ from tests.support.mount.clients import ClientHost, add_client, open_secrets
 from tests.support.mount.clusters import WAIT_S
 from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.scripts import ORPHANS_S, orphans
-from tests.support.sizes import cases, long_only
+from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import pause, wait_for
 
 SMALL_LOG = True
@@ -143,3 +145,80 @@ def test_a_bound_key_or_secret_shows_each_new_value(hosts, binds):
         for number, writer in enumerate(hosts):
             writer.sh(f"printf {number} > {path}")
             assert [host.sh(f"cat {target}") for host, target in bound.items()] == [str(number)] * 2
+
+
+# --- secrets that root has bound, and other users ---
+
+ANN, BOB, EVE = 1234, 1235, 1236
+
+
+def as_user(uid):
+    return f"setpriv --reuid {uid} --regid {uid} --clear-groups"
+
+
+def run(host, uid, script):
+    return host.sh(f"{as_user(uid)} sh -c '{script}' 2>&1 || true")
+
+
+@pytest.fixture
+def app(hosts):
+    """A directory of secrets. Ann may write all of it, Bob may read `db`, and Eve nothing."""
+    member, path = hosts[1], f"secret/app-{next(_numbers)}"
+    for name in ("db", "other"):
+        member.aspen("secrets", "put", f"{path}/{name}", "value=hunter2")
+    member.aspen("secrets", "allow", str(ANN), f"{path}/", "--write")
+    member.aspen("secrets", "allow", str(BOB), f"{path}/db")
+    return f"secrets/{path}"
+
+
+def test_each_user_has_its_own_rights_to_a_secret_that_root_has_bound(hosts, binds, app):
+    member, client, other = hosts
+    file, directory = (bind(binds, member, path) for path in (f"{app}/db", app))
+    assert member.sh(f"ls {directory}; ls {directory}").split() == ["db", "other"] * 2  # the kernel keeps it
+    seen = run(member, ANN, f"cat {file}; stat -c ,%u:%a {file} {directory}/db")
+    assert seen == f"hunter2,{ANN}:600\n,{ANN}:600\n"
+    assert member.sh(f"stat -c %u:%a {app}/db") == "0:600\n"
+    assert run(member, ANN, f"printf longer-one > {file}; cd {directory}; touch new; ls").split() == [
+        *("db", "new", "other")
+    ]
+    assert other.sh(f"cat {app}/db") == "longer-one"
+    member.restart()
+    assert run(member, BOB, f"cat {file} {directory}/db") == "longer-one" * 2
+    for uid, script in [
+        *((BOB, one) for one in (f"echo > {file}", f"ls {directory}", f"cat {directory}/other")),
+        *((BOB, one) for one in (f"rm -f {directory}/db", f"touch {directory}/more")),
+        *((EVE, one) for one in (f"cat {file}", f"ls {directory}", f"cat {directory}/db")),
+    ]:
+        member.sh(f"ls {directory}")
+        assert re.search("Permission denied|No such file", run(member, uid, script)), (uid, script)
+    assert member.sh(f"{as_user(EVE)} sh -c 'stat -c %s - ; cat' < {app}/db") == "10\nlonger-one"
+    trail = member.aspen("audit", "tail", "-n", "1000", "--path", f"{app.removeprefix('secrets/')}/db")
+    results = {(one.get("uid"), one["result"]) for one in map(json.loads, trail.splitlines())}
+    assert {(ANN, "ok"), (BOB, "ok"), (EVE, "AccessDenied")} <= results
+    # The users of a client have no policies, and its secrets belong to the one who has mounted it.
+    assert "Permission denied" in run(client, ANN, f"cat {bind(binds, client, f'{app}/db')}")
+
+
+def test_a_bound_directory_is_listed_only_for_those_who_may_list_it_while_others_do(hosts, binds, app):
+    member = hosts[1]
+    directory = bind(binds, member, app)
+    listing = f"for i in $(seq 40); do ls {directory} 2>&1; done"
+    script = " & ".join(
+        f"{as_user(uid)} sh -c '{listing}' > {member.base}/{uid}" for uid in (0, ANN, BOB, EVE)
+    )
+    member.sh(f"{script} || true; wait")
+    seen = {uid: (member.base / str(uid)).read_text() for uid in (0, ANN, BOB, EVE)}
+    assert [text.count("other") for text in seen.values()] == [40, 40, 0, 0]
+
+
+def test_users_who_read_one_bound_secret_at_once_are_never_refused(hosts, binds, app):
+    member = hosts[1]
+    file, directory = (bind(binds, member, path) for path in (f"{app}/db", app))
+    program = "import os, sys\nfor path in sys.argv[1:] * 40: os.stat(path); open(path).read()"
+    readers = [(0, f"{file} {app}/db"), *((uid, f"{file} {directory}/db") for uid in (ANN, BOB))]
+    commands = [
+        f"({as_user(uid)} /usr/bin/python3 -c '{program}' {paths} 2>&1 || true)" for uid, paths in readers
+    ]
+    for _ in range(sized(1, long=10)):
+        assert member.sh(f"{' & '.join(commands)}; wait") == ""
+        pause(1.1)  # they are newcomers again

@@ -16,6 +16,8 @@ For the daemon's successor, the ledger gets each inode's path and user, and neve
 
 Each user has separate inodes below `secrets/`, one for each path, uid and gid. The kernel compares the mode
 of an inode with the caller, so two users who open one secret at the same moment must not share an inode.
+Another user can still reach one, as through a bind mount, so each request goes by its caller and not by its
+inode (`vfs/guests.py`).
 
 An error from LOOKUP makes the kernel drop the name, and detach the mounts below it. So a sealed node answers
 a LOOKUP in `secrets/` itself with the inode that this user already has, without attributes and uncached. The
@@ -126,7 +128,7 @@ class SecretsTree(Tree):
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
         self.directories: set[int] = set()  # the inodes that were last shown as directories
-        self.inotify = SecretChanges(self)
+        self.inotify, self.user_inodes = SecretChanges(self), self
 
     def for_client(
         self,
@@ -392,6 +394,25 @@ class SecretsTree(Tree):
     async def statfs(self) -> Usage:
         return self._usage()
 
+    # --- for the users who reach another one's inode ---
+
+    def is_guest(self, ino: int, caller: Caller) -> bool:
+        return ino != ROOT_INO and self._inodes.item(ino)[1:] != (caller.uid, caller.gid)
+
+    async def for_guest(self, attr: Attr, caller: Caller, *, is_audited: bool) -> Attr | None:
+        place = self._inodes.item(attr.ino)._replace(uid=caller.uid, gid=caller.gid)
+        try:
+            found = await self._find(place, caller.pid if is_audited else _WATCHER)
+        except (errors.NotFound, errors.AccessDenied):
+            return None
+        if stat.S_IFMT(found.mode) != stat.S_IFMT(attr.mode):
+            return None
+        size = max(attr.size, found.size)  # one of the two may not know it
+        return attr._replace(mode=found.mode, uid=place.uid, gid=place.gid, size=size, blocks=-(-size // 512))
+
+    def own_inode(self, ino: int, uid: int, gid: int) -> int:
+        return self._inodes.number(self._inodes.item(ino)._replace(uid=uid, gid=gid))
+
     # --- for inotify ---
 
     async def find_unaudited(self, ino: int, path: str) -> ViewStat:
@@ -462,7 +483,7 @@ class SecretsTree(Tree):
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         place = self._inodes.item(ino)
         attr = self._attr(place, await self._find(place))
-        if wanted.uid not in (None, attr.uid) or wanted.gid not in (None, attr.gid):
+        if wanted.uid not in (None, attr.uid, caller.uid) or wanted.gid not in (None, attr.gid, caller.gid):
             raise errors.NotPermitted("policies say who may read a secret, not its owner")
         if wanted.mode is not None and wanted.mode & 0o077:
             raise errors.NotPermitted("policies say who may read a secret, not its mode")

@@ -1,0 +1,174 @@
+"""Lets several users pass the kernel's permission check on an inode that was looked up for one of them.
+
+In secrets/ each user's lookups lead to inodes of their own, with mode 0600 and their uid, as ssh and
+PostgreSQL require. A bind mount or a working directory takes a *guest* to another user's inode without a
+lookup. The tree decides each open, lookup and listing by its caller, so only the kernel's check is in the
+way.
+
+1. Before it denies anything, the kernel sends a GETATTR with the caller's ids. So each caller gets its own
+   attributes, and the kernel caches none while a guest is *present*, which is for a second after its request.
+2. The kernel checks by the reply that it has applied last, which may be another caller's. So each reply that
+   it keeps also admits the others who are present, by the bits for the group or for everybody.
+3. It discards a reply that another one has overtaken. So a newcomer's first reply waits a moment, in which
+   the replies to the others begin to admit it.
+4. Once the kernel admits them all, it is made to pass replies on without keeping them. So stat(2) shows
+   those further bits only when a user arrives or the size changes.
+"""
+
+import stat
+from dataclasses import dataclass, field
+from functools import reduce
+from operator import or_
+from typing import Final
+
+from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, UserInodes
+from aspenfs.vfs.values.whole_values import WholeValues
+
+_PRESENT_NS: Final = 10**9
+_ARRIVAL_NS: Final = 10**7  # for the replies to the others to reach the kernel
+_NEW_NS: Final = 10 * _ARRIVAL_NS  # for which the others' replies are kept for a newcomer
+_READ: Final = 0o4
+_FOREVER: Final = 1 << 63
+
+
+@dataclass(slots=True)
+class _User:
+    """A user with these `bits` of "rwx". It is a newcomer until its second request, whose reply is kept."""
+
+    gid: int
+    bits: int
+    present_until_ns: int
+    new_until_ns: int = 0
+
+
+@dataclass(slots=True)
+class _Presence:
+    """The users of one inode by uid. Root passes every check, and is not among them."""
+
+    users: dict[int, _User] = field(default_factory=dict)
+    ends_ns: int = 0
+    kept: Attr | None = None  # the last reply that the kernel was to keep
+
+    def needs_reply(self, caller: Caller, bits: int, now_ns: int) -> bool:
+        """Whether the kernel must keep the reply to a caller. Root may lack its capabilities."""
+        own, kept = self.users.get(caller.uid), self.kept
+        if kept is None or (own and own.new_until_ns):
+            return True
+        granted = kept.mode >> (6 if kept.uid == caller.uid else 3 if kept.gid == caller.gid else 0)
+        return bool(bits & ~granted) or any(user.new_until_ns > now_ns for user in self.users.values())
+
+    def for_all(self, attr: Attr, now_ns: int) -> Attr:
+        """Returns attributes that also admit the other users who are present."""
+        others = [one for uid, one in self.users.items() if uid != attr.uid and one.present_until_ns > now_ns]
+        if not any(user.bits for user in others):
+            return attr
+        gid = max(others, key=lambda user: user.bits).gid
+        of_group = reduce(or_, (user.bits for user in others))
+        of_rest = reduce(or_, (user.bits for user in others if user.gid != gid), 0)
+        shared = of_group << 3 | of_rest
+        for user in others if stat.S_ISDIR(attr.mode) else ():
+            if not user.bits & _READ:  # it could add an inotify watch, for which no request comes
+                shared &= ~(_READ << 3 if user.gid == gid else _READ)
+        return attr._replace(gid=gid, mode=attr.mode | shared)
+
+
+class Guests:
+    """The guests of a mount. Inode numbers are the kernel's."""
+
+    def __init__(self, inodes: MountInodes, values: WholeValues) -> None:
+        self._inodes, self._values, self._host = inodes, values, values.host
+        self._present: dict[int, _Presence] = {}
+        self._listers: dict[int, tuple[int, int]] = inodes.table("guests")  # uid and gid by directory handle
+
+    def _presence(self, inode: int) -> _Presence | None:
+        presence = self._present.get(inode)
+        return presence if presence and presence.ends_ns > self._host.clock.monotonic_ns() else None
+
+    # --- attributes ---
+
+    async def getattr(
+        self, users: UserInodes, inode: int, attr: Attr, caller: Caller, file: OpenFile | None
+    ) -> tuple[CacheTimeouts, Attr] | None:
+        """Returns the reply to a GETATTR, or None if it concerns no guest. `attr` is the inode's own."""
+        is_newcomer = False
+        if users.is_guest(attr.ino, caller):
+            own = await self._attributes_of(users, inode, attr, caller)
+            is_newcomer, attr = self._note(inode, attr, caller, own), own or attr
+        if is_newcomer:
+            await self._host.tasks.wait(self._host.tasks.event(), _ARRIVAL_NS / 1e9)
+        if (presence := self._presence(inode)) is None:
+            return None
+        values, now_ns = self._values, self._host.clock.monotonic_ns()
+        shared = presence.for_all(attr, now_ns)
+        has_size = stat.S_ISDIR(attr.mode) or values.shared.sizes.is_certain(inode, attr.size, now_ns)
+        bits = _owner_bits(attr) if attr.uid == caller.uid else 0
+        if shared != attr and has_size and file is None and not presence.needs_reply(caller, bits, now_ns):
+            reply = await values.for_caller(inode, UNCACHED, attr, caller.pid, None)
+            self._inodes.coherence.kernel.drop_attributes(inode)
+            return reply
+        presence.kept = shared
+        if caller.uid in presence.users and not is_newcomer:
+            presence.users[caller.uid].new_until_ns = 0
+        if (view := values.views.get(inode)) is not None:
+            view.doubt_access()
+        return await values.for_caller(inode, UNCACHED, shared, caller.pid, file)
+
+    async def _attributes_of(self, users: UserInodes, inode: int, attr: Attr, caller: Caller) -> Attr | None:
+        """A guest who may not see the file gets the inode's own attributes, since fstat(2) of an inherited
+        descriptor must work. That is no refusal, so nothing is audited while the file is open.
+        """
+        own = await users.for_guest(attr, caller, is_audited=inode not in self._inodes.open_counts)
+        if own is not None and stat.S_ISDIR(own.mode) and self._inodes.coherence.opendir_omitted:
+            return own._replace(mode=own.mode & ~0o444)  # the kernel would give it the owner's listing
+        return own
+
+    def _note(self, inode: int, attr: Attr, caller: Caller, own: Attr | None) -> bool:
+        """Records a guest's request. Returns whether it is its first, or has other rights."""
+        now_ns = self._host.clock.monotonic_ns()
+        if (presence := self._presence(inode)) is None:
+            self._present = {key: one for key, one in self._present.items() if one.ends_ns > now_ns}
+            presence = self._present[inode] = _Presence()
+            if attr.uid:
+                presence.users[attr.uid] = _User(attr.gid, _owner_bits(attr), _FOREVER)
+        presence.ends_ns = now_ns + _PRESENT_NS
+        if caller.uid in (0, attr.uid):
+            return False
+        user, bits = presence.users.get(caller.uid), 0 if own is None else _owner_bits(own)
+        if user and user.present_until_ns > now_ns and user.bits == bits:
+            user.gid, user.present_until_ns = caller.gid, presence.ends_ns
+            return False
+        presence.users[caller.uid] = _User(caller.gid, bits, presence.ends_ns, now_ns + _NEW_NS)
+        return True
+
+    def for_kernel(self, inode: int, timeouts: CacheTimeouts, attr: Attr) -> tuple[CacheTimeouts, Attr]:
+        """Adapts another reply that the kernel keeps, such as that to a LOOKUP."""
+        if (presence := self._presence(inode)) is None:
+            return timeouts, attr
+        presence.kept = presence.for_all(attr, self._host.clock.monotonic_ns())
+        return UNCACHED, presence.kept
+
+    # --- listings ---
+
+    def opened_directory(self, inode: int, fh: int, caller: Caller) -> bool:
+        """Records the opener of a directory if it is a guest. The kernel must then use no cached listing."""
+        tree, ino = self._inodes.locate(inode)
+        if is_guest := tree.user_inodes is not None and tree.user_inodes.is_guest(ino, caller):
+            self._listers[fh] = caller.uid, caller.gid
+        return is_guest
+
+    def listed_inode(self, inode: int, fh: int) -> int:
+        """Returns the inode whose names an open directory gives: a guest's own one for that path."""
+        if fh not in self._listers:
+            return inode
+        tree, ino = self._inodes.locate(inode)
+        assert tree.user_inodes is not None
+        return self._inodes.inode_of(tree, tree.user_inodes.own_inode(ino, *self._listers[fh]))
+
+    def released_directory(self, fh: int) -> None:
+        self._listers.pop(fh, None)
+
+
+def _owner_bits(attr: Attr) -> int:
+    return attr.mode >> 6 & 0o7
