@@ -34,7 +34,7 @@ from hashlib import blake2b
 from typing import Final
 
 from aspenfs.limits import LISTING_NAMES_MAX, LISTING_STEP_NAMES, LISTING_STRETCH_NAMES_MAX
-from aspenfs.vfs.tree import PAGE_BYTES, Tree
+from aspenfs.vfs.tree import PAGE_BYTES, TreeListings
 
 GENERATION_BITS: Final = 12
 FIRST: Final = 1 << GENERATION_BITS  # positions below it are free, for . and ..
@@ -127,12 +127,14 @@ class Listings:
         assert step <= stretch_max < names_max
         self._yield_to_loop = yield_to_loop
         self._names_max, self._stretch_max, self._step = names_max, stretch_max, step
-        self._directories: dict[tuple[Tree, int], _Directory] = {}  # the longest unused first
+        self._directories: dict[tuple[TreeListings, int], _Directory] = {}  # the longest unused first
         self._passes = self._generations = 0
         self.names_kept = 0
         self._page_bytes = page_bytes
 
-    async def after(self, tree: Tree, ino: int, position: int, limit: int) -> Sequence[tuple[bytes, int]]:
+    async def after(
+        self, tree: TreeListings, ino: int, position: int, limit: int
+    ) -> Sequence[tuple[bytes, int]]:
         """Returns up to `limit` names after `position`, each with its own position; none at the end.
 
         Position 0 starts a listing. The other positions below FIRST continue it after . and .. with the first
@@ -169,7 +171,7 @@ class Listings:
             for name, number in zip(stretch.names[first:last], stretch.places[first:last], strict=True)
         ]
 
-    def end(self, tree: Tree, ino: int, position: int) -> bool:
+    def end(self, tree: TreeListings, ino: int, position: int) -> bool:
         """Records that a reader has reached a directory's end at `position`, and returns whether the kernel
         may cache all that it has received.
 
@@ -191,7 +193,7 @@ class Listings:
         self._drop(known)  # it is not read again soon: the kernel has it
         return keep
 
-    def note_skipped(self, tree: Tree, ino: int) -> None:
+    def note_skipped(self, tree: TreeListings, ino: int) -> None:
         """Records that listed names were left out of a reply because they are gone, so that the kernel must
         not cache this listing.
         """
@@ -206,7 +208,7 @@ class Listings:
         self._generations += 1
         known.begin(self._generations, version)
 
-    async def _gather(self, key: tuple[Tree, int], known: _Directory, place: int) -> _Stretch:
+    async def _gather(self, key: tuple[TreeListings, int], known: _Directory, place: int) -> _Stretch:
         """Builds a new stretch after `place`. Caches it, unless a reader started the directory anew after
         this pass began.
         """
@@ -230,7 +232,7 @@ class Listings:
             self._trim()
         return stretch
 
-    async def _fill(self, stretch: _Stretch, tree: Tree, ino: int) -> None:
+    async def _fill(self, stretch: _Stretch, tree: TreeListings, ino: int) -> None:
         """Fills a stretch by one pass over the tree's names, and sorts it. Does not suspend for a small
         directory.
         """

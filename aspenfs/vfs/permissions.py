@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs import acl
-from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree
+from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree, TreeXattrs
 
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 _NOW_NS: Final = 2_000_000_000  # between the kernel's request for "now" and our clock
@@ -39,7 +39,7 @@ def kernel_access_of(flags: int) -> int:
     return os.X_OK if flags & _O_EXEC else access_of(flags)
 
 
-async def access_acl(tree: Tree, ino: int) -> acl.Acl:
+async def access_acl(tree: TreeXattrs, ino: int) -> acl.Acl:
     """Returns the entries of an inode's access ACL; none if it has no ACL, or is gone."""
     try:
         return acl.parse(await tree.getxattr(ino, acl.ACCESS))

@@ -1,7 +1,7 @@
 """The interface that a tree implements in order to be mounted.
 
-It has the kernel-independent types (Attr, Caller, OpenFile) and the base class `Tree`, whose defaults are
-those of a read-only tree. What a mount offers a tree is in `mount.py`, handles in `filesystem.py`, the
+It has the kernel-independent types (Attr, Caller, OpenFile) and the base class `Tree`, which is made of
+small roles. What a mount offers a tree is in `mount.py`, handles in `filesystem.py`, the
 kernel's inode numbers in `inodes.py`.
 
 A tree numbers its inodes itself (`ino`, 48 bits). The number of a stored inode is the same on every node and
@@ -296,101 +296,38 @@ class QuickReader(NamedTuple):
     attr: Attr | None = None
 
 
-class Tree:
-    """A mountable tree. A subclass overrides what it can do; by default changes are refused with EROFS."""
+# --- the roles of a tree ---
 
-    name: str = ""  # its name in the root directory
+
+class TreeNames:
+    """Finds inodes and their attributes. A tree whose answer depends on the user overrides the methods that
+    end in `_by`; their `caller` is None if no process asks.
+    """
+
     root: int = 1  # the number of its root directory
-    keyspaces: Collection[bytes] = ()  # of two bytes, whose changes concern the tree
-    shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
-    read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
-    inotify: ChangeSource | None = None  # None: its watchers get only the kernel's own events
-    user_inodes: UserInodes | None = None  # None: all users share its inodes
-    checks_paths = False  # calls by path never use a name that another node has changed (`path_tracker.py`)
-    # Its requests go to a member, which runs their barriers and checks their paths (`CACHED_PATH`).
-    is_remote = False
-    writable = False
-    has_quick_readers = False  # it implements `quick_reader`
-    has_values = False  # most of its files are whole values (`values/`), so the mount tracks their sizes
-    has_keys = False  # they are `KeyFile`s, and it understands O_DRAFT
-    # A number means the same inode to the daemon's successor: it is stored or fixed, or `adopt` restores it.
-    # Otherwise the successor answers ESTALE for all the tree's old numbers.
-    keeps_numbers = False
-    # For how long the kernel may keep answers on a node alone, in seconds. With other nodes it is a second at
-    # most.
-    entry_timeout_s: float = 1.0
-    attr_timeout_s: float = 1.0
-    negative_timeout_s: float = 0.0
-
-    @property
-    def origin(self) -> object:
-        """The `origin` of the tree's own transactions. The kernel made those changes itself, so nothing is
-        invalidated for them. None if the tree makes no transactions."""
-        return None
-
-    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
-        """Returns the entry and attribute timeouts of an inode in seconds, or None to use those of
-        the tree.
-        """
-        return None
-
-    # --- other nodes ---
-
-    def rewind_listing(self, ino: int) -> None:
-        """Called before `prepare_listing` when a reader starts at the beginning of a directory."""
-
-    async def prepare_listing(self, ino: int) -> None:
-        """Waits until a directory's names can be listed. Called before `list_names`, which cannot suspend."""
-
-    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
-        """Describes a read-only `open` that needs only a current store, and whose release would leave no
-        trace. Returns None for any other, such as one that checks a right or is audited.
-        """
-        return None
-
-    def is_current(self) -> bool:
-        """Whether this node is known to have applied every change that has returned on any node."""
-        return False
-
-    def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object] | None:
-        """Returns a barrier for these path components and the inodes `reads`, or None to request a barrier
-        for the whole store.
-        """
-        return None
-
-    def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
-        """Whether a name leads to this inode now. Called after the tree has made the entry, when other nodes
-        may have changed it already."""
-        return True
-
-    def is_provisional(self, ino: int) -> bool:
-        """Whether a file is not in the store yet. Only a mount that has it open may show its name."""
-        return False
-
-    # --- for trees whose answer depends on the user; `caller` is None if no process asks ---
-
-    def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[Attr]:
-        return self.lookup(parent, name)
-
-    def getattr_by(self, ino: int, caller: Caller | None) -> Awaitable[Attr]:
-        return self.getattr(ino)
-
-    def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Awaitable[Attr]:
-        return self.link(ino, parent, name)
-
-    def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
-        return self.unlink(parent, name)
-
-    def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
-        return self.rmdir(parent, name)
-
-    # --- reading ---
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         raise errors.NotFound(name)
 
+    def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[Attr]:
+        return self.lookup(parent, name)
+
     async def getattr(self, ino: int) -> Attr:
         raise errors.NotFound(ino)
+
+    def getattr_by(self, ino: int, caller: Caller | None) -> Awaitable[Attr]:
+        return self.getattr(ino)
+
+    async def readlink(self, ino: int) -> bytes:
+        raise errors.InvalidArgument("not a symbolic link")
+
+    def birth_time_ns(self, ino: int) -> int:
+        """Returns an inode's creation time, or 0 if unknown. Called after `getattr`."""
+        return 0
+
+    def parent_of(self, ino: int) -> int:
+        """Returns the directory that `..` leads to; the root is its own parent."""
+        return ino
 
     def show_subtree(self, subtree: Sequence[bytes]) -> None:
         """Called before any request if the mount has only the directory at this path, of any tree."""
@@ -401,22 +338,9 @@ class Tree:
         """
         return await self.getattr(self.root)
 
-    def birth_time_ns(self, ino: int) -> int:
-        """Returns an inode's creation time, or 0 if unknown. Called after `getattr`."""
-        return 0
 
-    async def readlink(self, ino: int) -> bytes:
-        raise errors.InvalidArgument("not a symbolic link")
-
-    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
-        """Opens a file with the `flags` of open(2). The tree must handle O_TRUNC itself."""
-        raise errors.NotFound(ino)
-
-    def open_directory(self, ino: int, description: Any = None) -> OpenFile | None:
-        """Returns an object whose `sync` serves fsync(2) of this open directory, or None to sync all trees
-        instead. If an earlier daemon has opened it, `description` is that object's `OpenFile.describe`.
-        """
-        return None
+class TreeListings(TreeNames):
+    """Lists directories."""
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         """Returns up to `limit` names in a directory, without . and .., and the cursor to pass as `behind` in
@@ -428,6 +352,22 @@ class Tree:
         type of inode.
         """
         raise errors.NotADirectory(ino)
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        """Looks up each name that `list_names` returned. The result has None for names that are gone."""
+        found: list[Attr | None] = []
+        for name in names:
+            try:
+                found.append(await self.lookup(ino, name))
+            except errors.NotFound:
+                found.append(None)
+        return found
+
+    def rewind_listing(self, ino: int) -> None:
+        """Called before `prepare_listing` when a reader starts at the beginning of a directory."""
+
+    async def prepare_listing(self, ino: int) -> None:
+        """Waits until a directory's names can be listed. Called before `list_names`, which cannot suspend."""
 
     def listing_version(self, ino: int) -> int | None:
         """Returns a number that changes whenever the names in a directory change, or None if there
@@ -441,35 +381,13 @@ class Tree:
         """
         return None
 
-    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
-        """Looks up each name that `list_names` returned. The result has None for names that are gone."""
-        found: list[Attr | None] = []
-        for name in names:
-            try:
-                found.append(await self.lookup(ino, name))
-            except errors.NotFound:
-                found.append(None)
-        return found
 
-    def parent_of(self, ino: int) -> int:
-        """Returns the directory that `..` leads to; the root is its own parent."""
-        return ino
+class TreeFiles:
+    """Opens and creates files. All else about them is in `OpenFile`."""
 
-    async def statfs(self) -> Usage:
-        return Usage(4096, 0, 0, 0, 0)
-
-    def usage_at(self, ino: int, whole: Usage) -> Usage:
-        """Returns the statfs(2) figures at an inode, given those of the whole mount."""
-        return whole
-
-    async def statfs_at(self, ino: int, whole: "Tree") -> Usage:
-        """Like `usage_at`, for a tree that has to wait. `whole` is the tree at the root of the mount."""
-        return self.usage_at(ino, await whole.statfs())
-
-    # --- changing ---
-
-    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        raise errors.ReadOnly("read-only tree")
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        """Opens a file with the `flags` of open(2). The tree must handle O_TRUNC itself."""
+        raise errors.NotFound(ino)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
@@ -483,6 +401,32 @@ class Tree:
         """
         raise errors.NotSupported("every file of this tree has a name")
 
+    def open_directory(self, ino: int, description: Any = None) -> OpenFile | None:
+        """Returns an object whose `sync` serves fsync(2) of this open directory, or None to sync all trees
+        instead. If an earlier daemon has opened it, `description` is that object's `OpenFile.describe`.
+        """
+        return None
+
+    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
+        """Describes a read-only `open` that needs only a current store, and whose release would leave no
+        trace. Returns None for any other, such as one that checks a right or is audited.
+        """
+        return None
+
+    def is_provisional(self, ino: int) -> bool:
+        """Whether a file is not in the store yet. Only a mount that has it open may show its name."""
+        return False
+
+    async def sync(self) -> None:
+        """Waits until everything accepted before the call is committed, for `aspen sync`."""
+
+
+class TreeChanges:
+    """Changes names and attributes. By default each is refused with EROFS."""
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        raise errors.ReadOnly("read-only tree")
+
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
         raise errors.ReadOnly("read-only tree")
 
@@ -495,11 +439,20 @@ class Tree:
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
         raise errors.ReadOnly("read-only tree")
 
+    def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Awaitable[Attr]:
+        return self.link(ino, parent, name)
+
     async def unlink(self, parent: int, name: bytes) -> None:
         raise errors.ReadOnly("read-only tree")
 
+    def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.unlink(parent, name)
+
     async def rmdir(self, parent: int, name: bytes) -> None:
         raise errors.ReadOnly("read-only tree")
+
+    def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.rmdir(parent, name)
 
     async def rename(
         self,
@@ -515,8 +468,11 @@ class Tree:
         """
         raise errors.ReadOnly("read-only tree")
 
-    # --- locks: flock(2), fcntl(2) ---
-    # `Lock.handle` and `Lock.owner` are the kernel's; the tree fills in `host` and `since`.
+
+class TreeLocks:
+    """Serves flock(2) and fcntl(2). `Lock.handle` and `Lock.owner` are the kernel's; the tree fills in `host`
+    and `since`.
+    """
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         """Takes a lock, waiting for it if `waits`. Raises WouldBlock, WouldDeadlock or NoLocks."""
@@ -560,14 +516,12 @@ class Tree:
         """
         return None
 
-    # --- extended attributes: names with their namespace, b"user.x" ---
+
+class TreeXattrs:
+    """Keeps extended attributes, whose names have their namespace: b"user.x"."""
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
         raise errors.NoAttribute(name)
-
-    def has_default_acl(self, ino: int) -> bool:
-        """Whether new inodes in this directory get their permissions from its default ACL."""
-        return False
 
     async def listxattr(self, ino: int) -> Sequence[bytes]:
         return ()
@@ -578,7 +532,99 @@ class Tree:
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
         raise errors.NotSupported("this tree has no extended attributes")
 
-    # --- takeover: docs/dev/design/takeover.md ---
+    def has_default_acl(self, ino: int) -> bool:
+        """Whether new inodes in this directory get their permissions from its default ACL."""
+        return False
+
+
+class TreeUsage:
+    """Gives the figures of statfs(2)."""
+
+    async def statfs(self) -> Usage:
+        return Usage(4096, 0, 0, 0, 0)
+
+    def usage_at(self, ino: int, whole: Usage) -> Usage:
+        """Returns the statfs(2) figures at an inode, given those of the whole mount."""
+        return whole
+
+    async def statfs_at(self, ino: int, whole: "TreeUsage") -> Usage:
+        """Like `usage_at`, for a tree that has to wait. `whole` is the tree at the root of the mount."""
+        return self.usage_at(ino, await whole.statfs())
+
+
+class TreeCaching:
+    """Says what the kernel may cache, and whether that is still true."""
+
+    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
+        """Returns the entry and attribute timeouts of an inode in seconds, or None to use those of
+        the tree.
+        """
+        return None
+
+    def is_current(self) -> bool:
+        """Whether this node is known to have applied every change that has returned on any node."""
+        return False
+
+    def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object] | None:
+        """Returns a barrier for these path components and the inodes `reads`, or None to request a barrier
+        for the whole store.
+        """
+        return None
+
+    def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
+        """Whether a name leads to this inode now. Called after the tree has made the entry, when other nodes
+        may have changed it already."""
+        return True
+
+    def forgotten(self, ino: int) -> None:
+        """Called when the kernel has forgotten an inode and no handle is open. The tree may drop its state
+        for it.
+        """
+
+
+class TreeEvents:
+    """Follows the store's changes, and names what each makes stale in the kernel."""
+
+    @property
+    def origin(self) -> object:
+        """The `origin` of the tree's own transactions. The kernel made those changes itself, so nothing is
+        invalidated for them. None if the tree makes no transactions."""
+        return None
+
+    def before_changes(self, events: Sequence[Event]) -> None:
+        """Receives all changes of one revision that did not come through this mount, before `on_change` gets
+        each of them.
+        """
+
+    def on_change(self, event: Event, own: bool) -> None:
+        """Receives an applied change in `keyspaces`. `own` means that it came through this mount; a single
+        node skips those. For all other changes `invalidations` is called next.
+        """
+
+    def replaced(self) -> None:
+        """Called after the store's state was replaced as a whole, for which no single changes are
+        reported.
+        """
+
+    def inode_of_key(self, key: bytes) -> int | None:
+        """Returns the only inode whose cached attributes, pages or entries a change of this key can affect,
+        or None if unknown. If the kernel does not know that inode, `invalidations` is skipped.
+        """
+        return None
+
+    def changes_permissions(self, event: Event) -> bool:
+        """Whether a change may have given the inodes of its `invalidations` another mode, owner or ACL."""
+        return False
+
+    def invalidations(self, event: Event) -> Iterable[Invalidation]:
+        """Returns what the kernel must drop from its cache after a change that did not come through this
+        mount.
+        """
+        return ()
+
+
+class TreeTakeover:
+    """Goes on under the daemon's successor (docs/dev/design/takeover.md)."""
 
     def describe(self, ino: int) -> Any:
         """Returns what an inode stands for, as a value for the ledger; None if a successor cannot show it.
@@ -611,43 +657,40 @@ class Tree:
         """
         raise errors.NotSupported("this tree reopens no files")
 
-    # --- lifecycle ---
 
-    async def sync(self) -> None:
-        """Waits until everything accepted before the call is committed, for `aspen sync`."""
+class Tree(
+    TreeListings,
+    TreeFiles,
+    TreeChanges,
+    TreeLocks,
+    TreeXattrs,
+    TreeUsage,
+    TreeCaching,
+    TreeEvents,
+    TreeTakeover,
+):
+    """A mountable tree. A subclass overrides the roles that it has; the defaults are those of a read-only
+    tree.
+    """
 
-    def forgotten(self, ino: int) -> None:
-        """Called when the kernel has forgotten an inode and no handle is open. The tree may drop its state
-        for it.
-        """
-
-    def before_changes(self, events: Sequence[Event]) -> None:
-        """Receives all changes of one revision that did not come through this mount, before `on_change` gets
-        each of them.
-        """
-
-    def on_change(self, event: Event, own: bool) -> None:
-        """Receives an applied change in `keyspaces`. `own` means that it came through this mount; a single
-        node skips those. For all other changes `invalidations` is called next.
-        """
-
-    def replaced(self) -> None:
-        """Called after the store's state was replaced as a whole, for which no single changes are
-        reported.
-        """
-
-    def inode_of_key(self, key: bytes) -> int | None:
-        """Returns the only inode whose cached attributes, pages or entries a change of this key can affect,
-        or None if unknown. If the kernel does not know that inode, `invalidations` is skipped.
-        """
-        return None
-
-    def changes_permissions(self, event: Event) -> bool:
-        """Whether a change may have given the inodes of its `invalidations` another mode, owner or ACL."""
-        return False
-
-    def invalidations(self, event: Event) -> Iterable[Invalidation]:
-        """Returns what the kernel must drop from its cache after a change that did not come through this
-        mount.
-        """
-        return ()
+    name: str = ""  # its name in the root directory
+    keyspaces: Collection[bytes] = ()  # of two bytes, whose changes concern the tree
+    shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
+    read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
+    inotify: ChangeSource | None = None  # None: its watchers get only the kernel's own events
+    user_inodes: UserInodes | None = None  # None: all users share its inodes
+    checks_paths = False  # calls by path never use a name that another node has changed (`path_tracker.py`)
+    # Its requests go to a member, which runs their barriers and checks their paths (`CACHED_PATH`).
+    is_remote = False
+    writable = False
+    has_quick_readers = False  # it implements `quick_reader`
+    has_values = False  # most of its files are whole values (`values/`), so the mount tracks their sizes
+    has_keys = False  # they are `KeyFile`s, and it understands O_DRAFT
+    # A number means the same inode to the daemon's successor: it is stored or fixed, or `adopt` restores it.
+    # Otherwise the successor answers ESTALE for all the tree's old numbers.
+    keeps_numbers = False
+    # For how long the kernel may keep answers on a node alone, in seconds. With other nodes it is a second at
+    # most.
+    entry_timeout_s: float = 1.0
+    attr_timeout_s: float = 1.0
+    negative_timeout_s: float = 0.0

@@ -39,7 +39,7 @@ from aspenfs.vfs.listings import place_of
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
-from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, TreeUsage, Usage
 from aspenfs.vfs.values.files import O_DRAFT
 
 _LISTED_S: Final = 0.25  # for which a listing may hand on cached attributes
@@ -249,7 +249,7 @@ class RemoteTree(Tree):
     async def statfs(self) -> Usage:
         return await self.statfs_at(0, self)
 
-    async def statfs_at(self, ino: int, whole: Tree) -> Usage:
+    async def statfs_at(self, ino: int, whole: TreeUsage) -> Usage:
         """Without a member it returns the last figures, since umount(8) and df(1) must not wait."""
         inode = None if ino in self._inodes.stems else self._inodes.by_ino.get(ino)
         if self._link.is_responsive:
