@@ -5,6 +5,7 @@ from functools import cached_property
 from typing import Any
 
 from aspenfs import errors
+from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.vfs.lock_table import END_MAX, Lock
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.files import KeyFile, Value, ValueFile
@@ -79,6 +80,12 @@ class ValueHandle(OpenFile):
         """Whether it reads a value for which the pages of `newest` would be wrong."""
         content = None if self.reader is None else self.reader.content
         return content is not None and content is not newest and not newest.startswith(content)
+
+    def is_outgrown(self, size: int = VALUE_BYTES_MAX) -> bool:
+        """Whether it reads a shorter value through pages. A larger size would show the zeros behind that."""
+        return (
+            self.reader is not None and self.reader.uses_pages and self.reader.size < size and not self.writes
+        )
 
     def fits_size_of(self, other: "ValueHandle") -> bool:
         """Prepares a reader for an fstat(2) that reports the size of another. If it has read nothing, and its

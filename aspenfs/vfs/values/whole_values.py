@@ -121,7 +121,7 @@ class WholeValues:
         view, clock = handle.view, self.host.clock
 
         def is_in_the_way(other: ValueHandle) -> bool:
-            return other.writes or other.is_outdated(value.content)
+            return other.writes or other.is_outdated(value.content) or other.is_outgrown(len(value.content))
 
         value = await handle.newest(value)
         may_be_locked = view.claimed_ns(is_in_the_way) or view.may_have_unlocked_draft
@@ -233,6 +233,8 @@ class WholeValues:
         set_by = [
             one.attributes for one in own if isinstance(one, WriterHandle) and one.attributes != SetAttr()
         ]
+        if not (thread or file or view.claimant()):  # a hidden caller may have named a path
+            sizes.append(attr.size)
         # With several files open, a size that is too large gives a short read, and no value that is cut.
         size = max(sizes, default=attr.size)
         if size != view.shown_size(attr.size):

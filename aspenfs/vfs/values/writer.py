@@ -266,6 +266,8 @@ class WriterHandle(ValueHandle):
                     return await self._draft.write(offset, data)
             self._is_editor |= bool(offset and self.reader and not (self._ended_count or appends))
         await self.view.store_drafts()
+        if not mapped:
+            await self.view.wait_for(ValueHandle.is_outgrown)
         target.request, target.appends = request, appends
         try:
             return await target.write(offset, data, mapped, unprivileged)

@@ -14,6 +14,4 @@ KNOWN_FAULTS = {
     "no append goes to a replaced file (hidden caller)",
     "no spurious ENOENT (hidden caller)",
     "no spurious ESTALE",
-    "stat(2) sees what its own host has closed (hidden caller)",
-    "an append to a key adds no zeros for its readers",
 }
