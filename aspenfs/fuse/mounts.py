@@ -5,10 +5,9 @@ mount itself is made by a child process with a deadline. All functions block for
 to its deadline); from an event loop, call them in a thread.
 
 Without a keeper, a killed daemon keeps its mount until its last thread has ended. A thread that syncs ends
-when the disk answers. A thread that invalidates a name may wait for the lock of a directory, held by a
-program that waits for that very daemon: then neither ends by itself. `mount.aspen` recognizes such a mount
-(the main thread is gone, others are not, and the mount hangs) and aborts its connection, which frees both. On
-Linux 7.3 SIGKILL ends that wait.
+when the disk answers. A thread that sends an invalidation may wait for a request that no daemon has read, and
+then neither ends by itself. `mount.aspen` recognizes such a mount (the main thread is gone, others are not,
+and the mount hangs) and aborts its connection, which frees both.
 """
 
 import ctypes

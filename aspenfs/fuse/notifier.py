@@ -13,7 +13,7 @@ what the kernel may have cached.
 Invalidations that can block wait in the kernel for a request's reply, and not even SIGKILL ends that wait.
 Each is therefore sent by a thread that has left the process's table of descriptors (close_range(2)). A killed
 daemon then frees its ports at once, and the successor's reply ends the thread. A keeper that gives up answers
-ENOTCONN until such threads have ended.
+ENOTCONN until such threads have ended. If it is killed too, the kernel fails the requests in hand (`tap.c`).
 """
 
 import errno

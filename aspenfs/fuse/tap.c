@@ -18,6 +18,7 @@
 #include <pthread.h>
 #include <signal.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <sys/uio.h>
@@ -26,7 +27,11 @@
 
 enum { HEAD_BYTES = 128, PATCHES_MAX = 8 };
 
-static const uint32_t ECHO_GID = 0xFFFFFFF0; /* host/echo.py; `take` is called for all requests with it */
+/* Whether a request has one of the groups of host/echo.py. `take` is called for all of these. */
+static int may_be_echo(const struct fuse_in_header *header)
+{
+    return header->gid == 0xFFFFFFF0 || header->gid == 0xFFFF;
+}
 
 typedef int (*taker)(const void *request, size_t size); /* 1: the program answers, 0: libfuse does */
 
@@ -196,7 +201,10 @@ static ssize_t reply_from_slot(int fd, const struct iovec *parts, int count, uin
 
 /* --- notifications that can block ---
  * The kernel may hold one until a request is answered, and not even SIGKILL ends that wait. So a thread without
- * this process's descriptors sends it: a killed daemon then closes its ports and files, and its successor can start. */
+ * this process's descriptors sends it: a killed daemon then closes its ports and files, and its successor can start.
+ *
+ * It writes to a clone of /dev/fuse. If the keeper is killed too, as with a whole container, the original is then
+ * closed. That fails the requests which were read from it, and so ends the wait. */
 
 struct errand {
     int fd, count, error;
@@ -226,8 +234,14 @@ static void *do_errand_apart(void *argument)
 {
     struct errand *errand = argument;
     enum { UNSHARE = 2 }; /* CLOSE_RANGE_UNSHARE, Linux 5.9 */
-    if (!syscall(__NR_close_range, errand->fd + 1, ~0U, UNSHARE) && errand->fd)
-        syscall(__NR_close_range, 0, errand->fd - 1, 0);
+    if (!syscall(__NR_close_range, errand->fd + 1, ~0U, UNSHARE)) {
+        uint32_t original = errand->fd;
+        if (original)
+            syscall(__NR_close_range, 0, original - 1, 0);
+        int clone = open("/dev/fuse", O_RDWR);
+        if (clone >= 0 && !ioctl(clone, FUSE_DEV_IOC_CLONE, &original))
+            dup2(clone, errand->fd);
+    }
     do_errand(errand);
     return NULL;
 }
@@ -236,13 +250,10 @@ static ssize_t run_errand(struct errand errand)
 {
     pthread_t thread;
     sigset_t all, before;
-    int is_apart = 0;
-    if (shared) {
-        sigfillset(&all); /* a signal's handler would need those descriptors */
-        pthread_sigmask(SIG_SETMASK, &all, &before);
-        is_apart = !pthread_create(&thread, NULL, do_errand_apart, &errand);
-        pthread_sigmask(SIG_SETMASK, &before, NULL);
-    }
+    sigfillset(&all); /* a signal's handler would need those descriptors */
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    int is_apart = !pthread_create(&thread, NULL, do_errand_apart, &errand);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (is_apart)
         pthread_join(thread, NULL);
     else
@@ -404,7 +415,7 @@ static int answer_quick_open(struct burst *burst, const struct fuse_in_header *h
 
 static int answer(struct burst *burst, const struct fuse_in_header *header)
 {
-    if (header->gid == ECHO_GID)
+    if (may_be_echo(header))
         return 0;
     if (header->opcode == FUSE_OPEN)
         return open_quickly(burst, header);
@@ -482,7 +493,7 @@ static ssize_t tap_read(int fd, void *request, size_t size, void *userdata)
         errno = EINTR;
     if (got < (ssize_t)sizeof *header)
         return got;
-    if (take && (header->gid == ECHO_GID || (header->opcode < 64 && taken_opcodes >> header->opcode & 1))
+    if (take && (may_be_echo(header) || (header->opcode < 64 && taken_opcodes >> header->opcode & 1))
         && take(uncopied ? uncopied : request, (size_t)got))
         return interrupted();
     memcpy(tap_head, request, got < HEAD_BYTES ? (size_t)got : HEAD_BYTES);
@@ -516,7 +527,7 @@ static ssize_t tap_writev(int fd, struct iovec *parts, int count, void *userdata
             }
     if (shared && header->unique && !(header->unique & 1)) /* odd: the answer to an INTERRUPT */
         return reply_from_slot(fd, parts, count, header->unique);
-    if (shared && !header->unique && can_block(header->error, parts, count))
+    if (!header->unique && can_block(header->error, parts, count))
         return run_errand((struct errand){.fd = fd, .parts = parts, .count = count});
     return writev(fd, parts, count);
 }

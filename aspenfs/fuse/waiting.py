@@ -43,7 +43,9 @@ class Request:
         self.is_change = self.opcode in _CHANGES or (self.opcode == OPEN and bool(open_flags & os.O_TRUNC))
         self.is_release, self._unlocks = self.opcode in (RELEASE, RELEASEDIR), release_flags & _FLOCK_UNLOCK
         # No program waits for these, but a handler may.
-        self.is_internal = header.gid == ECHO_GID or (self.opcode == WRITE and write_flags & _WRITE_CACHE)
+        self.is_internal = (header.uid, header.gid) == (0, ECHO_GID) or (
+            self.opcode == WRITE and write_flags & _WRITE_CACHE
+        )
         self.arguments: tuple[Any, ...] = ()  # of an abandoned request's handler, like the next two
         self.result: Any = None
         self.over = trio.Event()

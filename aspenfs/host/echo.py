@@ -20,11 +20,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from typing import Final
 
-GID: Final = 0xFFFF_FFF0  # as in fuse/tap.c
+_GIDS: Final = 0xFFFF_FFF0, 0xFFFF  # as in fuse/tap.c; 65535 is -1 in 16 bits, so no account has it
 LENGTH_BYTES: Final = 4  # before each answer
 Route = tuple[Sequence[bytes], int, bytes]  # the names down to a directory, its inode, and a name in it
 
 _CAPABILITIES: Final = {"DAC_OVERRIDE": 1, "FOWNER": 3, "SETGID": 6, "SYS_PTRACE": 19, "SYS_ADMIN": 21}
+_CLOCK_READS: Final = 8  # in a row, which take less than eight ticks
 _OPEN_TREE, _MOUNT_SETATTR = 428, 442  # system calls of Linux 5.2 and 5.12
 _OPEN_TREE_CLONE = _MOUNT_ATTR_RDONLY = _PR_SET_PDEATHSIG = 1
 _AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _MS_PRIVATE = -100, 0x100, 0x1000, 1 << 18
@@ -39,10 +40,8 @@ def obstacle(uid: int = 0) -> str | None:
     held = int(_read("/proc/self/status").partition(b"\nCapEff:")[2].split()[0], 16)
     if missing := [f"CAP_{name}" for name, bit in _CAPABILITIES.items() if not held >> bit & 1]:
         return f"it needs {', '.join(missing)}"
-    with suppress(FileNotFoundError):
-        ranges = (map(int, line.split()) for line in _read("/proc/self/gid_map").splitlines())
-        if not any(first <= GID < first + count for first, _, count in ranges):
-            return f"this user namespace lacks the group {GID}"
+    if not _has_group(GID):
+        return f"this user namespace lacks the group {_GIDS[-1]}"
     _libc.syscall(_OPEN_TREE, -1, b"", 0)
     return "it needs open_tree(2) of Linux 5.2" if ctypes.get_errno() in (errno.ENOSYS, errno.EPERM) else None
 
@@ -50,6 +49,17 @@ def obstacle(uid: int = 0) -> str | None:
 def _read(path: str) -> bytes:
     with open(path, "rb") as file:
         return file.read()
+
+
+def _has_group(gid: int) -> bool:
+    with suppress(FileNotFoundError):
+        ranges = (map(int, line.split()) for line in _read("/proc/self/gid_map").splitlines())
+        return any(first <= gid < first + count for first, _, count in ranges)
+    return True
+
+
+# It depends on the user namespace alone, so a daemon's successor recognises the requests that it repeats.
+GID: Final = next(filter(_has_group, _GIDS), _GIDS[0])
 
 
 def _checked(result: int) -> int:
@@ -64,9 +74,11 @@ class _WatchSearch:
     def __init__(self, device: int) -> None:
         self._watch = re.compile(rb" ino:(\w+) sdev:%x " % device)
         self._known: dict[tuple[int, int], set[int]] = {}  # by pid and CPU time: a sleeper adds no watch
+        # Some kernels count CPU time in ticks, between which a process can add one.
+        self._is_clock_exact = len({time.thread_time_ns() for _ in range(_CLOCK_READS)}) == _CLOCK_READS
 
     def run(self) -> set[int]:
-        known, self._known = self._known, {}
+        known, self._known = self._known if self._is_clock_exact else {}, {}
         for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
             try:
                 key = pid, time.clock_gettime_ns(~pid << 3 | 2)  # as clock_getcpuclockid(3) numbers it

@@ -11,21 +11,17 @@ from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory
 from tests.support.fuse.toydaemon import ToyDaemon
-from tests.support.mount.mounting import sleeps_in
+from tests.support.mount.mounting import alive, sleeps_in
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 SECONDS = 30.0
 
 
-def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_is_freed(
-    tmp_path: Path,
-) -> None:
-    directory = StateDirectory(tmp_path / "state")
-    directory.path.mkdir()
+def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_ends(tmp_path: Path) -> None:
+    """Nothing is left to abort the connection when a whole container is killed."""
     with ToyDaemon(tmp_path / "mnt", "--timeout", "60") as toy:
         pid = toy.process.pid
-        directory.pid.write_text(f"{pid}\n")
         toy.ask("grow known 1")
         toy.run_in_mount("os.stat(m + '/known')")
         # mkdir holds the directory while it asks for the name, which this daemon never answers.
@@ -34,10 +30,11 @@ def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_
             toy.ask("entry known")  # a thread now waits for the directory
             assert wait_for(lambda: waits_for_a_directory(pid))
             os.kill(pid, signal.SIGKILL)
-            # Linux 6.18 keeps the thread waiting; on 7.3 SIGKILL ends that wait.
-            assert wait_for(lambda: is_dying(pid) or client.poll() is not None)
-            unblock_killed_daemon(str(toy.mountpoint), directory)
-            assert not is_dying(pid)
+            # Up to Linux 6.18, SIGKILL does not end that wait: `tools/stress kernel` runs this test.
+            has_ended = wait_for(lambda: not alive(pid))
+            if not has_ended:
+                toy.kill()  # or the client would never end
+            assert has_ended
             assert client.wait(SECONDS)
         assert mounts.is_stale(toy.mountpoint)
 

@@ -35,6 +35,8 @@ TESTS = [  # few, because a mount takes five seconds there
     "tests/mount/kv/test_kv.py",
     "tests/mount/kv/test_whole_values.py",
     "tests/mount/daemon/test_ending.py",
+    "tests/cli/test_dying_daemon.py",
+    "tests/mount/events/test_inotify.py",
     "tests/mount/takeover/test_takeover.py",
     "tests/mount/takeover/test_forge_topics.py",
     "tests/mount/takeover/test_kv.py",

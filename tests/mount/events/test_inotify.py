@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,7 @@ from aspenfs.host import echo
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.fleets import CLIENTS_MAX, MEMBERS_MAX, Fleet, exporting_cluster
+from tests.support.mount.mounting import ROOT
 from tests.support.mount.watching import Watcher, echo_pid
 from tests.support.waiting import wait_for
 
@@ -245,3 +247,29 @@ def test_events_wait_while_the_mount_is_remounted_read_only():
         assert wait_for(lambda: "events are held up" in str(node.status()["warnings"]))
         remount(str(node.mountpoint), ["remount,rw"])
         watcher.until("CREATE kv/a", "CLOSE_WRITE kv/a")
+
+
+IN_USER_NAMESPACE = """
+from contextlib import closing
+from tests.support.mount.mounting import Mount
+from tests.support.mount.watching import Watcher
+
+with closing(Mount("inotify")) as mount, Watcher(mount.start().mountpoint, "kv", uid=65534) as watcher:
+    mount.aspen("kv", "put", "a", "1")
+    watcher.until("CREATE kv/a", "CLOSE_WRITE kv/a")
+    mount.crash()
+    mount.aspen("kv", "delete", "a")
+    watcher.until("DELETE kv/a")
+"""
+
+
+def test_it_works_in_a_user_namespace_with_65536_groups():
+    """As under LXC. The second program gets the capabilities, once the ids are mapped."""
+    command = ["unshare", "--user", "--mount", "sh", "-c", 'echo; read x; exec "$@"', "sh", sys.executable]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([*command, "-c", IN_USER_NAMESPACE], cwd=ROOT, **pipes) as container:
+        container.stdout.readline()
+        for name in ("uid_map", "gid_map"):
+            Path(f"/proc/{container.pid}/{name}").write_text("0 0 65536")
+        container.communicate(b"\n")
+    assert container.returncode == 0
