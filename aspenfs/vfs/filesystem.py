@@ -562,7 +562,7 @@ class FileSystem:
     async def _opened_value(
         self, tree: Tree, inode: int, target: ValueFile, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool]:
-        self._number(target)
+        self.number(target)
         self.coherence.drop_old_attributes(inode)
         handle = await self.values.open(inode, target, flags, caller)
         if flags & os.O_TRUNC and not handle.writes:
@@ -583,7 +583,7 @@ class FileSystem:
 
     def add_handle(self, tree: Tree, inode: int, target: OpenFile) -> int:
         """Returns a new handle for an open file, which the daemon's successor inherits. `release` ends it."""
-        self._number(target)
+        self.number(target)
         return self._keep_handle(tree, inode, target)
 
     def end_burst(self, open_count: int) -> None:
@@ -594,7 +594,8 @@ class FileSystem:
         finally:
             self.quick_opens.end_burst()
 
-    def _number(self, target: OpenFile) -> None:
+    def number(self, target: OpenFile) -> None:
+        """Gives an open file a `handle` that no other one of this mount has."""
         target.handle = self.next_handle
         self.next_handle += 1
 
@@ -699,6 +700,12 @@ class FileSystem:
             if value:
                 value.locked(wanted)
             self.handles[wanted.handle].target.lock_granted()
+            if value and not value.is_key:
+                try:
+                    await value.renew()
+                except errors.AspenError:
+                    await tree.unlock(ino, wanted)
+                    raise
 
     async def unlock(self, inode: int, owner: Lock) -> None:
         if self.values.storing_late:

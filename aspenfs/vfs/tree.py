@@ -493,6 +493,9 @@ class TreeLocks:
         """
         return False
 
+    async def renew(self, ino: int, file: OpenFile) -> None:
+        """Makes an open file that keeps its own value go on in the newest. Called when it has got a lock."""
+
     def may_have_locks(self, ino: int) -> bool:
         """Whether processes on this node may have locks on the file."""
         return False

@@ -91,13 +91,14 @@ class EngineStorage(Protocol):
         """Yields all paths that begin with `prefix` in order, starting after `after`."""
 
     async def commit(
-        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None, *fence: Compare
     ) -> int:
         """Writes all `changes` atomically (None deletes), and returns the revision once a majority has them
         on disk.
 
-        Raises Conflict unless each path in `expected` still has that revision (0 means absent); the caller
-        should then read again and retry. Raises TooLarge for an oversized value.
+        Raises Conflict unless each path in `expected` still has that revision (0 means absent), and the
+        `fence` of a lock holds; the caller should then read again and retry. Raises TooLarge for an oversized
+        value.
         """
 
 
@@ -195,14 +196,14 @@ class SealedStorage:
             start = page[-1][0] + b"\0"
 
     async def commit(
-        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None, *fence: Compare
     ) -> int:
-        return await self.commit_together({self: (changes, expected or {})})
+        return await self.commit_together({self: (changes, expected or {})}, *fence)
 
-    async def commit_together(self, parts: Mapping["SealedStorage", GuardedChanges]) -> int:
+    async def commit_together(self, parts: Mapping["SealedStorage", GuardedChanges], *fence: Compare) -> int:
         """Does what `commit` does for several mounts of the same secrets, in one transaction."""
         self._check_open()
-        compares: list[Compare] = []
+        compares = list(fence)
         for storage, (changes, expected) in parts.items():
             for path, value in changes.items():
                 if value is not None and len(value) > VALUE_BYTES_MAX:

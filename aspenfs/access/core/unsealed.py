@@ -38,6 +38,7 @@ from aspenfs.access.core.tokens.wrapping import Wrapping
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.levels import POLICY_SYNTAX
 from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare
 
 DROPPED_ROWS: Final = limits.TXN_OPS_MAX  # by one commit
 SYSTEM: Final = EngineMount("sys", "system", "0000000000000000", "this system itself")
@@ -59,9 +60,9 @@ class _MountStorage(SealedStorage):
         self._mount, self._mounts = mount, mounts
 
     async def commit(
-        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None, *fence: Compare
     ) -> int:
-        revision = await super().commit(changes, expected)
+        revision = await super().commit(changes, expected, *fence)
         if not await self._mounts.has(self._mount):  # a later removal finds these rows itself
             await super().commit(dict.fromkeys(changes))
             raise errors.NotFound(f"{self._mount.path}/ has been removed")

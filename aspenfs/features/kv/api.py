@@ -7,12 +7,15 @@ from aspenfs.features.kv.service.rpc import key_range as key_range
 from aspenfs.features.kv.service.rpc import kv_commands as kv_commands
 from aspenfs.features.kv.stored import restore
 from aspenfs.features.kv.stored.reader import KIND, KeyDirectory, KeysReader, OldKeys
+from aspenfs.features.kv.tree import locks
+from aspenfs.features.kv.tree.inodes import creation
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.scope import KvScope as KvScope
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.resources import Resources
 from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import Record
 from aspenfs.stored.reader import NO_OWNER, BackupState, Entry, StateReader, TreeSupport
 from aspenfs.vfs.fronts import Fronts
 
@@ -32,6 +35,11 @@ def _backup(state: BackupState) -> Entry:
 
 
 READER: Final = StateReader(KIND, (KEYS, MARKERS), _backup, _snapshots)
+
+
+def lock_number(record: Record) -> int:
+    """Returns the number by which the lock manager knows a key."""
+    return locks.KEYS | creation(record)
 
 
 def scope(resources: Resources, fronts: Fronts) -> KvScope:

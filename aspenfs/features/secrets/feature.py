@@ -22,10 +22,13 @@ def _make(resources: Resources) -> SecretsTree:
     import trio
 
     from aspenfs.access.core.router import AccessCore
+    from aspenfs.features.files import api as files
+    from aspenfs.features.kv import api as kv
     from aspenfs.features.secrets.core.engines import ENGINES
     from aspenfs.features.secrets.tree.kv import KvSecretsView
     from aspenfs.features.secrets.tree.kv_environment import EnvironmentView
     from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
+    from aspenfs.features.secrets.tree.locks import LockedFile, SecretLocks
     from aspenfs.features.secrets.tree.pki import PkiView
     from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
     from aspenfs.features.secrets.tree.ssh import SshView
@@ -46,7 +49,17 @@ def _make(resources: Resources) -> SecretsTree:
         (".env", "kv"): EnvironmentView,
         (".env", "kv-v1"): EnvironmentView,
     }
-    return SecretsTree(core, areas, resources.usage, resources.mount.table, new_event=trio.Event)
+    mount = resources.mount
+    locks = SecretLocks(files.locks(resources), mount.table("secrets.locks", LockedFile._make), mount)
+    return SecretsTree(
+        core,
+        areas,
+        resources.usage,
+        mount.table,
+        new_event=trio.Event,
+        locks=locks,
+        key_number=kv.lock_number,
+    )
 
 
 def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
@@ -78,7 +91,7 @@ async def _run(resources: Resources, tree: SecretsTree) -> None:
 
 FEATURE: Final = Feature(
     name="secrets",
-    requires=("access",),
+    requires=("files", "kv", "access"),
     make=_make,
     events=_events,
     rights=_rights,

@@ -258,6 +258,21 @@ class ValueHandle(OpenFile):
         self.target.lock_granted()
         self.loosen()
 
+    async def renew(self) -> None:
+        """Goes on in a secret's newest version, which the last holder of its lock may have written."""
+        inodes, view, target = self.shared.inodes, self.view, self.target
+        tree, ino = inodes.locate(view.inode)
+        await tree.renew(ino, target)
+        if self.reader is not None and (value := await target.load()).content != self.reader.content:
+            self.begin_reading(value)
+            self.record()
+            inodes.handle_records[self.handle] = view.inode, self.direct_io, self.describe()
+            inodes.coherence.inode_changed(view.inode, True)
+            await view.show(self, value.content)
+        else:
+            await view.wait_until_quiet_ends()
+            inodes.coherence.kernel.drop_attributes(view.inode)
+
     def loosen(self) -> None:
         """Makes the next read of a key take its newest value."""
         if self.is_key and self.reader is not None and not self.reader.is_loose:

@@ -482,6 +482,10 @@ class WriterHandle(ValueHandle):
             await self.store()
         await super().before_lock()
 
+    async def renew(self) -> None:
+        async with self:
+            await super().renew()
+
     async def before_unlock(self) -> None:
         if (self.is_due or self.is_reused) and not self.target.is_request:
             await self.store_quietly()

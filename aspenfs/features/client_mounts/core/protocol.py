@@ -57,6 +57,7 @@ ABILITIES: Final = (
     "directories",  # the notice DIRECTORY and the call restore_directories
     "edits",  # the calls store and check_attributes
     "pins",  # the notice REMOVED and the call keep
+    "secret locks",  # secrets take locks, and can be reopened for that; the call renew
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -301,6 +302,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "wait_for_lock": _fields(_HANDLE, _LOCK),
     "unlock": _fields(_HANDLE, _LOCK),
     "test_lock": _fields(_HANDLE, _LOCK),
+    "renew": _fields(_HANDLE),
     "close_locks": _fields(_HANDLE, _U64),
     "forget": _fields(_array(_U63, ITEMS_MAX)),
     "keep": _fields(_array(_INODE, ENTRIES_MAX)),

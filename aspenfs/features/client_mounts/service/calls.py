@@ -5,6 +5,7 @@ what a kernel checks before it sends such a request: the types of inodes, the mo
 permissions. It also keeps the call inside the export, and announces its changes to the other fronts.
 """
 
+import logging
 import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
@@ -16,7 +17,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core import protocol
-from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPSHOTS
 from aspenfs.features.client_mounts.core.protocol import XATTR_PREFIX, Reference, WireCall
 from aspenfs.features.client_mounts.service import makers
 from aspenfs.features.client_mounts.service.client_cache import ClientCache, Known
@@ -31,7 +32,7 @@ from aspenfs.features.client_mounts.service.permissions import (
 from aspenfs.features.client_mounts.service.session import Opened, Session
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.features.files.api import allow_reserve, has_lost_change, settle_file
-from aspenfs.features.secrets.api import DraftCopy, SecretsScope, SecretWriter
+from aspenfs.features.secrets.api import DraftCopy, SecretsScope, SecretsTree, SecretWriter
 from aspenfs.file_locks.parking import with_tag
 from aspenfs.limits import FILE_BYTES_MAX, MIB, VALUE_BYTES_MAX
 from aspenfs.vfs import acl
@@ -53,6 +54,8 @@ from aspenfs.vfs.tree import (
 )
 from aspenfs.vfs.values.draft_buffer import Span
 from aspenfs.vfs.values.files import O_DRAFT, DraftFile, KeyChange, KeyFile, Value
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 WireLock = tuple[int, bool, bool, int, int, int]
@@ -642,11 +645,19 @@ class ClientCall:
         flags &= _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC)
         known = await self._find(reference, changes=bool(flags & os.O_ACCMODE))
         if known.path.tree == SECRETS:
-            raise errors.Lost("this open secret was in the memory of another daemon")
+            await self._reopen_secret(known, handle, flags)
+            return None
         await self._open(known, handle, flags, is_again=True)
         if is_unnamed and known.path.tree == FILES:  # `link` checks who may name it
             self._member.files.tree.open_files.allow_first_link(known.ino)
         return None
+
+    async def _reopen_secret(self, known: Known, handle: int, flags: int) -> None:
+        if not (self._session.locks_secrets and isinstance(known.scope, SecretsScope) and known.is_inside()):
+            raise errors.Lost("this open secret was in the memory of another daemon")
+        with self._session.opening():
+            target = await known.scope.tree.open_for_locks(known.ino, flags)
+        await self._add(known, handle, flags, target, is_changed=False)
 
     async def restore_draft(self, reference: Reference, handle: int, flags: int, copy: Any) -> None:
         """Takes the place of `reopen` for a secret that is open for writing. It stores nothing."""
@@ -855,11 +866,17 @@ class ClientCall:
 
     def _lock(self, handle: int, fields: WireLock) -> tuple[Opened, Tree, Lock]:
         opened, (owner, is_flock, is_exclusive, start, end, _) = self._file(handle), fields
-        if not opened.fh or not self._member.has_locks:
-            raise errors.NoLocks("this file has no locks, or the member must be mounted again to share them")
+        if not self._member.has_locks:
+            raise errors.NoLocks("the member must be mounted again to share its locks")
+        if opened.path.tree == SECRETS and not self._session.locks_secrets:  # it would keep the old value
+            if not self._session.was_asked_to_upgrade:
+                log.info("clients: client=%s needs an upgrade to lock secrets", self._session.grant.client)
+            self._session.was_asked_to_upgrade = True
+            raise errors.NoLocks("this client needs an upgrade to lock secrets")
         if start > end or (is_flock and (start, end) != (0, END_MAX)):
             raise errors.InvalidArgument("not a range")
-        lock = Lock(0, self._session.owner_of(owner), is_flock, is_exclusive, start, end, opened.fh, 0, 0)
+        owner, own = self._session.owner_of(owner), opened.target.handle
+        lock = Lock(0, owner, is_flock, is_exclusive, start, end, own, 0, 0)
         return opened, self._session.scopes[opened.path.tree].tree, with_tag(lock, self._session.tag)
 
     async def lock(self, handle: int, fields: WireLock, waits: bool = False) -> None:
@@ -889,7 +906,9 @@ class ClientCall:
         if (found := await tree.test_lock(opened.ino, lock)) is None:
             return None
         is_here = found.host == self._member.files.tree.store.node_id
-        pids = (own.pid for own in self._session.handles.values() if is_here and own.fh == found.handle)
+        pids = (
+            own.pid for own in self._session.handles.values() if is_here and own.target.handle == found.handle
+        )
         return found.is_exclusive, found.start, found.end, next(pids, 0)
 
     async def close_locks(self, handle: int, owner: int) -> None:
@@ -898,8 +917,15 @@ class ClientCall:
         self._session.note_locks(
             opened, partial(without_range, owner=Lock(0, owner, False, False, 0, 0, 0, 0, 0))
         )
-        if opened.fh and (released := self._filesystem.closed(opened.fh, owner)) is not None:
+        tree = self._session.scopes[opened.path.tree].tree
+        if (released := tree.release_locks(opened.ino, owner=owner)) is not None:
             await released.wait()
+
+    async def renew(self, handle: int) -> DraftCopy | None:
+        """Makes an open secret go on in its newest version, and returns the draft if it has one."""
+        opened = self._file(handle)
+        await self._session.scopes[opened.path.tree].tree.renew(opened.ino, opened.target)
+        return self._draft(opened.target)
 
     # --- recovery ---
 
@@ -936,10 +962,14 @@ class ClientCall:
 
         tables = [tuple(checked(*one) for one in choice) for choice in choices]
         session.check_lock_room()
-        changed_ns, number = (await tree.getattr(file.ino)).ctime_ns, file.ino
+        if isinstance(tree, SecretsTree):
+            handles = {lock.handle for table in tables for lock in table}
+            number, changed_ns = await tree.reclaim_locks(file.ino, handles)
+        else:
+            number, changed_ns = file.ino, (await tree.getattr(file.ino)).ctime_ns
         if file.path.tree == KV:
             number = self._member.kv.tree.identify(file.ino)[1].locked_as
-        elif file.path.tree != FILES:
+        elif file.path.tree == SNAPSHOTS:
             return 0  # a snapshot never changes
         chosen = await self._member.files.tree.locks.reclaim(number, session.tag, tables, changed_ns)
         session.note_locks(file, lambda _: () if chosen is None else tables[chosen])

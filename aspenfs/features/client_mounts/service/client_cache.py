@@ -156,7 +156,9 @@ class ClientCache:
         tree, inodes = self._session.scopes[path.tree].tree, self._filesystem.inodes
         if path.tree != SECRETS:
             inodes.drop_if_unused(inodes.inode_of(tree, ino))
-        elif path.tree << TREE_SHIFT | ino not in self.known:
+        elif (
+            number := path.tree << TREE_SHIFT | ino
+        ) not in self.known and number not in self._session.open_counts:
             tree.forgotten(ino)
 
     def close(self) -> None:

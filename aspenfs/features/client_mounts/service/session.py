@@ -64,7 +64,9 @@ class Member(NamedTuple):
 
 @dataclass(slots=True)
 class Opened:
-    """A file that a client has open. `fh` is the member's handle for it, or 0 in secrets/."""
+    """A file that a client has open. `fh` is the member's handle for it, or 0 in secrets/. Its locks
+    name `target.handle`.
+    """
 
     path: ExportPath
     number: int  # of its inode, as on the wire
@@ -94,7 +96,8 @@ class Session:
 
     grant: Grant
     user: ExportUser
-    names_users = keeps_drafts = False  # whether its client has these abilities
+    names_users = keeps_drafts = locks_secrets = False  # whether its client has these abilities
+    was_asked_to_upgrade = False  # in the log
     writes_files = False  # whether it has ever had one of files/ open for writing
     scopes: tuple[Scope, ...]
     paths: dict[bytes, tuple[ExportPath, ExportPath]]  # by id: that of a ticket, and the one that has it now
@@ -235,6 +238,10 @@ class Session:
             filesystem.inodes.describe_held(inode)
             opened.fh = filesystem.add_handle(tree, inode, opened.target)
             self.member.records[self.key, handle] = opened.fh, opened.path, opened.number, opened.flags
+        elif former is not None and not former.fh:  # a draft that is restored keeps its locks
+            opened.target.handle, opened.pid, former.target.handle = former.target.handle, former.pid, 0
+        else:
+            filesystem.number(opened.target)
         self._keep(handle, opened)
         if former is not None:
             await self._release(former, stores=False)
@@ -268,12 +275,17 @@ class Session:
         self.open_counts[opened.number] -= 1
         if not self.open_counts[opened.number]:
             del self.open_counts[opened.number]
+        handle = opened.target.handle
         if opened.number in self._locks:
-            self.note_locks(opened, lambda table: tuple(lock for lock in table if lock.handle != opened.fh))
+            self.note_locks(opened, lambda table: tuple(lock for lock in table if lock.handle != handle))
         if opened.fh:
             await self.member.filesystem.release(opened.fh)
-        else:
+            return
+        try:
             await _close_secret(opened.target, stores=stores)
+        finally:
+            if handle:
+                self._secrets.tree.release_locks(opened.ino, handle=handle)
 
     async def commit(self, files: Mapping[int, Opened], synced: list[int], *, uploads: bool) -> None:
         """Commits the changes through files, and adds the handle of each that has lost none to `synced`."""
@@ -287,7 +299,7 @@ class Session:
     async def leave_locks(self, files: Iterable[Opened], *, has_grace: bool = True) -> None:
         """Parks the locks of files for the client's next session, or releases them without `may_reclaim`."""
         if self.tag:
-            locks, handles = self.member.files.tree.locks, {opened.fh for opened in files}
+            locks, handles = self.member.files.tree.locks, {opened.target.handle for opened in files}
             await locks.depart(self.tag, handles, parks=self.may_reclaim, has_grace=has_grace)
 
     def take_readers(self, handles: Iterable[int]) -> list[Opened]:

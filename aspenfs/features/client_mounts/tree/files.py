@@ -53,6 +53,8 @@ class RemoteFiles:
     `for_member` is that of `RemoteExport`.
     """
 
+    _has_asked_for_upgrade = False
+
     def __init__(
         self,
         link: Link,
@@ -282,7 +284,9 @@ class RemoteFiles:
                     self.moved.pop(file.number, None)
                     if file.is_unsynced:
                         file.lose_changes()
-            if file.end is None and not (file.draft and file.number in self.moved):
+            # A draft is restored later, and only if its locks are.
+            needs_no_handle = file.draft and not (file.key in self.held and self.link.knows("secret locks"))
+            if file.end is None and not (needs_no_handle and file.number in self.moved):
                 call = RemoteCall("reopen", (file.inode, file.number, file.flags), done=file.reopened)
                 self.reopens.append(call)
                 self.link.start(call, is_first=True)
@@ -312,6 +316,13 @@ class RemoteFiles:
                 return file
         raise errors.BadHandle(f"no open file {handle}")
 
+    def _check_member(self, inode: RemoteInode) -> None:
+        if inode.table.tree == SECRETS and not self.link.knows("secret locks"):
+            if not self._has_asked_for_upgrade:
+                log.info("the member needs an upgrade to lock secrets")
+            self._has_asked_for_upgrade = True
+            raise errors.NoLocks("the member needs an upgrade to lock secrets")
+
     def may_have_locks(self, inode: RemoteInode) -> bool:
         key = inode.table.tree, inode.ino
         return key in self.held or key in self.forfeited
@@ -338,6 +349,7 @@ class RemoteFiles:
                 self.change_locks(file, replaced)
 
         def check() -> None:
+            self._check_member(inode)
             lost = self.forfeited.get(file.key, ())
             if any(same_owner(lock, wanted) for lock in replaced(lost)):
                 raise errors.LockLost("this process still relies on another range, which was lost")
@@ -380,6 +392,7 @@ class RemoteFiles:
     async def test_lock(self, inode: RemoteInode, wanted: Lock) -> Lock | None:
         for lost in blocking_locks(self.forfeited.get((inode.table.tree, inode.ino), ()), wanted):
             return lost
+        self._check_member(inode)
         found = (await self._file(inode, wanted.handle).call("test_lock", lock_fields(wanted))).result
         if found is None:
             return None
@@ -618,15 +631,13 @@ class RemoteFile(OpenFile):
     # --- calls ---
 
     def need_handle(self) -> None:
-        """Has the member open a file from the cache. A secret keeps its value, and needs none."""
-        if not self.has_handle and self.key[0] != SECRETS:
+        """Has the member open a file from the cache."""
+        if not self.has_handle:
             self.has_handle = True
             self._link.start(RemoteCall("reopen", (self.inode, self.number, self.flags), done=self.reopened))
 
     async def call(self, name: str, *arguments: Any, **settings: Any) -> RemoteCall:
         self.need_handle()
-        if not self.has_handle:  # it has its content and nothing to sync, so this is about a lock
-            raise errors.NoLocks("a secret has no locks")
         return await self._run(RemoteCall(name, (self.number, *arguments), **settings))
 
     async def _run(self, call: RemoteCall) -> RemoteCall:

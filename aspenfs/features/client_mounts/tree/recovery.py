@@ -162,6 +162,7 @@ class Recovery:
             elif file.number in files.moved and file.number in files.by_number:
                 file.draft, file.end = None, file.end or errors.Lost("this draft was lost with a member")
                 self._discard(file.number)  # an earlier attempt may have restored it
+                files.lose_locks(file)
                 if file.is_unsynced:
                     file.lose_changes()
 

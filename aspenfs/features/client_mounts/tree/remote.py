@@ -287,7 +287,7 @@ class RemoteExport:
 
     def _invalidate(self, tree: Tree, inode: RemoteInode, *, data: bool) -> None:
         inode.supersede()
-        for file in self.files.by_inode.get(inode, ()):
+        for file in self.files.by_inode.get(inode, ()) if inode.table.tree != SECRETS else ():
             file.need_handle()  # it keeps a file that has just been removed
         if data:
             inode.has_pages = False

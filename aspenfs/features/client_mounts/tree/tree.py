@@ -674,6 +674,10 @@ class RemoteTree(Tree):
     async def unlock(self, ino: int, owner: Lock) -> None:
         await self._files.unlock(self._inodes.find(ino), owner)
 
+    async def renew(self, ino: int, file: OpenFile) -> None:
+        if isinstance(file, RemoteSecret):
+            await file.renew()
+
     def may_have_locks(self, ino: int) -> bool:
         return (inode := self._inodes.by_ino.get(ino)) is not None and self._files.may_have_locks(inode)
 

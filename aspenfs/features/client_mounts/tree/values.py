@@ -13,6 +13,7 @@ from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import KV
 from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX, ITEMS_MAX
 from aspenfs.features.client_mounts.tree.files import RemoteFile
+from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.link import CALLING_USER, RemoteCall
 from aspenfs.vfs.tree import Caller, SetAttr
 from aspenfs.vfs.values.files import KeyChange, KeyFile, Value, ValueFile
@@ -159,6 +160,20 @@ class RemoteSecret(RemoteValue):
             await self.call("seek", 0, os.SEEK_DATA)  # without this handle, the member would store a version
             await self._resize(size)
         self.size, self._is_discarded = size, False
+
+    async def renew(self) -> None:
+        def done(call: RemoteCall) -> None:
+            if call.error is None and call.result is not None:
+                self.draft, self.size = KeptDraft(*call.result), len(call.result[0])
+                if not self.draft.is_changed:
+                    self.note_synced(self.changed_by)
+                    self.home = self.home or None
+
+        await self.call("renew", done=done)
+        self.inode.supersede()
+        if not self.flags & os.O_ACCMODE:
+            with suppress(errors.Lost):  # the secret is gone, and this member has never had its value
+                self.content = (await self.call("read", 0, DATA_BYTES_MAX)).result
 
     async def commit(self) -> None:
         await self.sync(False)

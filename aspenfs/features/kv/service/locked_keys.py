@@ -10,13 +10,14 @@ from aspenfs.features.kv.tree.inodes import FileInode, creation, number_of
 from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import prefix_end
+from aspenfs.vfs.inodes import INO_BITS
 
 _KEYS_A_STEP: Final = 64
 
 
 async def inode_numbers(space: KeySpace, locked: Set[int]) -> Mapping[int, int]:
     """Returns the number that `ls -i` shows for each of the `locked` files that is a key."""
-    if not (wanted := {number for number in locked if number & locks.KEYS}):
+    if not (wanted := {number for number in locked if number >> INO_BITS == locks.KEYS >> INO_BITS}):
         return {}
     files = (one for one in space.inodes.by_ino.values() if isinstance(one, FileInode))
     found, start = {one.locked_as: one.ino for one in files if one.locked_as in wanted}, KEYS

@@ -14,7 +14,7 @@ from aspenfs.access.core.listing import names_below, raw_names
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source, StoredFields
+from aspenfs.features.secrets.core.kv.rows import RAW, Fence, SecretValue, Source, StoredFields
 from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
@@ -51,11 +51,16 @@ class PlainKeys:
         return raw_names(self._store, KEYS + prefix, KEYS + prefix + first)
 
     async def write(
-        self, path: str, value: bytes, seen: int | None = None, source: Source | None = None
+        self,
+        path: str,
+        value: bytes,
+        seen: int | None = None,
+        source: Source | None = None,
+        fence: Fence = tuple,
     ) -> int:
         """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent.
 
-        `source` is as in `StoredFields`.
+        `source` and `fence` are as in `StoredFields`.
         """
         if not path:
             raise errors.InvalidArgument("a key needs a name")
@@ -69,7 +74,11 @@ class PlainKeys:
         if source is not None:
             unchanged.append(compare_mod_revision(_key(source[0]), EQUAL, source[1]))
             operations.append(delete(_key(source[0])))
-        return await self._change(operations, unchanged)
+        try:
+            return await self._change(operations, [*unchanged, *fence()])
+        except errors.Conflict:
+            fence()  # it raises the better error
+            raise
 
     async def delete(self, path: str) -> None:
         await self._change([delete(_key(path))])
@@ -104,7 +113,7 @@ class PlainKeys:
                 return SecretsResponse(data=SecretValue(RAW, record.value).fields())
             case SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 if isinstance(data := request.data, StoredFields):
-                    revision = await self.write(path, data.value.content, data.stamp, data.source)
+                    revision = await self.write(path, data.value.content, data.stamp, data.source, data.fence)
                     return SecretsResponse(version=revision)
                 await self.write(path, _value_in(data))
             case SecretsOperation.DELETE:

@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsEngine, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.rows import Fence
 from aspenfs.features.secrets.tree.empty_directories import EmptyDirectories
 from aspenfs.features.secrets.tree.writers import OpenWriters
 from aspenfs.seams import Clock
@@ -35,6 +36,7 @@ class ViewContext(NamedTuple):
     directories: EmptyDirectories
     writers: OpenWriters
     core: AccessCore | None = None
+    fence: Callable[[str], Fence] = lambda path: tuple  # for a write of the value at a path below secrets/
 
 
 # Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to
@@ -112,6 +114,10 @@ class EngineView(ABC):
         if not isinstance(file, BytesFile):  # another engine is mounted there now
             raise errors.NotFound(path)
         return file.content
+
+    async def value_name(self, path: str) -> str:
+        """Returns the name of the value that a file shows, whose locks it shares."""
+        return path
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         raise errors.AccessDenied(path)

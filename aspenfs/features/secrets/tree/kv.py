@@ -51,6 +51,7 @@ class KvSecretsView(EngineView, WrittenView):
         self._is_versioned = isinstance(place.engine, KvEngine)
         self._directories, self._empty = place.directories, place.directories.shown
         self._writers, self._shows_fields = place.writers, shows_fields
+        self._fence = place.fence
 
     def _data(self, secret: str) -> str:
         """Returns the API path of a secret, which is the path that policies name."""
@@ -86,7 +87,7 @@ class KvSecretsView(EngineView, WrittenView):
         source: Source | None = None,
     ) -> int:
         """Writes a new version and returns its stamp. Raises Conflict unless `seen` is None or the newest."""
-        fields = value.fields().only_at(seen, source)
+        fields = value.fields().only_at(seen, source, self._fence(f"{self._mount}/{secret}"))
         options = {"options": {"cas": await self._number(secret)}} if sends_cas and seen is not None else {}
         data = {"data": fields, **options} if self._is_versioned else fields
         try:
@@ -193,6 +194,9 @@ class KvSecretsView(EngineView, WrittenView):
         if not any(writer.writing.is_new for writer in own):
             raise errors.NotFound(path)
         return ViewStat(stat.S_IFREG | 0o600, len(own[-1].buffer), now_ns)
+
+    async def value_name(self, path: str) -> str:
+        return secret_of(path) if (field := await self._field(path)) is None else field[0]
 
     async def is_field(self, path: str) -> bool:
         """Whether a path is a field of a secret, or the directory of its fields."""

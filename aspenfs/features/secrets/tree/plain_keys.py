@@ -39,7 +39,7 @@ class PlainKeysView(EngineView, WrittenView):
     def __init__(self, place: ViewContext) -> None:
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
-        self._writers, self._directories = place.writers, place.directories
+        self._writers, self._directories, self._fence = place.writers, place.directories, place.fence
 
     def _policy_path(self, path: str) -> str:
         return ExactPath(f"{self.mount}/{path}")
@@ -86,6 +86,9 @@ class PlainKeysView(EngineView, WrittenView):
         time_ns = time_ns if isinstance(time_ns, int) else record.mod_revision  # as in kv/
         found = value_file(len(record.value), time_ns, reads=reads, writes=writes)
         return found._replace(version=record.mod_revision)
+
+    async def value_name(self, path: str) -> str:
+        return key_of(path)
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
         key, prefix = target_of(path)
@@ -177,7 +180,7 @@ class PlainKeysView(EngineView, WrittenView):
         sends_cas: bool = True,
         source: Source | None = None,
     ) -> int:
-        fields = SecretValue(RAW, content).fields().only_at(seen, source)
+        fields = SecretValue(RAW, content).fields().only_at(seen, source, self._fence(f"{self.mount}/{name}"))
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         self._directories.note_stored(name)
         return response.version

@@ -46,6 +46,13 @@ class Reader(FrozenFile, ValueFile):
     def describe_privately(self) -> Any:
         return None if isinstance(self._record, bytes) else (self._record, self.content)
 
+    @property
+    def record(self) -> ReaderRecord | None:
+        return None if isinstance(self._record, bytes) else self._record
+
+    def go_on(self, record: ReaderRecord, content: bytes) -> None:
+        self._record, self.content = record, content
+
     async def load(self) -> Value:
         return Value(self.content)
 
@@ -67,6 +74,13 @@ class InheritedReader(ValueFile):
 
     def describe_privately(self) -> Any:
         return self._record, self._kept if self._content is None else self._content
+
+    @property
+    def record(self) -> ReaderRecord:
+        return self._record
+
+    def go_on(self, record: ReaderRecord, content: bytes) -> None:
+        self._record, self._content = record, content
 
     async def read(self, offset: int, size: int) -> bytes:
         return (await self.load()).content[offset : offset + size]

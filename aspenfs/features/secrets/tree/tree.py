@@ -47,17 +47,20 @@ from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, dire
 from aspenfs.features.secrets.tree.inotify import SecretChanges
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.kv import KvSecretsView
+from aspenfs.features.secrets.tree.locks import LockedFile, SecretLocks, number_of
 from aspenfs.features.secrets.tree.pki import ClientPkiView
+from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_request
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
 from aspenfs.state_machine.retry import Retry
-from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.types import Event, Record
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.ledger import Tables, plain_table
+from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 
 log = logging.getLogger(__name__)
@@ -110,7 +113,11 @@ class SecretsTree(Tree):
         client: CallerCredentials | None = None,
         *,
         new_event: Callable[[], Signal],
+        locks: SecretLocks | None = None,
+        key_number: Callable[[Record], int] | None = None,
     ) -> None:
+        """`key_number` returns the number by which the lock manager knows a key."""
+        self._locks, self._key_number = locks, key_number
         self._client = client
         self._wait_for_login: LoginWait | None = None
         self._field_prefixes: tuple[str, ...] = ()
@@ -123,7 +130,7 @@ class SecretsTree(Tree):
         self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.store)
         # By `AccessCore.period`, and then the inode, or the parent, the name, the uid and the gid.
         self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.store, _ATTRIBUTES_MAX)
-        self._writers = OpenWriters(new_event)
+        self._writers = OpenWriters(new_event, locks.check if locks else None)
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
@@ -146,7 +153,8 @@ class SecretsTree(Tree):
         }
         if owner is not None:
             makes["", "pki"] = partial(ClientPkiView, owner)
-        return SecretsTree(self.core, makes, self._usage, table, client, new_event=self._writers.new_event)
+        locks, new_event = self._locks and SecretLocks(self._locks.manager, {}), self._writers.new_event
+        return SecretsTree(self.core, makes, self._usage, table, client, new_event=new_event, locks=locks)
 
     def limit_to_fields(self, paths: Iterable[str]) -> None:
         """Hides the secrets at and below these paths NAME.d, which may show only the fields of NAME."""
@@ -251,6 +259,7 @@ class SecretsTree(Tree):
                     ),
                     self._writers,
                     self.core,
+                    *([self._locks.fence] if self._locks else []),
                 )
             )
             self._areas[key] = area
@@ -535,6 +544,79 @@ class SecretsTree(Tree):
             with suppress(errors.Conflict):  # another host has changed the source
                 return await area.rename(who, below, new_below, flags)
 
+    # --- locks ---
+
+    def _lock_table(self) -> SecretLocks:
+        if self._locks is None:
+            raise errors.NoLocks("this mount has no locks")
+        return self._locks
+
+    async def _locked_file(self, ino: int, handle: int) -> LockedFile:
+        """Returns what a lock through an open file is on. A new key is stored first, to get its number."""
+        path = self._inodes.item(ino).path
+        area, below = await self._area(path)
+        name = await area.value_name(below)
+        path = path.removesuffix(below) + name
+        if not (isinstance(area, PlainKeysView) and self._key_number):
+            digest = await self.core.opened().path_hashes.digest("\0locks", as_bytes(path))
+            return LockedFile(ino, path, number_of(digest))
+        for writer in self._writers.at(area.mount, name):
+            if writer.handle == handle and area.keys.get(name) is None:
+                await writer.commit()
+        if (record := area.keys.get(name)) is None:
+            raise errors.NoLocks("this key was removed")
+        return LockedFile(ino, path, self._key_number(record))
+
+    async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
+        await self._lock_table().lock(wanted, partial(self._locked_file, ino, wanted.handle), waits=waits)
+
+    async def unlock(self, ino: int, owner: Lock) -> None:
+        await self._lock_table().unlock(ino, owner)
+
+    async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
+        return await self._lock_table().manager.test_lock((await self._locked_file(ino, 0)).number, wanted)
+
+    def may_have_locks(self, ino: int) -> bool:
+        return self._locks is not None and self._locks.may_have(ino)
+
+    def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
+        return self._locks.release(ino, owner, handle) if self._locks else None
+
+    async def renew(self, ino: int, file: OpenFile) -> None:
+        """The file keeps its value if there is no other one that its user may read."""
+        place = self._inodes.item(ino)
+        with suppress(errors.NotFound, errors.AccessDenied):
+            if isinstance(file, SecretWriter):
+                area, below = await self._area(place.path)
+                await file.renew(await area.value_name(below))
+            elif isinstance(file, Reader | InheritedReader) and (record := file.record):
+                place = place._replace(uid=record.uid, gid=record.gid)
+                area, who, below = await self._at(place, record.pid)
+                if isinstance(new := await area.open(who, below, os.O_RDONLY), FrozenFile):
+                    version = new.version if isinstance(new, VersionFile) else 0
+                    digest = await self._digest(place, new.content)
+                    file.go_on(record._replace(version=version, digest=digest), new.content)
+
+    async def open_for_locks(self, ino: int, flags: int) -> OpenFile:
+        """Stands for a file that a client has opened elsewhere. It has no value until `renew`."""
+        place = self._inodes.item(ino)
+        area, who, below = await self._at(place)
+        if flags & os.O_ACCMODE and isinstance(area, WrittenView):
+            area.check_write(who, await area.value_name(below))
+        elif not (await area.find(who, below)).mode & stat.S_IRUSR:
+            raise errors.AccessDenied(place.path)
+        return InheritedReader(ReaderRecord(place.uid, place.gid, 0, 0, b""), _read_nothing)
+
+    async def reclaim_locks(self, ino: int, handles: Iterable[int]) -> tuple[int, int]:
+        """Records that a client's open files get their locks back. Returns their number for the lock manager,
+        and the time of the secret's last change.
+        """
+        locks, file = self._lock_table(), await self._locked_file(ino, 0)
+        locks.files.update(dict.fromkeys(handles, file._replace(times_lost=locks.manager.times_lost)))
+        with suppress(errors.NotFound):
+            return file.number, (await self.getattr(ino)).ctime_ns
+        return file.number, self.core.clock.time_ns()
+
     # --- takeover ---
 
     def describe(self, ino: int) -> UserPath | None:
@@ -589,6 +671,10 @@ class SecretsTree(Tree):
         """
         self._changed_ns = self.core.clock.time_ns()
         return ()
+
+
+async def _read_nothing() -> tuple[bytes, bytes]:
+    raise errors.Lost("this open secret was in the memory of another daemon")
 
 
 def _pid(caller: Caller | None) -> int:

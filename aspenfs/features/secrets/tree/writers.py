@@ -87,8 +87,11 @@ class DraftCopy(NamedTuple):
 class OpenWriters(list["SecretWriter"]):
     """The open files of one tree, oldest first."""
 
-    def __init__(self, new_event: Callable[[], Signal]) -> None:
-        self.new_event = new_event
+    def __init__(
+        self, new_event: Callable[[], Signal], check_locks: Callable[[str, int], None] | None = None
+    ) -> None:
+        """`check_locks` is `SecretLocks.check`."""
+        self.new_event, self.check_locks = new_event, check_locks
         self._changing: dict[tuple[str, str], Signal] = {}
 
     def at(self, mount: str, name: str) -> list["SecretWriter"]:
@@ -212,6 +215,28 @@ class SecretWriter(DraftFile):
         if self.writing.name:
             view.check_write(who, self.writing.name)
 
+    def check_locks(self) -> None:
+        if self._writers.check_locks is not None:
+            self._writers.check_locks(f"{self.writing.mount}/{self.writing.name}", self.handle)
+
+    async def renew(self, name: str) -> None:
+        """Goes on in the newest version of `name`, unless it has changes or was renamed. Like its lock, a
+        file whose secret was replaced belongs to the new one.
+        """
+        view, who = await self._opener()
+        if (newest := await view.newest(name)) == self.version or not await view.exists(name):
+            return
+        content = await view.content(who, name) if view.may_read(who, name) else None
+        is_only_created = self.tail is None and self.writing.emptied_at is not None and not len(self.buffer)
+        has_changes = not is_only_created and any(one.draft_size is not None for one in self._sharers())
+        if content is None or has_changes or not self.buffer.is_whole or self.writing.name not in ("", name):
+            return
+        buffer = DraftBuffer(content, self.writing.bytes_max)
+        buffer.appended_from = len(content)
+        for one in self._sharers():
+            one.buffer, one.version, one.tail, one._is_changed = buffer, newest, None, False  # noqa: SLF001 – of this class
+            one.writing = one.writing._replace(name=name, seen=newest, emptied_at=None, is_new=False)
+
     async def follow(self, name: str, version: int, new_version: int) -> None:
         """Takes the new name of a renamed value. If its user may not write there, it keeps the old one."""
         with suppress(errors.AccessDenied):
@@ -226,6 +251,7 @@ class SecretWriter(DraftFile):
         while name := self.writing.name:
             async with self._writers.changing(self.writing.mount, name):
                 if name == self.writing.name:  # or a rename came first
+                    self.check_locks()
                     return await self._store_buffer(*await self._opener())
 
     async def _store_buffer(self, view: WrittenView, who: Authorizer) -> None:

@@ -50,6 +50,7 @@ CALLS = {
     "restore_draft": (INODE, 1, 1, (b"data", True, 1, 1, 1, False)),
     "restore_directories": ((("table", "a/b", True),),),
     "keep": ((INODE,),),
+    "renew": (1,),
     "settle": (1,),
     "reclaim": (1, (((1, (1, False, True, 0, 9, 1)),),)),
     "reclaimed": (),

@@ -13,12 +13,13 @@ import base64
 import binascii
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
 from aspenfs import errors
 from aspenfs.host import exact_json
+from aspenfs.state_machine.types import Compare
 
 CONFIG: Final = "config"
 METADATA: Final = "m/"
@@ -27,6 +28,7 @@ EXPIRIES: Final = "x/"
 VERSIONS_DEFAULT: Final = 10
 RAW, FIELDS = 0, 1
 Source = tuple[str, int]  # of a rename: its name and its stamp
+Fence = Callable[[], Sequence[Compare]]
 
 
 class StoredFields(dict[str, Any]):
@@ -39,15 +41,18 @@ class StoredFields(dict[str, Any]):
     A write with a `source`, a name and its stamp, is a rename: it deletes that value in the same transaction,
     or raises Conflict if it has changed. The sender must check and audit that deletion. A KV engine reports
     the written version in `new_stamp`.
+
+    `fence` returns the compares that fail a write under a lock that was lost, or raises LockLost.
     """
 
     value: "SecretValue"
     stamp: int | None = None
     source: Source | None = None
+    fence: Fence = tuple
     new_stamp = 0
 
-    def only_at(self, stamp: int | None, source: Source | None = None) -> Self:
-        self.stamp, self.source = stamp, source
+    def only_at(self, stamp: int | None, source: Source | None = None, fence: Fence = tuple) -> Self:
+        self.stamp, self.source, self.fence = stamp, source, fence
         return self
 
 

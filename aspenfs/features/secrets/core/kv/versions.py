@@ -16,6 +16,7 @@ from aspenfs.features.secrets.core.kv.rows import (
     CONFIG,
     EXPIRIES,
     METADATA,
+    Fence,
     KvSettings,
     SecretMetadata,
     SecretValue,
@@ -148,7 +149,7 @@ class VersionStore:
         if not isinstance(data, StoredFields):
             return await self.write(path, make, cas)
         also = partial(self._without_source, data.source, keeps_history) if data.source else None
-        number, metadata = await self.write(path, make, cas, data.stamp, also)
+        number, metadata = await self.write(path, make, cas, data.stamp, also, data.fence)
         data.new_stamp = metadata.stamp
         return number, metadata
 
@@ -172,6 +173,7 @@ class VersionStore:
         cas: int | None = None,
         stamp: int | None = None,
         also: Plan | None = None,
+        fence: Fence = tuple,
     ) -> tuple[int, SecretMetadata]:
         """Adds a version with the value that `make` returns, and prunes old ones. Returns its number and the
         new metadata.
@@ -201,7 +203,7 @@ class VersionStore:
                 changes |= without_value(path, old, metadata.versions.pop(old))
             return changes
 
-        metadata = await self._change(path, change, create=True, also=also)
+        metadata = await self._change(path, change, create=True, also=also, fence=fence)
         assert metadata is not None
         return metadata.current, metadata
 
@@ -299,6 +301,7 @@ class VersionStore:
         *,
         create: bool = False,
         also: Plan | None = None,
+        fence: Fence = tuple,
     ) -> SecretMetadata | None:
         """Commits the metadata as `change` modifies it, with the other rows that `change` returns. Retries on
         conflicts.
@@ -322,6 +325,7 @@ class VersionStore:
                 revision = await self.storage.commit(
                     {row: packed, **others, **more},
                     {row: entry.revision if entry is not None else 0, **expected},
+                    *fence(),
                 )
             except errors.Conflict:
                 continue
