@@ -118,6 +118,7 @@ class FileSystem:
         self.values, self._tasks, self.callers = WholeValues(self.inodes, host), host.tasks, host.callers
         self.quick_opens = QuickOpens(self.values, self.paths, ledger)
         self.guests = Guests(self.inodes, self.values)
+        self.lone_locks: Tree | None = None  # takes the locks in trees that have none
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
         self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
@@ -681,18 +682,23 @@ class FileSystem:
         if self._ledger is not None:
             self._ledger.released(fh)
         self.inodes.released(handle.inode)
-        tree, ino = self.inodes.locate(handle.inode)
+        tree, ino = self._locking(handle.inode)
         tree.release_locks(ino, handle=fh)  # first: the next request must find the locks free
         await handle.target.release()
         self.inodes.drop_if_unused(handle.inode)
 
     # --- locks ---
 
+    def _locking(self, inode: int) -> tuple[Tree, int]:
+        """Returns the tree that has the locks of an inode, and its number there."""
+        tree, ino = self.inodes.locate(inode)
+        return (self.lone_locks, inode) if self.lone_locks and type(tree).lock is Tree.lock else (tree, ino)
+
     async def lock(self, inode: int, wanted: Lock, *, waits: bool) -> None:
         """Takes a lock through the open file `wanted.handle`; see `Tree.lock`."""
         if self.values.storing_late:
             await self.values.wait_for_late()
-        tree, ino = self.inodes.locate(inode)
+        tree, ino = self._locking(inode)
         if value := self._value(wanted.handle):
             await value.before_lock()
         await retry_refusal(self.coherence, partial(tree.lock, ino, wanted, waits=waits))
@@ -710,7 +716,7 @@ class FileSystem:
     async def unlock(self, inode: int, owner: Lock) -> None:
         if self.values.storing_late:
             await self.values.wait_for_late()
-        tree, ino = self.inodes.locate(inode)
+        tree, ino = self._locking(inode)
         if value := self._value(owner.handle):
             await value.before_unlock()
         await tree.unlock(ino, owner)
@@ -721,7 +727,7 @@ class FileSystem:
 
     def lock_now(self, inode: int, wanted: Lock, *, waits: bool) -> bool:
         """Tries to take a lock without suspending; see `Tree.lock_now`."""
-        tree, ino = self.inodes.locate(inode)
+        tree, ino = self._locking(inode)
         if self.values.storing_late:
             return False
         if self.coherence.alone:
@@ -734,18 +740,18 @@ class FileSystem:
         return True
 
     def unlock_now(self, inode: int, owner: Lock) -> bool:
-        tree, ino = self.inodes.locate(inode)
+        tree, ino = self._locking(inode)
         return not self.values.storing_late and tree.unlock_now(ino, owner)
 
     def may_have_locks(self, inode: int) -> bool:
         """Whether processes on this node may have locks on the file, so that each close(2) must be
         reported.
         """
-        tree, ino = self.inodes.locate(inode)
+        tree, ino = self._locking(inode)
         return tree.may_have_locks(ino)
 
     async def blocking_lock(self, inode: int, wanted: Lock) -> Lock | None:
-        tree, ino = self.inodes.locate(inode)
+        tree, ino = self._locking(inode)
         if tree.shows_store:
             await self.coherence.barrier()
         return await tree.test_lock(ino, wanted)
@@ -757,7 +763,7 @@ class FileSystem:
         handle = self.handles.get(fh)
         if handle is None:
             return None
-        tree, ino = self.inodes.locate(handle.inode)
+        tree, ino = self._locking(handle.inode)
         return tree.release_locks(ino, owner=owner)
 
     # --- the whole mount ---

@@ -16,12 +16,15 @@ if TYPE_CHECKING:
 
 
 def _make(resources: Resources) -> Tree:
+    from aspenfs.features.files.tree.lone_locks import LoneLocks
     from aspenfs.features.files.tree.tree import FilesTree
 
     tree = FilesTree(
         resources.volume, resources.usage, resources.mount, atime=resources.atime, sync=resources.sync
     )
     tree.follow_pause()
+    if resources.filesystem is not None:
+        resources.filesystem.lone_locks = LoneLocks(tree.locks)
     return tree
 
 

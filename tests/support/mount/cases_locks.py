@@ -238,12 +238,15 @@ def test_a_node_without_a_network_shares_the_locks_that_it_holds_when_another_jo
 ) -> None:
     first, second, _ = own_cluster
     first.start("create").sh("touch files/f")
+    in_other_tree = "flock cluster/status flock -n -E 9 cluster/status true 2>&1 || echo $?"
+    assert first.sh(in_other_tree) == first.sh(in_other_tree) == "9\n"
     listen = ["--listen", first.network.listen(1), "--advertise", first.network.advertise(1)]
     with running(first, "hold", "flock", "files/f") as holder:
         assert says(holder) == "locked"
         second.join(first.aspen("ticket", "create", "--quiet", *listen).decode().strip())
         assert not is_free(second)
     second.sh("flock files/f true")
+    assert "No locks available" in first.sh(in_other_tree)
 
 
 @long_only
