@@ -10,6 +10,7 @@ import pytest
 from tests.support.mount.clients import ClientHost, add_client, open_secrets
 from tests.support.mount.clusters import WAIT_S
 from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.forking.confinement import CALLERS
 from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import pause, wait_for
@@ -132,6 +133,9 @@ def test_a_client_keeps_its_bound_files_when_its_member_stops(hosts, binds):
     second.start()
 
 
+SYNC = "sync" if CALLERS else ":"  # other hosts see an unknown caller's value only after it
+
+
 def test_a_bound_key_or_secret_shows_each_new_value(hosts, binds):
     member, client, other = hosts
     for path, put in (
@@ -143,7 +147,7 @@ def test_a_bound_key_or_secret_shows_each_new_value(hosts, binds):
         other.aspen(*put.format("the-second").split())
         assert [host.sh(f"cat {target}") for host, target in bound.items()] == ["the-second"] * 2
         for number, writer in enumerate(hosts):
-            writer.sh(f"printf {number} > {path}")
+            writer.sh(f"printf {number} > {path}; {SYNC} {path}")
             assert [host.sh(f"cat {target}") for host, target in bound.items()] == [str(number)] * 2
 
 
@@ -178,9 +182,9 @@ def test_each_user_has_its_own_rights_to_a_secret_that_root_has_bound(hosts, bin
     seen = run(member, ANN, f"cat {file}; stat -c ,%u:%a {file} {directory}/db")
     assert seen == f"hunter2,{ANN}:600\n,{ANN}:600\n"
     assert member.sh(f"stat -c %u:%a {app}/db") == "0:600\n"
-    assert run(member, ANN, f"printf longer-one > {file}; cd {directory}; touch new; ls").split() == [
-        *("db", "new", "other")
-    ]
+    make = "echo >" if CALLERS else "touch"  # an unknown caller's empty secret is dropped
+    script = f"printf longer-one > {file}; {SYNC} {file}; cd {directory}; {make} new; ls"
+    assert run(member, ANN, script).split() == [*("db", "new", "other")]
     assert other.sh(f"cat {app}/db") == "longer-one"
     member.restart()
     assert run(member, BOB, f"cat {file} {directory}/db") == "longer-one" * 2

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.mount.calls import error, in_child, touch
+from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.mount.mounting import IS_UML, sleeps_in
 from tests.support.waiting import wait_for
 
@@ -48,7 +49,7 @@ def test_flock_ends_with_the_last_close(here: Path) -> None:
     os.close(other)
 
 
-def test_record_locks_of_ranges(here: Path) -> None:
+def test_record_locks_of_ranges(here: Path, place) -> None:
     touch(here / "file", b"0123456789")
     mine = os.open(here / "file", os.O_RDWR)
     fcntl.lockf(mine, fcntl.LOCK_EX, 4, 2)
@@ -67,7 +68,7 @@ def test_record_locks_of_ranges(here: Path) -> None:
         query = struct.pack("hhqqi", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
         return int(struct.unpack("hhqqi", fcntl.fcntl(theirs, fcntl.F_GETLK, query)[:28])[4])
 
-    assert in_child(holder) == os.getpid()
+    assert in_child(holder) == (0 if IS_HIDDEN and place.is_aspen else os.getpid())
     os.close(os.open(here / "file", os.O_RDONLY))
     assert in_child(lambda: attempt(0, 0)) == "", "any close of the process lets go (fcntl(2))"
     os.close(mine)

@@ -14,6 +14,7 @@ import pytest
 from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.fleets import FleetClient
+from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.mount.locking import KINDS
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.scripts import ORPHANS_S, holding, orphans
@@ -125,6 +126,7 @@ def test_a_killed_holder_and_an_interrupted_waiter_leave_nothing_behind(cluster:
         assert "flock  exclusive  all" in shown
         # A client's lock is shown as its member's, without a process.
         host, pid = (first.served_by, 0) if isinstance(first, FleetClient) else (first, holder.pid)
+        pid = 0 if IS_HIDDEN else pid
         assert shown.splitlines()[1].split()[1:3] == [f"n{host.number}", str(pid)]
         # SIGTERM, as timeout(1) sends it, while it waits.
         assert second.sh("timeout 1 flock files/f true || echo $?") == "124\n"

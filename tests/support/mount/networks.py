@@ -21,6 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from tests.support.mount.forking.confinement import IS_HIDDEN
+
 PORT: Final = 7420
 _SUBNET: Final = "10.77.0"  # seen by nobody else: the bridge has no way out
 _NOBODY: Final = "02:00:00:00:00:ff"  # an Ethernet address at which no one listens
@@ -92,8 +94,9 @@ class Host:
         kinds = ["--net", "--mount", "--uts"] if whole else ["--net"]
         # cat ends when the other end of its stdin is gone. It answers when it is there.
         command = ["sh", "-c", f"{without_mounts()}; exec cat"] if whole else ["cat"]
+        passing = ["--propagation=slave"] if IS_HIDDEN else []  # its daemons mount in their own namespace
         self._holder = subprocess.Popen(
-            ["unshare", *kinds, *command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+            ["unshare", *kinds, *passing, *command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
         )
         assert self._holder.stdin is not None
         assert self._holder.stdout is not None
