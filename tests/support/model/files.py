@@ -417,7 +417,8 @@ class Names(Workload):
         """Root does it by descriptor, since chmod(2) may use a name that is a second old."""
         random, view = self.random, self._view(0)
         path = self._path(area, self.files, exists=True)
-        path = random.choice((path, path.rpartition("/")[0].removesuffix("/s")))
+        if random.random() < 0.65:
+            path = path.rpartition("/")[0].removesuffix("/s")
         if (node := next(iter(view.nodes(path)), None)) is None:
             return
         modes = self.directory_modes if node.kind == stat.S_IFDIR else (0o666, 0o644, 0o600)
@@ -463,7 +464,7 @@ class Permissions(Names):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.areas, self.files, self.uids = AREAS[:1], self.files[:1], USERS
-        self.directory_modes = 0o777, self.random.choice((0o755, 0o700, 0o1777, 0o1777))
+        self.directory_modes = 0o777, self.random.choice((0o755, 0o700, 0o700, 0o1777, 0o1777))
         self._acts = [self.random.choice((Names._remove, Names._rename_over)), *self.some(self.CHANGES)[:1]]
         self.changes = [Permissions._change_and_act]
 
@@ -472,8 +473,12 @@ class Permissions(Names):
             await self._write(area, _WRITE, lambda _, data: data, path=path)
         await self._warm(area, 0.5)
         await self._change_rights(area)
-        if self.random.random() < 0.6:
+        if self.random.random() < 0.5:
             await self.random.choice(self._acts)(self, area)
+            return
+        async with trio.open_nursery() as nursery:
+            for host in self.changers[area][:-1]:
+                nursery.start_soon(self._read, host, self.random.choice(USERS), path)
 
 
 class Directories(Names):
