@@ -24,7 +24,8 @@ import trio
 
 from aspenfs.daemon import client, node, trees, value_host
 from aspenfs.features.client_mounts.service import channel, credentials_file, dial, link
-from aspenfs.fuse import expiry, handshake, loop, mounts, notifier, session, tap
+from aspenfs.features.client_mounts.service.client_cache import ClientCache
+from aspenfs.fuse import handshake, listing_ages, loop, mounts, notifier, session, tap
 from aspenfs.host.callers import CALLERS
 from aspenfs.vfs import processes
 from aspenfs.vfs.tree import OpenFile
@@ -172,9 +173,9 @@ def installed(seed: int) -> Iterator[None]:
     def now_ns(*_: int) -> int:
         return EPOCH_NS + int(trio.current_time() * 1e9)
 
-    def number_of(file: OpenFile) -> int:
-        """Makes the order of a set of open files independent of their addresses."""
-        return vars(file).setdefault("_model_number", next(numbers))
+    def number_of(member: object) -> int:
+        """Makes the order of a set independent of its members' addresses."""
+        return vars(member).setdefault("_model_number", next(numbers))
 
     replacements: dict[object, dict[str, Any]] = {
         time: {
@@ -187,6 +188,7 @@ def installed(seed: int) -> Iterator[None]:
         gc: {"freeze": _nothing},
         trio.to_thread: {"run_sync": _in_thread},
         OpenFile: {"__hash__": number_of},
+        ClientCache: {"__hash__": number_of},
         ModelCallers: {"host": lambda _: CURRENT.get().host},
         CALLERS: {"__class__": ModelCallers},
         processes: {"_stack_of": lambda thread: CALLERS.stack_of(thread)},
@@ -217,8 +219,9 @@ def installed(seed: int) -> Iterator[None]:
             "active": lambda: SimpleNamespace(session=CURRENT.get().tap),
         },
         mounts: {"find_mount": _nothing},
-        handshake: {"kernel_release": lambda: max(expiry.SINCE, (6, 12))},
+        handshake: {"kernel_release": lambda: (6, 12)},
         notifier: {"monotonic": trio.current_time},
+        listing_ages: {"monotonic": trio.current_time},
         session: {"_announce": _announce, "Interrupts": lambda *_: SimpleNamespace(run=_idle)},
         node: {"Notifier": _Notifier},
         trees: {"records": lambda: CURRENT.get().features()},
