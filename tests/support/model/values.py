@@ -4,6 +4,7 @@ import errno
 import fcntl
 import os
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import trio
@@ -11,7 +12,7 @@ import trio
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.secrets.core.engines import ENGINES
 from tests.support.coherence.hosts import HostStore
-from tests.support.model.daemons import open_access
+from tests.support.model.daemons import Cluster, open_access
 from tests.support.model.files import AREAS, first_content
 from tests.support.model.processes import Process
 from tests.support.model.reference import Change, Register
@@ -23,6 +24,30 @@ KEY, SECRET = "kv/key", "secrets/secret/app"
 _WRITE = os.O_WRONLY | os.O_CREAT
 _REPLACEMENTS = 8  # an engine keeps ten versions of a secret
 _SHARED_S = 1.0  # after its open, in which sendfile(2) and mappings give one value
+
+
+async def _revisions(cluster: Cluster, path: str) -> list[bytes]:
+    store, found = HostStore(cluster, 0, float), list[bytes]()
+    store.observe(
+        lambda _, events, __: found.extend(new.value for key, new, _ in events if key == b"k/key" and new)
+    )
+    store.catch_up()
+    if path == KEY:
+        return found
+    core = open_access(store)
+    core.register(ENGINES)
+    await core.seal.unseal(cluster.share)
+    read = partial(core.request, ROOT, SecretsOperation.READ)
+    versions = (await read("secret/metadata/app", {})).data["versions"]
+    return [
+        (await read("secret/data/app", {"version": one})).data["data"]["value"].encode() for one in versions
+    ]
+
+
+async def _check_revisions(cluster: Cluster, path: str, written: list[bytes]) -> None:
+    for value in await _revisions(cluster, path):
+        if value not in written:
+            raise Broken("each revision is a whole value", f"{path} was {shown(value)}")
 
 
 class Values(Workload):
@@ -55,28 +80,7 @@ class Values(Workload):
 
         await self.beside(write_all, *[self._read] * self.random.randint(0, 4))
         await self._read()
-        written = [change.value for change in self.value.changes]
-        for value in await self._revisions():
-            if value not in written:
-                raise Broken("each revision is a whole value", f"{self.path} was {shown(value)}")
-
-    async def _revisions(self) -> list[bytes]:
-        store, found = HostStore(self.cluster, 0, float), list[bytes]()
-        store.observe(
-            lambda _, events, __: found.extend(new.value for key, new, _ in events if key == b"k/key" and new)
-        )
-        store.catch_up()
-        if self.path == KEY:
-            return found
-        core = open_access(store)
-        core.register(ENGINES)
-        await core.seal.unseal(self.cluster.share)
-        metadata = await core.request(ROOT, SecretsOperation.READ, "secret/metadata/app", {})
-        answers = [
-            await core.request(ROOT, SecretsOperation.READ, "secret/data/app", {"version": version})
-            for version in metadata.data["versions"]
-        ]
-        return [answer.data["data"]["value"].encode() for answer in answers]
+        await _check_revisions(self.cluster, self.path, [change.value for change in self.value.changes])
 
     async def _read(self) -> None:
         way = self.random.choice(self.reads)
@@ -240,16 +244,19 @@ class Values(Workload):
 
 
 class Locks(Workload):
-    """All hosts read and rewrite one file or key under flock(2). Each must find what the last one wrote."""
+    """All hosts read and rewrite one file or value under flock(2). Each must find what the last wrote."""
 
     async def run(self) -> None:
-        self._path = self.random.choice((KEY, f"{AREAS[0]}/f"))
+        self._path = self.random.choice((KEY, SECRET, f"{AREAS[0]}/f"))
         self._value: bytes | None = first_content(self._path)  # None: unknown, after an error
         self._holder: Process | None = None
+        self._written = [self._value]
         self._truncates_first = self.random.random() < 0.5
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(self._update_often)
+        if self._path in (KEY, SECRET):
+            await _check_revisions(self.cluster, self._path, self._written)
 
     async def _update_often(self) -> None:
         for _ in range(4):
@@ -277,6 +284,7 @@ class Locks(Workload):
                 process,
                 f"{shown(found)} is not {shown(self._value)}",
             )
+        self._written.append(data)
         process.seek(number, 0)
         if self._truncates_first:
             await process.ftruncate(number, 0)
