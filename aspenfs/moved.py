@@ -27,7 +27,6 @@ KEPT = {
     "host.descendants", "limits", "sim.cluster", "sim.disk_image", "sim.faults", "sim.invariants",
     "sim.machine", "sim.network", "sim.process", "sim.releases", "sim.scheduler", "sim.simulation",
     "sim.state", "sim.threads", "sim.world", "vfs.coherence", "vfs.inodes", "vfs.permissions",
-    "vfs.processes",
 }  # fmt: skip
 
 

@@ -32,11 +32,7 @@ class CacheExpiry:
         """Polls the membership and advances the cache timers, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(repeat, LOOK_S, self._expire, self._is_due)
-            nursery.start_soon(repeat, TICK_S, self._tick)
-
-    async def _tick(self) -> None:
-        self.filesystem.coherence.tick()
-        self.filesystem.paths.tick()
+            nursery.start_soon(repeat, TICK_S, self.filesystem.tick)
 
     def _is_due(self) -> bool:
         self._must_expire = self.filesystem.refresh_membership() or self._must_expire
@@ -51,9 +47,8 @@ class CacheExpiry:
             # This kernel can only invalidate. For names that exist that would detach all mounts inside, and
             # take the working directory from processes. So they stay for their hour, and are invalidated if
             # they change.
-            self.filesystem.paths.keep_inherited()
-            async for _ in names:  # the search records them
-                pass
+            async for held in names:
+                self.filesystem.paths.keep_inherited(held)
             names, expire = self.filesystem.directories.names_held_absent(), self.notifier.invalidate_entry
         count = 0
         async for parent, name in names:

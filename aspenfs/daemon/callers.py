@@ -33,8 +33,8 @@ class DaemonCallers(Callers):
         )
         self._turn = trio.Lock()
 
-    def is_only_looking(self, thread: int) -> bool | None:
-        return None if own_abandoned() else super().is_only_looking(thread)
+    def _system_call(self, thread: int) -> tuple[int, int] | None:
+        return None if own_abandoned() else super()._system_call(thread)
 
     async def writers(self, search: Search) -> list[str] | None:
         try:

@@ -228,8 +228,7 @@ class Client:
         progress.ready({"ready": True, "warning": warning} if warning else {"ready": True})
 
     async def _tick(self) -> None:
-        self._filesystem.coherence.tick()
-        self._filesystem.paths.tick()
+        await self._filesystem.tick()
         if (attached := self._link.attached) is not None and attached.export != self._facts["export"]:
             self._facts["export"] = attached.export
         calls = self._link.call_count

@@ -15,6 +15,7 @@ MODIFY, and its directory ATTRIB.
 
 import errno
 import logging
+import math
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,7 +25,6 @@ import trio
 
 from aspenfs import errors
 from aspenfs.daemon.open_writers import ANSWER_S
-from aspenfs.daemon.tasks import pause
 from aspenfs.fuse.echo import Echo
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Event
@@ -191,11 +191,10 @@ class Inotify:
 
     async def _wait_invalidated(self) -> None:
         """Waits until the kernel has dropped the old attributes and pages, which a watcher would read."""
-        kernel = self._fs.coherence.kernel
-        mark = kernel.mark()
+        inodes = self._fs.coherence.inodes
         with trio.move_on_after(ANSWER_S):
-            while not kernel.is_finished(mark):
-                await pause()
+            await inodes.wait_settled()
+            await inodes.wait_queued(math.inf)
 
     async def _send_all(self, echo: Echo) -> None:
         echo.reached.clear()

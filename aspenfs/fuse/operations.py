@@ -185,11 +185,7 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def getattr(self, inode: int, ctx: Any = None) -> pyfuse3.EntryAttributes:
         (fh,) = tap.arguments(GETATTR_IN)
-        if inode in self.fs.coherence.spared:
-            with self.fs.coherence.counting_getattr(inode):
-                tree, attr = await self.fs.getattr(inode, ctx, fh)
-        else:
-            tree, attr = await self.fs.getattr(inode, ctx, fh)
+        tree, attr = await self.fs.getattr(inode, ctx, fh)
         return self.attributes(inode, tree, attr)
 
     @errors_to_errno
@@ -213,8 +209,6 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any = None) -> pyfuse3.EntryAttributes:
-        if ctx is not None and not ctx.pid:
-            self.fs.coherence.note_hidden_caller()
         try:
             inode, timeouts, attr = await self.fs.lookup(parent_inode, name, ctx)
         except NeverThere:
@@ -314,8 +308,6 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         request = tap.unique()
-        if not ctx.pid:
-            self.fs.coherence.note_hidden_caller()
         fh, target, keep = await self.fs.open(inode, flags, _numbered(ctx) if flags & os.O_TRUNC else ctx)
         if isinstance(target, ValueHandle) and not flags & (os.O_ACCMODE | os.O_TRUNC):
             await self._reads.prepare(target)

@@ -16,6 +16,7 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.slots import Slots
+from aspenfs.vfs.kernel_inodes import READ, KernelInodes
 from aspenfs.vfs.values.kernel_view import CLAIM_NS
 from aspenfs.vfs.values.whole_values import WholeValues
 
@@ -115,17 +116,23 @@ def _take_over(keeping: Keeping, operations: Operations, notifier: Notifier, nur
     loop.read_repeats_first()
     operations.endless.wake_inherited()
     cached = (handle.inode for handle in operations.fs.handles.values() if not handle.target.direct_io)
-    being_read = operations.fs.coherence.being_read
-    being_read |= keeping.slots.inodes_being_read().intersection(cached)
-    nursery.start_soon(_follow_reads, being_read, keeping.slots)
+    being_read, inodes = (
+        keeping.slots.inodes_being_read().intersection(cached),
+        operations.fs.coherence.inodes,
+    )
+    for inode in being_read:  # the READ may wait for an object store, and every lock for the invalidation
+        inodes.hold(inode, READ)
+    nursery.start_soon(_follow_reads, being_read, inodes, keeping.slots)
     operations.fs.invalidate_inherited()
 
 
-async def _follow_reads(inodes: set[int], slots: Slots) -> None:
-    """Removes each file from the set when no READ of it is under way."""
-    while inodes:
+async def _follow_reads(held: set[int], inodes: KernelInodes, slots: Slots) -> None:
+    """Ends the hold of each file when no READ of it is under way."""
+    while held:
         await trio.sleep(_READS_S)
-        inodes &= slots.inodes_being_read()
+        for inode in held - slots.inodes_being_read():
+            held.remove(inode)
+            inodes.release(inode, READ)
 
 
 def _unmount(mountpoint: str, connection: int | None, notifier: Notifier, *, is_inherited: bool) -> None:

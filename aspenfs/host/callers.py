@@ -45,13 +45,14 @@ _NOT_FATAL: Final = sum(
     for name in ("CHLD", "CONT", "URG", "WINCH", "STOP", "TSTP", "TTIN", "TTOU")
 )
 # By architecture: the numbers of stat(2), access(2), readlink(2), chdir(2), execve(2) and their variants, and
-# those of open(2) with the place of its flags. None of them makes a name in a 32-bit process.
-_GENERIC_CALLS: Final = {48, 49, 78, 79, 221, 291, 439}, {56: 3}
-_LOOKING_CALLS, _OPEN_CALLS = {
-    "x86_64": ({4, 6, 21, 59, 80, 89, 262, 267, 269, 332, 439}, {2: 2, 257: 3}),
+# those of open(2) with the place of its flags. None of them makes a name in a 32-bit process. The last are
+# the variants of stat(2) and fstat(2).
+_GENERIC_CALLS: Final = {48, 49, 78, 79, 221, 291, 439}, {56: 3}, {79, 80, 291}
+_LOOKING_CALLS, _OPEN_CALLS, _STAT_CALLS = {
+    "x86_64": ({4, 6, 21, 59, 80, 89, 262, 267, 269, 332, 439}, {2: 2, 257: 3}, {4, 5, 6, 262, 332}),
     "aarch64": _GENERIC_CALLS,
     "riscv64": _GENERIC_CALLS,
-}.get(os.uname().machine, (set[int](), dict[int, int]()))
+}.get(os.uname().machine, (set[int](), dict[int, int](), set[int]()))
 _AT_FDCWD, _AT_STATX_DONT_SYNC, _STATX_INO = -100, 0x4000, 0x100
 _STATX: Final = struct.Struct("=32xQ96xII112x")  # the inode, and the device's major and minor number
 _PR_SET_PDEATHSIG: Final = 1
@@ -164,15 +165,30 @@ class Callers:
         """Whether a waiting thread is in a system call for which the kernel would have used a cached name. It
         would not for one that fails if the name exists.
         """
+        if (call := self._system_call(thread)) is None:
+            return None
+        number, flags = call
+        return not flags & os.O_EXCL if number in _OPEN_CALLS else number in _LOOKING_CALLS
+
+    def wanted_access(self, thread: int) -> int | None:
+        """Returns the permission bits that a waiting thread's system call needs, apart from those for passing
+        through directories. They are known only for open(2) and stat(2).
+        """
+        number, flags = self._system_call(thread) or (-1, 0)
+        if number in _OPEN_CALLS:
+            return os.R_OK | (os.W_OK if flags & (os.O_ACCMODE | os.O_CREAT | os.O_TRUNC) else 0)
+        return 0 if number in _STAT_CALLS else None
+
+    def _system_call(self, thread: int) -> tuple[int, int] | None:
+        """Returns the number of a waiting thread's system call, and its flags if it is open(2)."""
         for _ in range(_RUNNING_READS_MAX if thread and abilities().has_proc else 0):
             try:
                 fields = _read(f"{thread}/syscall").split()
             except OSError:
                 break
             if len(fields) > 1:
-                if (number := int(fields[0])) in _OPEN_CALLS:
-                    return not int(fields[_OPEN_CALLS[number]], 16) & os.O_EXCL
-                return number in _LOOKING_CALLS
+                number = int(fields[0])
+                return number, int(fields[_OPEN_CALLS[number]], 16) if number in _OPEN_CALLS else 0
             os.sched_yield()
         return None
 

@@ -11,7 +11,8 @@ On a node alone the kernel may keep everything for the long timeouts of the tree
 through this mount. Other nodes may join while it is mounted: `refresh_membership` notices it, shortens the
 timeouts and invalidates everything.
 
-This module chooses timeouts and invalidations; `fuse/notifier.py` sends them.
+This module chooses timeouts and barriers. What the kernel has is recorded in `kernel_names.py` and
+`kernel_inodes.py`, and `fuse/notifier.py` sends their invalidations.
 
 Linux before 6.2 cannot expire names, and invalidating them would detach mounts. There, only names that do not
 exist are invalidated. The others remain for the rest of their hour, and are invalidated when they change. A
@@ -28,21 +29,17 @@ The kernel remembers two answers as long as the mount lives, both given only on 
   GETATTR of a directory runs the barrier.
 """
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
-from itertools import chain
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final, NamedTuple, Protocol
 
-from aspenfs.limits import ABSENT_NAMES_MAX
+from aspenfs.vfs.ageing import SHORT_TICKS, Ageing
+from aspenfs.vfs.kernel_inodes import SETTLING, KernelCache, KernelInodes
 from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.tree import Tree
 
 OPEN, STRICT, STALE = "open", "strict", "stale"
 SHARED_TIMEOUT_S: Final = 1.0  # of names and attributes, with other nodes
 LONGEST_TIMEOUT_S: Final = 3600.0  # on a node alone
-PAUSES_MAX: Final = 100  # that an open waits for pending invalidations; then it drops the attributes itself
-_SETTLE_PAUSES: Final = 40  # for a waiting GETATTR to arrive, and for its caller to wake up with the reply
 
 
 class LinearizableReads(Protocol):
@@ -75,42 +72,6 @@ class Outage(Protocol):
 
     async def wait(self, barrier: Awaitable[object]) -> None:
         """Waits for `barrier`, or cancels it when `serves_copy` becomes true."""
-
-
-class KernelCache(Protocol):
-    """Invalidates the kernel's caches. Invalidations are queued; only `write_back` waits."""
-
-    def invalidate_inode(self, inode: int, data: bool) -> None:
-        """Drops the attributes of `inode`; with `data` also its pages (of a directory: its listing)."""
-
-    def invalidate_entry(self, parent_inode: int, name: bytes) -> None:
-        """Drops the cached entry `name` in `parent_inode`, including a negative one."""
-
-    def invalidate_all(self) -> None:
-        """Drops the attributes and pages of all inodes."""
-
-    def is_pending(self, inode: int) -> bool:
-        """Whether an invalidation of `inode` is queued or under way."""
-
-    def holds_old_pages(self, inode: int) -> bool:
-        """Whether an invalidation of the inode's pages is queued or in progress."""
-
-    def drop_attributes(self, inode: int) -> None:
-        """Drops the inode's cached attributes synchronously."""
-
-    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
-        """Raises the size that the kernel has for a file to that of `content`. `is_open` may be False only if
-        the kernel has released all open files of the inode.
-        """
-
-    def mark(self) -> int:
-        """Returns a token for all invalidations queued so far, to pass to `is_finished`."""
-
-    def is_finished(self, mark: int) -> bool:
-        """Whether the kernel has carried out all invalidations that were queued before `mark` was taken."""
-
-    async def write_back(self, inode: int, start: int, end: int) -> None:
-        """Returns when the pages of [start, end) that were changed through mappings have been written."""
 
 
 class CacheTimeouts(NamedTuple):
@@ -186,38 +147,21 @@ class Coherence:
         """`pause` sleeps for about as long as one invalidation takes. `has_network` means that other nodes
         can join this one while it is mounted. `table` returns tables of the ledger.
         """
-        self.store, self.mode, self._pause = store or SingleNodeReads(), mode, pause
+        self.store, self.mode = store or SingleNodeReads(), mode
         self.has_network, self._has_writing_clients = has_network, False
         self.outage = outage
         self.kernel: KernelCache = kernel or NoKernel()
         self._facts = facts = table("coherence")
         # A successor starts as alone while the kernel may have long timeouts, and so notices the others.
         self.alone = facts["has long timeouts"] = facts.get("has long timeouts") or self.store.alone
-        # With long timeouts: the names whose invalidation may be unfinished, each with its batch; and the
-        # negative entries, if other nodes can join.
-        self._invalidating: dict[tuple[int, bytes], int] = table("invalidating")
-        self._long_absent: dict[tuple[int, bytes], None] = table("absent")
-        self._batch = 0  # the earlier ones are finished with `_batch_mark`
-        self._batch_mark: int | None = None
+        self.ageing = Ageing()
+        self.inodes = KernelInodes(self.kernel, self.ageing, pause)
         # Whether an OPENDIR, or the OPEN of a file that may be written, was answered so that the kernel
         # leaves out OPENDIR (FLUSH) from then on. It does so until the unmount.
         self.opendir_omitted, self.flush_omitted = "opendir omitted" in facts, "flush omitted" in facts
         self._timeouts: dict[Tree, CacheTimeouts] = {}  # as of now
-        # Inodes invalidated in this period and the last: a reply that was under way may bring old attributes
-        # back into the kernel, so they are dropped once more when the file is opened.
-        self._invalidated: tuple[set[int], set[int]] = (set(), set())
-        # Files whose invalidation waits for `end_deferral`, each with whether one is due. The kernel caches
-        # none of their attributes meanwhile.
-        self.deferred: dict[int, bool] = {}
-        self.spared: dict[int, int] = {}  # see `spare`; with the ticks that are left
-        self._getattr_counts = Counter[int]()  # of the requests under way for those
-        # Files with a READ of the previous daemon, which may wait for an object store. They stay spared,
-        # because their invalidation would wait with it, and every lock would wait for that.
-        self.being_read: set[int] = set()
-        # Negative entries handed out in this period and the last. None: too many to keep; assume any name.
-        self._absent: tuple[set[tuple[int, bytes]] | None, set[tuple[int, bytes]] | None] = (set(), set())
-        self._absent_full = False  # on a node alone: new negative entries get the short timeout
-        self._ticks = 0  # since the current period of negative entries began
+        self.has_hidden_callers = "has hidden callers" in facts  # from outside the daemon's PID namespace
+        self._uncached_ticks = self._generation = 0
 
     @property
     def _is_only_writer(self) -> bool:
@@ -232,13 +176,22 @@ class Coherence:
         """Whether the kernel may still cache names for as long as on a node alone."""
         return bool(self._facts["has long timeouts"])
 
-    @property
-    def has_hidden_callers(self) -> bool:
-        """Whether a program outside the daemon's PID namespace has used the mount."""
-        return "has hidden callers" in self._facts
-
     def note_hidden_caller(self) -> None:
-        self._facts.setdefault("has hidden callers", True)
+        if not self.has_hidden_callers:
+            self.has_hidden_callers = self._facts["has hidden callers"] = True
+            self._timeouts.clear()
+
+    @property
+    def gives_no_timeouts(self) -> bool:
+        """Whether the trees that check paths are not cached. Those checks tell callers apart by their
+        threads, so for hidden callers each walk must be current by itself.
+        """
+        return self.has_hidden_callers and not self.alone
+
+    @property
+    def is_uncached(self) -> bool:
+        """Whether it `gives_no_timeouts`, and the earlier ones have run out."""
+        return self._uncached_ticks >= SHORT_TICKS
 
     # --- timeouts ---
 
@@ -254,13 +207,14 @@ class Coherence:
         own = tree.entry_timeout_s, tree.attr_timeout_s, tree.negative_timeout_s
         if not tree.shows_store:
             return CacheTimeouts(*own)
-        most = 0.0 if self.mode == STRICT else SHARED_TIMEOUT_S
-        entry, attr, negative = (min(timeout, most) for timeout in own)
-        if not self.alone and self.mode == OPEN and tree.checks_paths:
+        if self.mode == STRICT or (self.gives_no_timeouts and tree.checks_paths):
+            return UNCACHED
+        if self.alone:
+            return CacheTimeouts(*own)
+        entry, attr, negative = (min(timeout, SHARED_TIMEOUT_S) for timeout in own)
+        if self.mode == OPEN and tree.checks_paths:
             negative = 0.0  # the kernel would report ENOENT without any request that could be refused
-        if not self.alone or self.mode == STRICT:
-            return CacheTimeouts(entry, attr, negative)
-        return CacheTimeouts(*own[:2], negative if self._absent_full else own[2])
+        return CacheTimeouts(entry, attr, negative)
 
     # --- waiting for other nodes ---
 
@@ -365,120 +319,14 @@ class Coherence:
 
     # --- the kernel's caches ---
 
-    def absent(self, parent: int, name: bytes) -> None:
-        """Records a negative entry that the kernel is about to get. Read the timeouts after this call: they
-        get shorter when there are too many such entries.
-        """
-        now = self._absent[0]
-        if now is None:
-            return
-        if len(now) < ABSENT_NAMES_MAX:
-            now.add((parent, name))
-            if self.alone and self.has_network:
-                self._long_absent[parent, name] = None
-        elif self.alone:
-            # When other nodes join, each entry with a long timeout must be found: `absent_names`.
-            if not self._absent_full:
-                self._absent_full = True
-                self._timeouts.clear()
-        else:
-            self._absent = None, self._absent[1]
-
-    def made(self, parent: int, name: bytes) -> None:
-        """Forgets the negative entry of a name that this mount has just created. For a single node."""
-        for names in filter(None, self._absent):
-            names.discard((parent, name))
-        if self._long_absent:
-            self._long_absent.pop((parent, name), None)
-
-    def absent_names(self) -> Iterable[tuple[int, bytes]]:
-        """Returns (directory, name) of all negative entries that the kernel may cache for longer than a
-        second. Used when other nodes have just joined.
-        """
-        return list(chain.from_iterable(filter(None, self._absent)))
-
-    def _may_know_absent(self, parent: int, name: bytes) -> bool:
-        now, before = self._absent
-        return now is None or before is None or (parent, name) in now or (parent, name) in before
-
-    def inode_changed(self, inode: int, data: bool) -> None:
+    def inode_changed(self, inode: int, data: bool, *, keeps_size: bool = False) -> None:
         """Invalidates the attributes, and with `data` the pages, of an inode that was changed by another node
         or outside the mount.
         """
-        if data:
-            self.spared.pop(inode, None)
-        if inode in self.deferred:
-            self.deferred[inode] = True
-            return
-        self._invalidated[0].add(inode)
-        self.kernel.invalidate_inode(inode, data)
-
-    def end_deferral(self, inode: int) -> None:
-        if self.deferred.pop(inode, False):
-            self.inode_changed(inode, True)
-
-    def entry_changed(self, parent: int, name: bytes, child_known: bool | None) -> None:
-        """Invalidates a name that was changed by another node or outside the mount, and its directory.
-
-        `child_known` is whether the kernel knows the inode that the name led to: False also if there was
-        none, None if that is not known.
-        """
-        if child_known is not False or self._may_know_absent(parent, name):
-            self.kernel.invalidate_entry(parent, name)
-            if self._facts["has long timeouts"]:
-                self._invalidating[parent, name] = self._batch
-        self.inode_changed(parent, self.may_cache_listings() or self.opendir_omitted)
-
-    async def wait_invalidated(self, inode: int) -> None:
-        """Waits, for a bounded time, until no invalidation of the file is pending. Call it before replying to
-        an open: the kernel discards a GETATTR reply that an invalidation overtakes, and goes on with the old
-        size.
-        """
-        if self._pause is not None:
-            for _ in range(PAUSES_MAX):
-                if not self.kernel.is_pending(inode):
-                    return
-                await self._pause()
-
-    async def wait_names_invalidated(self) -> None:
-        """Waits for the invalidations queued so far. The time is bounded, since the caller's own system call
-        may hold the lock of their directory.
-        """
-        if self._pause is not None:
-            mark = self.kernel.mark()
-            for _ in range(PAUSES_MAX):
-                if self.kernel.is_finished(mark):
-                    return
-                await self._pause()
-
-    async def wait_all_invalidated(self, inode: int) -> None:
-        """Waits until all invalidations queued so far are carried out, before a lock on `inode` is granted. A
-        lock may protect names or other files, so the wait has no time limit.
-        """
-        if self._pause is not None:
-            if self.spared:
-                await self.invalidate_spared(list(self.spared), locked=inode)
-            mark = self.kernel.mark()
-            while not self.kernel.is_finished(mark):
-                await self._pause()
-        self.drop_old_attributes(inode)
-
-    def poll_all_invalidated(self, inode: int) -> bool:
-        """Does what `wait_all_invalidated` does if that need not wait, and returns whether it has."""
-        kernel = self.kernel
-        if self.spared or not kernel.is_finished(kernel.mark()):
-            return False
-        self.drop_old_attributes(inode)
-        return True
-
-    def drop_old_attributes(self, inode: int) -> None:
-        """Drops the kernel's attributes of a file that is being opened, if it was invalidated recently: a
-        reply that was in flight may have brought the old ones back.
-        """
-        for inodes in self._invalidated:
-            if inode in inodes and inode not in self.deferred:
-                inodes.discard(inode)
-                self.kernel.drop_attributes(inode)
+        resizes = data and not (keeps_size or self.alone)
+        if resizes and self.gives_no_timeouts:  # a bound file has no LOOKUP at which its hold could begin
+            self.inodes.hold(inode, SETTLING)
+        self.inodes.changed(inode, data, resizes=resizes)
 
     def bypasses_page_cache(self, tree: Tree) -> bool:
         """Whether files that are opened now must use direct I/O, as in mode `strict` in a cluster.
@@ -491,111 +339,38 @@ class Coherence:
 
     def is_cached_listing_current(self, inode: int) -> bool:
         """Whether the kernel's cached listing of a directory is up to date."""
-        return self.may_cache_listings() and not self.kernel.holds_old_pages(inode)
-
-    def forgotten(self, inode: int) -> None:
-        for inodes in self._invalidated:
-            inodes.discard(inode)
+        return self.may_cache_listings() and not self.inodes.holds_old_pages(inode)
 
     # --- periodic work ---
 
     def tick(self) -> None:
-        """Ages the records of recent invalidations and negative entries. Call it at intervals longer than
-        SHARED_TIMEOUT_S.
-        """
-        self._invalidated = set(), self._invalidated[0]
-        for inode, left in list(self.spared.items()):
-            if left > 1 or inode in self._getattr_counts or inode in self.being_read:
-                self.spared[inode] = 1
-            else:
-                self.inode_changed(inode, True)
-        self._ticks += 1
-        if not self.alone or self._ticks > LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S:
-            self._absent = set(), self._absent[0]
-            for name in [name for name in self._long_absent if name not in (self._absent[1] or ())]:
-                del self._long_absent[name]
-            self._ticks = 0
-            self._absent_full = False
-            self._timeouts.clear()
+        """Ages the records of the kernel's cache; `Ageing.step` does what is left."""
+        is_uncached = self.gives_no_timeouts and not self.has_long_timeouts
+        self._uncached_ticks = self._uncached_ticks + 1 if is_uncached else 0
+        if self._uncached_ticks == SHORT_TICKS:
+            self._facts["uncached by"] = self._generation
+        self.ageing.now += 1
+        self.ageing.step()
+
+    def take_over(self, generation: int) -> None:
+        """Goes on from the mount's previous daemon. One of release 0.4.0 has given timeouts in any case."""
+        self._generation = generation
+        if self._facts.get("uncached by") == generation - 1 and not self.has_long_timeouts:
+            self._uncached_ticks, self._facts["uncached by"] = SHORT_TICKS, generation
 
     def refresh_membership(self) -> bool:
-        """Updates `alone`, and returns True if it has changed. If other nodes have joined, call
-        `invalidate_all` next.
+        """Updates `alone`, and returns True if it has changed. If other nodes have joined, invalidate all
+        inodes next.
         """
         alone = self._is_only_writer
         if alone is self.alone:
             return False
-        self.alone = alone
+        self.alone, self._uncached_ticks = alone, 0
         if alone:
-            self._absent = set(), self._absent[0]  # complete from now on
-            self._facts["has long timeouts"] = True
-        self._absent_full = False
+            self._facts.update({"has long timeouts": True, "uncached by": None})
         self._timeouts.clear()
         return True
-
-    def spare(self, opened: Iterable[int]) -> None:
-        """Leaves open files out of the coming `invalidate_all`, until their next change or open, any lock, or
-        the second tick.
-
-        A reader's first GETATTR may be waiting. The kernel would discard its reply, and end the read at the
-        size from before the open or the lock.
-        """
-        for inode in self.being_read if self.alone else chain(opened, self.being_read):
-            if inode in self.spared or not self.kernel.holds_old_pages(inode):
-                self.spared[inode] = 2
-
-    async def invalidate_spared(self, inodes: Collection[int], locked: int = 0) -> None:
-        """Invalidates spared files, once the GETATTRs that were waiting have had their effect. Of those that
-        are `being_read`, it invalidates only `locked`.
-        """
-        if self._pause is None:
-            return
-        for _ in range(2):
-            for inode in inodes:
-                while inode in self._getattr_counts:
-                    await self._pause()
-            for _ in range(_SETTLE_PAUSES):
-                await self._pause()
-        for inode in self.spared.keys() & inodes:
-            if inode == locked or inode not in self.being_read:
-                self.inode_changed(inode, True)
-
-    @contextmanager
-    def counting_getattr(self, inode: int) -> Iterator[None]:
-        """Keeps a spared file from being invalidated during the body."""
-        self._getattr_counts[inode] += 1
-        try:
-            yield
-        finally:
-            self._getattr_counts -= Counter([inode])
-
-    def invalidate_all(self, known: Iterable[int]) -> None:
-        """Invalidates every inode. `known` lists those that the kernel knows."""
-        self._invalidated[0].update(known)
-        self.kernel.invalidate_all()
-
-    # --- takeover ---
 
     def long_timeouts_ended(self) -> None:
         """Records that the names from the time as a single node have been expired."""
         self._facts["has long timeouts"] = self.alone
-
-    def forget_invalidated_names(self) -> None:
-        """Removes the names from the ledger whose invalidation is finished. Call it often."""
-        while self._invalidating:
-            if self._batch_mark is None:
-                self._batch, self._batch_mark = self._batch + 1, self.kernel.mark()
-            if not self.kernel.is_finished(self._batch_mark):
-                return
-            self._batch_mark = None
-            for name in [name for name, batch in self._invalidating.items() if batch < self._batch]:
-                del self._invalidating[name]
-
-    def invalidate_inherited(self, known: Iterable[int]) -> None:
-        """Invalidates all inodes after a takeover, and the names that the previous daemon did not get to."""
-        # In the other cases the negative entries are not recorded, so any name may be one.
-        self._absent = set(self._long_absent), set() if self.alone and self.has_network else None
-        self._batch = max(self._invalidating.values(), default=0)
-        for name in self._invalidating:
-            self.kernel.invalidate_entry(*name)
-        self.invalidate_all(known)

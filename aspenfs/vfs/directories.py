@@ -10,6 +10,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.vfs.coherence import CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
+from aspenfs.vfs.kernel_names import ABSENT
 from aspenfs.vfs.listings import Listings
 from aspenfs.vfs.path_tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
@@ -117,7 +118,7 @@ class Directories:
         if tree.is_remote:  # its answers may come from a cache, and have less time left
             left_s = min((self.inodes.timeouts(tree, one.ino)[0] for one in attributes if one), default=0.0)
             kept = CacheTimeouts(left_s, left_s)
-        if self._paths.covers(tree):
+        if tree.checks_paths:
             given = self._paths.given
             return [
                 attr and (base | attr[0], given((inode, name), base | attr[0], attr.mode, kept), attr)
@@ -148,8 +149,8 @@ class Directories:
         """Yields (directory, name) of all entries that the kernel may have cached while this node
         was alone.
         """
-        for number, absent in enumerate(self.coherence.absent_names()):
-            yield absent
+        for number, absent in enumerate(self.inodes.names.in_state(ABSENT)):
+            yield absent.name
             if self._yield_to_loop is not None and not number % HELD_NAMES_A_STEP:
                 await self._yield_to_loop()
         for inode in [ROOT_INODE, *self.inodes.known]:
@@ -172,7 +173,7 @@ class Directories:
 
     async def names_held_absent(self) -> AsyncIterator[tuple[int, bytes]]:
         """Yields the cached negative entries whose names still do not exist."""
-        for parent, name in self.coherence.absent_names():
+        for parent, name in [absent.name for absent in self.inodes.names.in_state(ABSENT)]:
             try:
                 if await self.lookup_all(parent, [name]) == [None]:
                     yield parent, name

@@ -2,7 +2,7 @@
 
 This module has the barrier that each request waits for, the table of open handles, and the cache timeouts of
 each reply. Inode numbers and lookup counts are in `inodes.py`, listings in `directories.py`, caching rules in
-`coherence.py`, the detection of outdated paths in `path_tracker.py`, and whole values in `values/`.
+`coherence.py`, the checks of calls by path in `path_tracker.py`, and whole values in `values/`.
 """
 
 import os
@@ -16,12 +16,13 @@ from aspenfs import errors
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
-from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
+from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT, UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
-from aspenfs.vfs.directory_moves import Name
 from aspenfs.vfs.fronts import Front
 from aspenfs.vfs.guests import Guests
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
+from aspenfs.vfs.kernel_inodes import SETTLING
+from aspenfs.vfs.kernel_names import Entry, Name
 from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
@@ -111,11 +112,13 @@ class FileSystem:
         """
         self.coherence = coherence or Coherence()
         self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown, ledger=ledger)
-        self.fronts = self.inodes.fronts
-        self.paths = PathTracker(self.inodes, self.coherence)
-        self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
+        self.fronts, self.names, self._changed = self.inodes.fronts, self.inodes.names, self.coherence.inodes
         host = value_host or host_without_loop(now_ns)
-        self.values, self._tasks, self.callers = WholeValues(self.inodes, host), host.tasks, host.callers
+        self._changed.use(host.tasks, host.has_requests)
+        self.paths = PathTracker(self.inodes, host)
+        self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
+        self.values, self.callers = WholeValues(self.inodes, host), host.callers
+        self._yield_to_loop, self._is_taking_over = yield_to_loop, False
         self.quick_opens = QuickOpens(self.values, self.paths, ledger)
         self.guests = Guests(self.inodes, self.values)
         self.lone_locks: Tree | None = None  # takes the locks in trees that have none
@@ -142,18 +145,25 @@ class FileSystem:
 
     def timeouts(self, inode: int) -> CacheTimeouts:
         """Returns the cache timeouts of the tree that contains an inode."""
-        return self.coherence.timeouts(self.inodes.locate(inode)[0])
+        timeouts = self.coherence.timeouts(self.inodes.locate(inode)[0])
+        if self.names.is_full:  # when other nodes join, each negative entry with a long timeout must be found
+            return timeouts._replace(negative_timeout_s=min(timeouts.negative_timeout_s, SHARED_TIMEOUT_S))
+        return timeouts
 
     # --- entries ---
 
     async def lookup(
         self, parent: int, name: bytes, caller: Caller | None = None
     ) -> tuple[int, CacheTimeouts, Attr]:
+        directory, thread = self.names.directory_at((parent, name)), caller.pid if caller else 0
+        moves = directory.moves if directory else 0
         if self.values.storing_late:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(parent)
-        moves = self.paths.directories.moves
-        left = moves.left((parent, name))
+        if caller is not None and not thread:
+            self.coherence.note_hidden_caller()
+        if self.paths.calls:
+            await self.paths.before_walk(thread)
         if tree.shows_store:
             if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name, caller)):
                 return kept
@@ -176,14 +186,16 @@ class FileSystem:
             if name == SNAPSHOTS_NAME and parent == ROOT_INODE and tree is not self.inodes.root_tree:
                 with suppress(errors.NotFound):
                     return self._entry(*await self.inodes.snapshots_of_subtree())
-            if caller is not None and (moved := await moves.revalidated((parent, name), caller.pid, left)):
-                with suppress(errors.NotFound, errors.Stale):
-                    inode, _, attr = self._entry(tree, await tree.getattr(self.inodes.locate(moved)[1]))
-                    return inode, UNCACHED, attr
+            if directory is not None and (moved := await self._revalidated(tree, directory, moves)):
+                return moved
             if self.coherence.timeouts(tree).negative_timeout_s:
-                self.coherence.absent(parent, name)
+                self.names.absent((parent, name))
             if caller is not None and self.paths.covers(tree):
                 await self.paths.check_absent((parent, name), caller)
+            raise
+        except errors.Stale:
+            if caller is not None and self.paths.covers(tree):
+                self.paths.note_refused(caller)
             raise
         except errors.Diverged:
             if tree is not self.inodes.root_tree:
@@ -193,19 +205,47 @@ class FileSystem:
             below = self.inodes.root_tree.trees[name]
             inode, _, attr = self._entry(below, self.inodes.root_tree.attr._replace(ino=below.root))
             return inode, UNCACHED, attr
-        is_tracked = self.paths.covers(tree) and self.inodes.locate(parent)[0] is tree
-        if is_tracked and stat.S_ISDIR(attr.mode):
-            inode = self.inodes.inode_of(tree, attr.ino)
-            if left != moves.left((parent, name)) == inode:  # it was found just before this kernel moved it
-                return inode, UNCACHED, self._entry(tree, attr)[2]
-            if self.paths.directories.invalidate_former((parent, name), inode):
-                await self.coherence.wait_names_invalidated()
-                return await self.lookup(parent, name, caller)  # it may have changed meanwhile
-        inode, timeouts, attr = self._entry(tree, attr)
-        if is_tracked:
-            thread = caller.pid if caller else None
-            timeouts = self.paths.given((parent, name), inode, attr.mode, timeouts, thread)
-        return inode, *self.for_kernel(tree, inode, timeouts, attr, caller.pid if caller else 0)
+        if not tree.checks_paths or self.inodes.locate(parent)[0] is not tree:
+            inode, timeouts, attr = self._entry(tree, attr)
+            return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
+        inode = self.inodes.inode_of(tree, attr.ino)
+        is_exchanged = directory and directory.renaming is not None and directory.inode != inode
+        if directory and (directory.moves != moves or is_exchanged):
+            return await self._revalidated(tree, directory, moves) or await self.lookup(parent, name, caller)
+        if stat.S_ISDIR(attr.mode) and self.names.invalidate_former((parent, name), inode):
+            await self._changed.wait_queued()
+            if caller and self.paths.covers(tree):
+                self.paths.suspect_refusal(caller)
+            return await self.lookup(parent, name, caller)  # it may have changed meanwhile
+        is_late = (
+            caller
+            and len(self.names.outdated) > 0
+            and await self.paths.check_renamed((parent, name), inode, attr, caller)
+        )
+        timeouts = self.paths.given(
+            (parent, name), inode, attr.mode, self.inodes.timeouts(tree, attr.ino), thread
+        )
+        is_changed = caller is not None and not self._changed.is_quiet(inode) and not self.coherence.alone
+        if (is_changed and await self.paths.expect_open(inode, thread)) or is_late:
+            timeouts = timeouts._replace(attr_timeout_s=0.0)
+        self.inodes.remember(inode)
+        return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
+
+    async def _revalidated(
+        self, tree: Tree, directory: Entry, moves: int
+    ) -> tuple[int, CacheTimeouts, Attr] | None:
+        """Returns the directory if this kernel has moved it during a LOOKUP of its name. The rename holds the
+        parent's lock, so that LOOKUP revalidates the entry. Any other reply would detach the mounts in it.
+        """
+        if directory.renaming is not None:
+            await directory.renaming.wait()
+        if directory.moves != moves:
+            with suppress(errors.NotFound, errors.Stale):
+                attr = await tree.getattr(self.inodes.locate(directory.inode)[1])
+                inode, timeouts, _ = self._entry(tree, attr)
+                is_cached = self.names.is_cached(self.names.directories.get(inode, directory.name))
+                return inode, timeouts._replace(attr_timeout_s=0.0) if is_cached else UNCACHED, attr
+        return None
 
     def is_hidden(self, tree: Tree, ino: int) -> bool:
         """Whether an inode is a new key that a client of this member has not stored yet."""
@@ -225,7 +265,7 @@ class FileSystem:
 
     async def _lookup_remote(self, name: Name, lookup: Callable[[], Awaitable[Attr]]) -> Attr:
         """Looks a name up at a member. That checks the path only if the name is absent."""
-        if self.paths.is_cached(name):
+        if self.names.is_cached(name):
             with suppress(errors.NotFound):  # it has most probably just expired, so its path is not sent
                 return await lookup()
         try:
@@ -277,13 +317,13 @@ class FileSystem:
         replaced it since.
         """
         inode, timeouts, attr = self._entry(tree, attr)
-        if self.coherence.alone:
-            self.coherence.made(self.inodes.inode_of(tree, parent), name)
-        elif not tree.entry_is(parent, name, attr.ino):
+        if not (self.coherence.alone or tree.entry_is(parent, name, attr.ino)):
             timeouts = UNCACHED
-        if self.paths.covers(tree):
-            above = self.inodes.inode_of(tree, parent)
+        above = self.inodes.inode_of(tree, parent)
+        if tree.checks_paths:
             timeouts = self.paths.given((above, name), inode, attr.mode, timeouts)
+        else:
+            self.names.dropped((above, name))
         return inode, timeouts, attr
 
     def _changing(
@@ -319,6 +359,13 @@ class FileSystem:
         self, inode: int, caller: Caller | None = None, fh: int = 0
     ) -> tuple[CacheTimeouts, Attr]:
         """`fh` is given if the kernel itself needs the size of that open file."""
+        began = self._changed.begin_getattr(inode)
+        try:
+            return await self._getattr(inode, caller, fh)
+        finally:
+            self._changed.end_getattr(inode, began)
+
+    async def _getattr(self, inode: int, caller: Caller | None, fh: int) -> tuple[CacheTimeouts, Attr]:
         if self.values.storing_late:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
@@ -326,8 +373,13 @@ class FileSystem:
             await self.confirm(inode)
         if tree.shows_store:
             await self.coherence.strict_barrier(tree, ino)
+        is_checked = not fh and self.paths.covers(tree) and self.coherence.mode != STRICT
+        may_lag = is_checked and tree.may_lag(ino)
         try:
             attr = await tree.getattr_by(ino, caller)
+            if caller and (may_lag or (self.names.outdated and is_checked)):
+                await self.paths.before_denial(tree, attr, caller, may_lag=may_lag)
+                attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
             if (left := self.values.of_removed(inode)) is None:
                 # A member answers for a removed file only to the connections that knew it.
@@ -335,10 +387,14 @@ class FileSystem:
                     self.paths.check_gone(inode, caller)
                 raise
             return UNCACHED, left
+        except errors.Stale:
+            if caller and not fh and self.paths.covers(tree):
+                self.paths.suspect_refusal(caller)  # it may be fstat(2), which is not repeated
+            raise
         if tree.shows_store and self.forbids_attr_caching(attr.mode):
             await self.coherence.before_listing(tree, ino)
             attr = await tree.getattr_by(ino, caller)
-        timeouts = self.inodes.timeouts(tree, ino)
+        timeouts = UNCACHED if self._changed.is_held(inode) else self.inodes.timeouts(tree, ino)
         if caller and (tree.has_values or inode in self.values.views):
             file = self.handles[fh].target if fh in self.handles else None
             if (users := tree.user_inodes) and (
@@ -437,12 +493,12 @@ class FileSystem:
     async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
         await self._changing(caller, partial(tree.unlink_by, ino, name, caller), (parent, name), removes=True)
-        self.paths.removed((parent, name))
+        self.names.dropped((parent, name))
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
         await self._changing(caller, partial(tree.rmdir_by, ino, name, caller), (parent, name), removes=True)
-        self.paths.removed((parent, name))
+        self.names.dropped((parent, name))
 
     async def rename(
         self,
@@ -464,18 +520,10 @@ class FileSystem:
                 found = await tree.lookup_by(ino, name, caller)
                 await self.values.before_rename(self.inodes.inode_of(tree, found.ino))
         source, target = (parent, name), (new_parent, new_name)
-        moved, replaced = self.paths.entry_of(source), self.paths.entry_of(target)
-        source_cached, target_cached = self.paths.is_cached(source), self.paths.is_cached(target)
         rename = partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
-        with self.paths.directories.renaming(source, self._tasks):
-            await self._changing(caller, rename, source, target, moves=True, removes=True)
-        if self.coherence.alone:
-            self.coherence.made(new_parent, new_name)
-        elif self.paths.covers(tree):
-            back = {target: source} if flags & RENAME_EXCHANGE else {}
-            self.paths.directories.renamed({source: target, **back})
-            self.paths.moved(target, moved, is_cached=source_cached)
-            self.paths.moved(source, replaced if flags & RENAME_EXCHANGE else None, is_cached=target_cached)
+        checked = partial(self._changing, caller, rename, source, target, moves=True, removes=True)
+        back = {target: source} if flags & RENAME_EXCHANGE else {}
+        await self.paths.rename({source: target, **back}, caller, checked)
 
     # --- extended attributes ---
 
@@ -529,8 +577,12 @@ class FileSystem:
         self, tree: Tree, ino: int, inode: int, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool]:
         only_reads = not flags & (os.O_ACCMODE | os.O_TRUNC)
+        if not caller.pid:
+            self.coherence.note_hidden_caller()
         if self.paths.may_refuse(tree, caller, inode):
-            opening = partial(self._open, tree, ino, inode, flags, caller)
+            opening = partial(
+                self._open, tree, ino, inode, flags, caller, self.paths.is_repeated(caller.pid, inode)
+            )
             access = kernel_access_of(flags)
             return await self.paths.call(caller, opening, inode=inode, access=access, only_reads=only_reads)
         if tree.shows_store:
@@ -543,28 +595,39 @@ class FileSystem:
             raise
 
     async def _open(
-        self, tree: Tree, ino: int, inode: int, flags: int, caller: Caller
+        self, tree: Tree, ino: int, inode: int, flags: int, caller: Caller, is_repeated: bool = False
     ) -> tuple[int, OpenFile, bool]:
         if tree.shows_store:
             self.inodes.doubtful.discard(inode)
-            if inode in self.coherence.spared:
-                await self.coherence.invalidate_spared([inode])
-            if self.coherence.kernel.is_pending(inode):
-                await self.coherence.wait_invalidated(inode)
+            if not self._changed.is_quiet(inode):
+                await self._wait_invalidated(inode)
         if flags & os.O_TRUNC:
             flags = await self.values.before_open(tree, flags)
         target = await tree.open(ino, flags, caller)
-        if tree.is_remote and self.coherence.kernel.is_pending(inode):  # they have come ahead of the reply
-            await self.coherence.wait_invalidated(inode)
+        if tree.is_remote and not self._changed.is_quiet(inode):  # notices have come ahead of the reply
+            await self._wait_invalidated(inode)
         if isinstance(target, ValueFile):
             return await self._opened_value(tree, inode, target, flags, caller)
+        needs_size = not flags & (os.O_WRONLY | os.O_TRUNC) and not tree.has_values
+        if needs_size and not self._changed.is_quiet(inode) and self.paths.covers(tree):
+            try:
+                await self.paths.check_size(inode, caller, is_repeated=is_repeated)
+            except errors.Stale:
+                await target.release()
+                raise
         return self._opened(tree, inode, target, flags)
+
+    async def _wait_invalidated(self, inode: int) -> None:
+        """Lets earlier changes reach the kernel before an open, so that they overtake none of its replies."""
+        if self._changed.is_held(inode, SETTLING) and not self.coherence.gives_no_timeouts:
+            await self._changed.wait_settled(inode)
+        await self._changed.wait_invalidated(inode)
 
     async def _opened_value(
         self, tree: Tree, inode: int, target: ValueFile, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool]:
         self.number(target)
-        self.coherence.drop_old_attributes(inode)
+        self._changed.drop_old_attributes(inode)
         handle = await self.values.open(inode, target, flags, caller)
         if flags & os.O_TRUNC and not handle.writes:
             self._announce_inode(inode, True)
@@ -577,9 +640,9 @@ class FileSystem:
             target.direct_io = target.direct_io or must_append_whole(flags, self.coherence.alone)
             if flags & os.O_TRUNC:
                 self._announce_inode(inode, True)
-        self.coherence.drop_old_attributes(inode)
-        keeps = target.keep_cache and not self.coherence.kernel.holds_old_pages(inode)
-        keeps = keeps and inode not in self.coherence.spared
+        self._changed.drop_old_attributes(inode)
+        keeps = target.keep_cache and not self._changed.holds_old_pages(inode)
+        self._changed.bypassed.discard(inode)
         return self.add_handle(tree, inode, target), target, keeps
 
     def add_handle(self, tree: Tree, inode: int, target: OpenFile) -> int:
@@ -733,7 +796,7 @@ class FileSystem:
         if self.coherence.alone:
             return tree.lock_now(ino, wanted, waits=waits)
         # After the writes of another node or a client, a lock has to wait for their invalidations.
-        if not (self.coherence.poll_all_invalidated(inode) and tree.lock_now(ino, wanted, waits=waits)):
+        if not (self._changed.poll_all_invalidated(inode) and tree.lock_now(ino, wanted, waits=waits)):
             return False
         if wanted.handle in self.handles:
             self.handles[wanted.handle].target.lock_granted()
@@ -812,14 +875,17 @@ class FileSystem:
             value.note_whole_read(self._ledger.prepared_read[1])
         if is_behind:
             self.inodes.doubtful.update(one.inode for one in self.handles.values() if one.tree.shows_store)
+        self.coherence.take_over(generation)
         self.paths.take_over()
+        self._is_taking_over = True
 
     def invalidate_inherited(self) -> None:
         """Invalidates what may have changed since the previous daemon's last invalidation."""
         for name in self.inodes.renumbered:
             self.coherence.kernel.invalidate_entry(ROOT_INODE, name)
-        self._spare_open()
-        self.coherence.invalidate_inherited(self.inodes.known)
+        self.names.invalidate_inherited()
+        self._is_taking_over = False
+        self._invalidate_inodes()
 
     def hand_over(self) -> dict[int | str, Any]:
         """Records what is not recorded at each change. Call it when the store changes no more. Returns
@@ -850,7 +916,11 @@ class FileSystem:
 
     def announce_write(self, fh: int) -> None:
         """Announces that the kernel has changed the bytes of an open file, or has tried to."""
-        if self.fronts.are_used and (handle := self.handles.get(fh)) is not None:
+        if (handle := self.handles.get(fh)) is None:
+            return
+        if handle.target.direct_io and handle.tree.checks_paths and not handle.tree.has_values:
+            self._changed.bypassed.add(handle.inode)
+        if self.fronts.are_used:
             self._announce_inode(handle.inode, True)
             target = handle.target
             if target.appends and not target.direct_io and self.coherence.store.alone:
@@ -933,14 +1003,13 @@ class FileSystem:
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
         """Drops an item from the kernel's cache, if the kernel may have it."""
-        ino, data, parent, name, child, permissions = invalidation
-        coherence = self.coherence
+        ino, data, parent, name, child, permissions, keeps_size = invalidation
         if ino is not None:
             inode = self.inodes.inode_of(tree, ino)
             if self.inodes.knows(inode):
-                coherence.inode_changed(inode, data)
                 if permissions and self.paths.covers(tree):
-                    self.paths.permissions_changed(inode)
+                    self._changed.permissions_changed(inode)
+                self.coherence.inode_changed(inode, data, keeps_size=keeps_size or tree.has_values)
         if parent is not None:
             above = self.inodes.inode_of(tree, parent)
             if self.inodes.knows(above):  # else the kernel caches none of its names
@@ -949,36 +1018,44 @@ class FileSystem:
                     if child is None
                     else bool(child) and self.inodes.knows(self.inodes.inode_of(tree, child))
                 )
-                coherence.entry_changed(above, name, known)
-                self.paths.changed((above, name))
+                self.names.invalidate((above, name), known)
+                self.names.changed((above, name))
+
+    async def tick(self) -> None:
+        """Ages the records of the kernel's cache. Call it at intervals longer than SHARED_TIMEOUT_S."""
+        self.coherence.tick()
+        while self.coherence.ageing.step():
+            if self._yield_to_loop is not None:
+                await self._yield_to_loop()
 
     def refresh_membership(self) -> bool:
         """Checks whether this node is still alone; call it often. Returns True if other nodes have just
         joined: the kernel may then still cache names for an hour (`Directories.names_held`).
         """
-        self.coherence.forget_invalidated_names()
+        self.names.forget_invalidated()
         if not self.coherence.refresh_membership() or self.coherence.alone:
             return False
-        self.coherence.invalidate_all(self.inodes.known)
+        self._invalidate_inodes()
         return True
 
     def replaced(self) -> None:
         """Notifies the trees and invalidates all kernel caches, after the state was replaced as a whole."""
         for tree in self.inodes.trees:
             tree.replaced()
-        self.paths.all_changed()
+        self.names.all_changed()
         self.paths.all_permissions_changed()
         self.invalidate_all()
 
     def invalidate_all(self) -> None:
         """Drops the attributes and pages of all inodes, in the kernel and in all clients."""
-        self._spare_open()
-        self.coherence.invalidate_all(self.inodes.known)
+        self._invalidate_inodes()
         self.fronts.invalidate_all()
 
-    def _spare_open(self) -> None:
-        self.coherence.spare(one.inode for one in self.handles.values() if one.tree.shows_store)
+    def _invalidate_inodes(self) -> None:
+        if not self._is_taking_over:  # the holds would end before the first request is read
+            opened = (one.inode for one in self.handles.values() if one.tree.shows_store)
+            self._changed.all_changed(self.inodes.known, () if self.coherence.alone else opened)
 
     def all_inodes(self) -> list[int]:
         """Returns the inodes for the kernel's `invalidate_all`. Any thread may call it."""
-        return [inode for inode in [ROOT_INODE, *self.inodes.known] if inode not in self.coherence.spared]
+        return [inode for inode in [ROOT_INODE, *self.inodes.known] if not self._changed.is_held(inode)]

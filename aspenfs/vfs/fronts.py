@@ -58,7 +58,7 @@ class Fronts:
 
     def invalidate(self, tree: Tree, invalidation: Invalidation, but: Front | None = None) -> None:
         """Passes an invalidation to the fronts that hold its inode, or the directory of its name."""
-        ino, data, parent, name, child, permissions = invalidation
+        ino, data, parent, name, child, permissions, _ = invalidation
         if ino is not None:
             self._pass(tree, ino, Invalidation(ino, data, permissions=permissions), but)
         if parent is not None:

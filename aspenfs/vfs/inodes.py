@@ -16,8 +16,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.vfs.coherence import CacheTimeouts, Coherence
+from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.fronts import Fronts
+from aspenfs.vfs.kernel_names import KernelNames
 from aspenfs.vfs.ledger import HANDLES, Ledger, Tables, plain_table
 from aspenfs.vfs.lost import LostTree
 from aspenfs.vfs.mount import Mount
@@ -98,7 +99,7 @@ class _TreeMount(Mount):
 
     def invalidate_name(self, parent: int, name: bytes, ino: int) -> None:
         if self._inodes.knows(self.inode_of(parent)):
-            self._coherence.entry_changed(self.inode_of(parent), name, None)
+            self._inodes.names.invalidate((self.inode_of(parent), name))
         if self.knows(ino):
             self._coherence.inode_changed(self.inode_of(ino), False)
         self._invalidate_fronts(Invalidation(ino, False, parent, name))
@@ -136,7 +137,7 @@ class _TreeMount(Mount):
         await self._coherence.barrier()
 
     async def wait_invalidated(self, ino: int) -> None:
-        await self._coherence.wait_all_invalidated(self.inode_of(ino))
+        await self._coherence.inodes.wait_all_invalidated(self.inode_of(ino))
 
 
 class MountInodes:
@@ -150,6 +151,7 @@ class MountInodes:
         self.coherence, self.owners_shown, self.ledger = coherence, owners_shown, ledger
         self.table: Tables = plain_table if ledger is None else ledger.table
         self.known: dict[int, int] = {} if ledger is None else ledger.known  # inode number -> lookup count
+        self.names = KernelNames(coherence, self.knows, self.table)
         # By handle: the inode, whether it uses direct I/O, and `OpenFile.describe`.
         self.handle_records: dict[int, tuple[int, bool, Any]] = self.table(HANDLES)
         self._described: dict[int, Any] = self.table("inodes")  # `Tree.describe`, by the inode's full number
@@ -249,7 +251,9 @@ class MountInodes:
     def timeouts(self, tree: Tree, ino: int) -> CacheTimeouts:
         """Returns how long the kernel may cache the name and the attributes of an inode."""
         own = tree.timeouts_of(ino)
-        return self.coherence.timeouts(tree) if own is None else CacheTimeouts(*own)
+        if own is None:
+            return self.coherence.timeouts(tree)
+        return UNCACHED if tree.checks_paths and self.coherence.gives_no_timeouts else CacheTimeouts(*own)
 
     # --- the kernel's references ---
 
@@ -282,7 +286,8 @@ class MountInodes:
         if left > 0:
             return
         self.doubtful.discard(inode)
-        self.coherence.forgotten(inode)
+        self.coherence.inodes.forgotten(inode)
+        self.names.forgotten(inode)
         if self._most_known > KNOWN_KEPT and len(self.known) < self._most_known >> 2:
             self.known = dict(self.known)  # a dict gives no memory back by itself
             self._most_known = len(self.known)

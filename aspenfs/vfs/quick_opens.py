@@ -78,6 +78,8 @@ class QuickOpens:
         # Each OPEN needs its own barrier: the state stands still during a burst, but a lease can expire.
         if mode != STALE and not try_barrier((ino,) if tree.read_gate else None):
             return False
+        if not thread:
+            self._inodes.coherence.note_hidden_caller()
         if not self._paths.is_settled(thread) or self._paths.doubts_permissions(inode, uid):
             return False
         try:
@@ -92,16 +94,18 @@ class QuickOpens:
     def _new_offer(self, inode: int, flags: int, uid: int) -> tuple[QuickReader, bytes] | None:
         inodes, values, coherence = self._inodes, self._values, self._inodes.coherence
         tree, ino = inodes.locate(inode)
-        if inode in inodes.doubtful or inode in coherence.spared or tree.may_have_locks(ino):
+        if inode in inodes.doubtful or coherence.inodes.is_held(inode) or tree.may_have_locks(ino):
             return None
-        if coherence.kernel.is_pending(inode) or coherence.kernel.holds_old_pages(inode):
+        if coherence.kernel.is_pending(inode) or coherence.inodes.holds_old_pages(inode):
+            return None
+        if not tree.has_values and self._paths.covers(tree) and coherence.inodes.is_size_in_doubt(inode):
             return None
         if (reader := tree.quick_reader(ino, flags, uid)) is None:
             return None
         size, attr = len(reader.content), reader.attr if self.gives_attr else None
         if tree.has_values and not (0 < size <= VALUE_BYTES_MAX and values.is_undisputed(inode, size)):
             return None
-        coherence.drop_old_attributes(inode)
+        coherence.inodes.drop_old_attributes(inode)
         replies = pack_replies(inode, size, attr, coherence.timeouts(tree).attr_timeout_s)
         return reader, replies + reader.content + self._pack((reader.description, reader.origin))
 

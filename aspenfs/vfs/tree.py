@@ -110,6 +110,7 @@ class Invalidation(NamedTuple):
     name: bytes = b""
     child: int | None = None  # the inode that the name led to, 0 if there was none; None: not known
     permissions: bool = False  # the mode, owner or ACL of `ino` may have changed
+    keeps_size: bool = False  # the change has not resized a regular file
 
 
 class NeverThere(errors.NotFound):
@@ -567,6 +568,10 @@ class TreeCaching:
     def is_current(self) -> bool:
         """Whether this node is known to have applied every change that has returned on any node."""
         return False
+
+    def may_lag(self, ino: int) -> bool:
+        """Whether `getattr` may lack a change that has returned on another node, until a barrier."""
+        return not self.is_current()
 
     def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object] | None:
         """Returns a barrier for these path components and the inodes `reads`, or None to request a barrier

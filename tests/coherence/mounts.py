@@ -2,11 +2,15 @@
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 
+from aspenfs import errors
+from aspenfs.daemon.tasks import pause
 from aspenfs.features.cluster_status.tree.tree import ClusterTree
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.coherence import OPEN, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.tree import OpenFile
 from tests.support.coherence.hosts import Host, Hosts, run
 from tests.support.files.volumes import CALLER
 from tests.support.vfs.file_systems import file_system
@@ -18,10 +22,10 @@ from tests.support.waiting import until
 class Mount:
     """A host with what the kernel would be told; the root directory of files/ is looked up."""
 
-    def __init__(self, hosts: Hosts, host: Host, mode: str) -> None:
+    def __init__(self, hosts: Hosts, host: Host, mode: str, *, has_holds: bool = False) -> None:
         self.hosts, self.host, self.store, self.tree = hosts, host, host.store, host.tree
         self.noted = Noted()
-        self.coherence = Coherence(host.store, mode, self.noted)
+        self.coherence = Coherence(host.store, mode, self.noted, pause if has_holds else None)
         cluster = ClusterTree(dict, lambda: 1)
         self.fs = file_system([host.shown, shown(cluster)], 1, self.coherence)
         self.barriers = 0
@@ -51,16 +55,26 @@ class Mount:
         await self.fs.release(fh)
         return inode
 
+    async def open(self, inode: int, flags: int = os.O_RDONLY) -> tuple[int, OpenFile, bool]:
+        """Repeats the request after ESTALE, as the kernel does."""
+        with suppress(errors.Stale):
+            return await self.fs.open(inode, flags, CALLER)
+        return await self.fs.open(inode, flags, CALLER)
+
     async def caught_up(self) -> None:
         await until(lambda: self.store.revision == len(self.hosts.log))
 
 
 def with_mounts(
-    test: Callable[[Hosts, Mount, Mount], Awaitable[None]], mode: str = OPEN, *, alone: bool = False
+    test: Callable[[Hosts, Mount, Mount], Awaitable[None]],
+    mode: str = OPEN,
+    *,
+    alone: bool = False,
+    has_holds: bool = False,
 ) -> None:
     async def main(hosts: Hosts) -> None:
         hosts.alone = alone
-        a, b = [await Mount(hosts, await hosts.host(n), mode).start() for n in (1, 2)]
+        a, b = [await Mount(hosts, await hosts.host(n), mode, has_holds=has_holds).start() for n in (1, 2)]
         await hosts.everywhere()
         a.barriers = b.barriers = 0
         await test(hosts, a, b)

@@ -9,9 +9,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.vfs import coherence
+from aspenfs.vfs import coherence, kernel_names
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STALE, STRICT, UNCACHED, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.kernel_names import ABSENT
 from aspenfs.vfs.tree import SetAttr
 from tests.coherence.mounts import Mount, with_mounts
 from tests.support.coherence.hosts import POLL_S, Hosts
@@ -60,7 +61,7 @@ def test_what_was_committed_anywhere_before_is_seen(mode: str) -> None:
             await file.write(4, b"more")
             await file.flush()
             await a.fs.release(fh)
-            fh, file, _ = await b.fs.open(inode, 0, CALLER)
+            fh, file, _ = await b.open(inode)
             assert await file.read(0, 10) == b"datamore"
             await b.fs.release(fh)
 
@@ -236,7 +237,7 @@ def test_a_truncation_elsewhere_drops_pages_too(size: int) -> None:
         await a.fs.setattr(inode, SetAttr(size=1000), CALLER)  # and a hole
         await b.fs.lookup(b.files, b"f")
         await a.fs.setattr(inode, SetAttr(size=size), CALLER)
-        assert not (await b.fs.open(inode, 0, CALLER))[2]
+        assert not (await b.open(inode))[2]
 
     with_mounts(test)
 
@@ -332,7 +333,7 @@ def test_all_names_that_the_kernel_may_hold_can_be_found() -> None:
                 await a.fs.lookup(d, name)
         await a.fs.mkdir(d, b"made", 0o755, CALLER)
         await a.fs.rename(d, b"deep", d, b"moved", 0)
-        assert list(a.coherence.absent_names()) == [(d, b"absent")]
+        assert [entry.name for entry in a.fs.names.in_state(ABSENT)] == [(d, b"absent")]
         held = [name async for name in a.fs.directories.names_held()]
         names = [(d, b"absent"), (d, b"made"), (d, b"moved"), (a.files, b"d"), (a.files, b"f")]
         assert sorted(held) == sorted(names)
@@ -344,23 +345,23 @@ def test_all_names_that_the_kernel_may_hold_can_be_found() -> None:
 def test_a_node_alone_lets_the_kernel_keep_only_as_many_absent_names_for_long_as_it_can_remember(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(coherence, "ABSENT_NAMES_MAX", 2)
+    monkeypatch.setattr(kernel_names, "ABSENT_NAMES_MAX", 2)
 
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         timeouts = []
         for number in range(3):
             with pytest.raises(errors.NotFound):
                 await a.fs.lookup(a.files, b"%d" % number)
-            timeouts.append(a.coherence.timeouts(a.tree).negative_timeout_s)
+            timeouts.append(a.fs.timeouts(a.files).negative_timeout_s)
         assert timeouts == [coherence.LONGEST_TIMEOUT_S] * 2 + [SHARED_TIMEOUT_S]
         for _ in range(int(coherence.LONGEST_TIMEOUT_S) + 1):
             a.coherence.tick()
-        assert a.coherence.timeouts(a.tree).negative_timeout_s == coherence.LONGEST_TIMEOUT_S
         with pytest.raises(errors.NotFound):
             await a.fs.lookup(a.files, b"3")
+        assert a.fs.timeouts(a.files).negative_timeout_s == coherence.LONGEST_TIMEOUT_S
         hosts.alone = False
         assert a.fs.refresh_membership()
-        assert set(a.coherence.absent_names()) == {(a.files, b"%d" % number) for number in (0, 1, 3)}
+        assert [entry.name for entry in a.fs.names.in_state(ABSENT)] == [(a.files, b"3")]
 
     with_mounts(test, alone=True)
 
@@ -495,5 +496,5 @@ def test_a_lock_waits_until_the_kernel_has_dropped_all_that_others_changed_befor
         nonlocal pauses
         pauses += 1
 
-    trio.run(Coherence(None, OPEN, Slow(), pause).wait_all_invalidated, 5)
+    trio.run(Coherence(None, OPEN, Slow(), pause).inodes.wait_all_invalidated, 5)
     assert (marks, pauses) == ([0], 300)

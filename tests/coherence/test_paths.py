@@ -32,7 +32,7 @@ def test_each_call_below_a_renamed_directory_is_refused_once_until_the_name_has_
             with pytest.raises(errors.Stale):
                 await b.fs.open(file, os.O_RDONLY, CALLER)
             await b.fs.open(file, os.O_RDONLY, CALLER)
-            b.fs.paths.tick()
+            b.fs.coherence.tick()
         await b.fs.open(file, os.O_RDONLY, CALLER)
 
     with_mounts(test)
@@ -79,10 +79,10 @@ def test_names_from_the_time_alone_are_checked_on_a_kernel_that_cannot_expire_th
         file, _, _ = await b.fs.lookup(b.files, b"f", CALLER)
         hosts.alone = False
         assert b.fs.refresh_membership()
-        b.fs.paths.keep_inherited()
-        assert (b.files, b"f") in [name async for name in b.fs.directories.names_held()]
+        async for name in b.fs.directories.names_held():
+            b.fs.paths.keep_inherited(name)
         for _ in range(100):
-            b.fs.paths.tick()
+            b.fs.coherence.tick()
         await a.fs.rename(a.files, b"f", a.files, b"g", 0)
         with pytest.raises(errors.Stale):
             await b.fs.open(file, os.O_WRONLY, CALLER)
@@ -98,7 +98,7 @@ def test_new_permissions_refuse_once_and_only_the_users_whom_they_deny(closed: i
         await a.fs.setattr(inodes[closed], SetAttr(mode=0o755, gid=8), CALLER)
         await b.fs.open(inodes[1], os.O_RDONLY, user)
         for _ in range(2):
-            b.fs.paths.tick()
+            b.fs.coherence.tick()
         if by_acl:
             entries = [(USER_OBJ, 7, 0), (USER, 0, 7), (GROUP_OBJ, 5, 0), (MASK, 5, 0), (OTHER, 5, 0)]
             await a.fs.setxattr(inodes[closed], acl.ACCESS, acl.pack(entries), CALLER)
@@ -136,7 +136,7 @@ def test_a_removal_that_the_sticky_bit_now_forbids_is_refused_once(change: str, 
         await a.fs.setattr(owned, SetAttr(uid=8 if change == "chmod" else 7), CALLER)
         await b.fs.mkdir(directory, b"own", 0o755, user)
         for _ in range(2):
-            b.fs.paths.tick()
+            b.fs.coherence.tick()
         if change == "chmod":
             await a.fs.setattr(directory, SetAttr(mode=0o1777), CALLER)
         elif change == "replace":

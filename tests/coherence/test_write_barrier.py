@@ -131,7 +131,7 @@ def test_another_host_sees_what_was_closed_with_nowsync(look: str) -> None:
         assert not is_committed(a)
         steps: dict[str, Any] = {
             "lookup": partial(b.fs.lookup, b.files, b"f"),
-            "open": partial(b.fs.open, inode, os.O_RDONLY, CALLER),
+            "open": partial(b.open, inode),
             "listing": partial(b.fs.directories.lookup_all, b.files, [b"f", b"gone"]),
             "strict getattr": partial(b.fs.getattr, inode),
             "create": partial(b.fs.create, b.files, b"f", 0o644, os.O_RDWR, User(0, 0)),

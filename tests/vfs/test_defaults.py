@@ -64,7 +64,7 @@ def test_without_a_kernel_nothing_waits_for_invalidations() -> None:
         await file.write(8192, b"data")
         await setup.tree.rename(1, b"f", 1, b"g", 0)
         fs.replaced()
-        await fs.coherence.wait_all_invalidated(inode)
+        await fs.coherence.inodes.wait_all_invalidated(inode)
         assert await fs.seek(fh, 0, os.SEEK_DATA) == 8192
 
     run(test)

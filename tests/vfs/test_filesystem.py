@@ -267,10 +267,11 @@ def test_after_too_many_absent_names_every_new_name_is_invalidated_for_two_perio
     store, noted = SingleNodeReads(), Noted()
     store.alone = False
     coherence = Coherence(store, kernel=noted)
+    names = file_system([], 1, coherence).names
     for number in range(ABSENT_NAMES_MAX + 2):
-        coherence.absent(ROOT_INODE, b"%d" % number)
+        names.absent((ROOT_INODE, b"%d" % number))
     for name in (b"first", b"second", b"third"):
-        coherence.entry_changed(ROOT_INODE, name, child_known=False)
+        names.invalidate((ROOT_INODE, name), child_known=False)
         coherence.tick()
     assert noted.names == [(ROOT_INODE, b"first"), (ROOT_INODE, b"second")]
 
@@ -281,7 +282,7 @@ def test_the_search_for_absent_names_goes_on_after_a_forgotten_directory() -> No
         kv, _, _ = await fs.lookup(ROOT_INODE, b"kv")
         directory, _, _ = await fs.mkdir(kv, b"d", 0o755, CALLER)
         for parent in (directory, kv):
-            fs.coherence.absent(parent, b"none")
+            fs.names.absent((parent, b"none"))
         fs.inodes.forget(directory, 1)
         assert [found async for found in fs.directories.names_held_absent()] == [(kv, b"none")]
 

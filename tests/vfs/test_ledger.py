@@ -9,6 +9,7 @@ from aspenfs.vfs import ledger as ledger_module
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.ledger import HANDLES, WORDS_BYTES, Ledger
 from aspenfs.vfs.tree import Attr, OpenFile, Tree
+from tests.support.trees.subject import ROOT
 from tests.support.vfs.file_systems import file_system
 
 
@@ -159,7 +160,7 @@ def look_up(filesystem: FileSystem, tree: bytes, name: bytes) -> int:
 def first_daemon(memory: Memory) -> tuple[int, int, int]:
     filesystem = mounted(memory, 0, Counting, Adopting)
     old, new = look_up(filesystem, b"old", b"a"), look_up(filesystem, b"new", b"abc")
-    handle = finish(filesystem.open(old, 0, None))[0]
+    handle = finish(filesystem.open(old, 0, ROOT))[0]
     memory.reply()
     return old, new, handle
 
@@ -170,7 +171,7 @@ def test_no_number_means_another_object_to_a_successor() -> None:
     filesystem = mounted(memory, 1, Adopting, Counting)  # this release has another order
     later = [look_up(filesystem, tree, b"other") for tree in (b"old", b"new")]
     assert not {old, new} & {*later}
-    assert finish(filesystem.open(later[0], 0, None))[0] != handle
+    assert finish(filesystem.open(later[0], 0, ROOT))[0] != handle
     assert finish(filesystem.getattr(new))[1].size == len(b"abc")
     with pytest.raises(errors.Stale):
         finish(filesystem.getattr(old))

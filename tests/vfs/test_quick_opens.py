@@ -1,5 +1,6 @@
 """When a quick open is refused, and what becomes of one that stays open. The tests play `fuse/tap.c`."""
 
+import inspect
 import os
 import struct
 from types import SimpleNamespace
@@ -74,7 +75,7 @@ def test_an_open_that_may_have_to_wait_takes_the_ordinary_way(obstacle):
         daemon = await Daemon(kv).with_key()
         assert daemon.offers()
         daemon.fs.end_burst(0)
-        if step := OBSTACLES[obstacle](daemon):
+        if inspect.isawaitable(step := OBSTACLES[obstacle](daemon)):
             await step
         assert not daemon.offers()
 

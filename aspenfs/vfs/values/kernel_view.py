@@ -30,6 +30,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.kernel_inodes import VALUE
 from aspenfs.vfs.tree import Attr, Invalidation
 from aspenfs.vfs.values.shared import SMALL_BYTES, OpenValue, Shared
 
@@ -74,7 +75,7 @@ class KernelView(Generic[H]):
         """Wakes the calls that wait."""
         if self._is_deferring and not (self._is_showing or self.claimed_ns(_needs_quiet)):
             self._is_deferring = False
-            self._shared.inodes.coherence.end_deferral(self.inode)
+            self._shared.inodes.coherence.inodes.release(self.inode, VALUE)
         if self._signal is not None:
             self._signal.set()
             self._signal = None
@@ -215,8 +216,8 @@ class KernelView(Generic[H]):
         sizes.doubt(self.inode, len(content))
         begins, self._is_deferring, self._is_showing = not self._is_deferring, True, True
         try:
-            coherence.deferred.setdefault(self.inode, False)
-            await coherence.wait_invalidated(self.inode)
+            coherence.inodes.hold(self.inode, VALUE)
+            await coherence.inodes.wait_invalidated(self.inode)
             if begins or self.raised_to != len(content):
                 coherence.kernel.drop_attributes(self.inode)
             if content and self.raised_to != len(content):

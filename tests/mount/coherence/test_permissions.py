@@ -89,6 +89,27 @@ def test_an_open_right_after_a_change_of_permissions_is_denied(fleet, tree, chan
 
 @long_only
 @pytest.mark.parametrize("tree", ["files", "kv"])
+@pytest.mark.parametrize(("changer", "user"), [(1, 2), (3, 2), (1, 3), (2, 3)])
+def test_an_open_right_after_a_permission_was_granted_succeeds(fleet, tree, changer, user):
+    fleet.extend()
+    wrong = Counter()
+    for case, (closed, close, path, flags) in CASES.items():
+        for number in range(0 if "ACL" in case else ROUNDS):
+            top = f"{tree}/granted-{changer}-{user}-{case}-{number}"
+            prepare(fleet[changer].mountpoint / top)
+            before = (there := fleet[changer].mountpoint / top / closed).stat()
+            close(there)
+            start = os.open(fleet[user].mountpoint / top, os.O_PATH)
+            assert opened(start, path, flags) == DENIED
+            os.chown(there, UID, 0) if case == "chown" else there.chmod(before.st_mode)
+            if (result := opened(start, path, flags)) != "opened":
+                wrong[case, result] += 1
+            os.close(start)
+    assert not wrong
+
+
+@long_only
+@pytest.mark.parametrize("tree", ["files", "kv"])
 @pytest.mark.parametrize("user", [2, 3], ids=["member", "client"])
 def test_modes_that_keep_changing_give_no_estale_and_spare_a_user_who_is_already_inside(fleet, tree, user):
     fleet.extend()

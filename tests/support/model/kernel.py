@@ -22,12 +22,11 @@ from tests.support.model.world import World
 
 
 class Thread(Protocol):
-    """`shown_pid` is its id in requests. `stack` has the kernel's functions in which it waits."""
+    """`shown_pid` is its id in requests."""
 
     pid: int
     shown_pid: int
     uid: int
-    stack: list[str]
 
 
 class File:
@@ -148,13 +147,11 @@ class Kernel:
         if (inode := dentry.inode) is None:
             return False
         version, parent = self.caches.version, walk.hold(dentry.parent)
-        walk.thread.stack.append("fuse_dentry_revalidate")
         try:
             entry = Entry.of_name(await self._ask(walk.thread, Op.LOOKUP, parent.inode, _names(dentry.name)))
         except OSError:
             return False
         finally:
-            walk.thread.stack.pop()
             walk.drop(parent)
         if entry.number != inode.number:
             if entry.number:
@@ -223,24 +220,20 @@ class Kernel:
     async def _parent(self, walk: Walk, path: str) -> tuple[Dentry, str]:
         """link_path_walk. The target of a symbolic link has no `..`, and none is the last part of a path."""
         names, dentry = path.split("/"), walk.hold(self.caches.root)
-        walk.thread.stack.append("link_path_walk")
-        try:
-            while True:
-                await self._permit(walk.thread, dentry.inode, os.X_OK)
-                if len(names) == 1:
-                    return dentry, names[0]
-                found = await self._step(walk, dentry, names.pop(0))
-                if stat.S_ISLNK(found.inode.attributes.mode):
-                    if (target := found.inode.target) is None:
-                        target = (await self._ask(walk.thread, Op.READLINK, found.inode)).decode()
-                    found.inode.target, names[:0] = target, target.split("/")
-                    continue
-                walk.drop(dentry)
-                dentry = found
-                if not dentry.inode.is_directory:
-                    raise error(errno.ENOTDIR)
-        finally:
-            walk.thread.stack.pop()
+        while True:
+            await self._permit(walk.thread, dentry.inode, os.X_OK)
+            if len(names) == 1:
+                return dentry, names[0]
+            found = await self._step(walk, dentry, names.pop(0))
+            if stat.S_ISLNK(found.inode.attributes.mode):
+                if (target := found.inode.target) is None:
+                    target = (await self._ask(walk.thread, Op.READLINK, found.inode)).decode()
+                found.inode.target, names[:0] = target, target.split("/")
+                continue
+            walk.drop(dentry)
+            dentry = found
+            if not dentry.inode.is_directory:
+                raise error(errno.ENOTDIR)
 
     async def _whole(self, walk: Walk, path: str) -> Dentry:
         return await self._step(walk, *await self._parent(walk, path))
@@ -319,13 +312,10 @@ class Kernel:
         async def attempt(walk: Walk) -> None:
             parent, name = await self._find(walk, self._parent, path)
             async with parent.inode.lock.held():
-                thread.stack.append("filename_create")
                 try:
                     dentry = await self._last(walk, parent, name, is_forced=True)
                 except OSError as failure:
                     raise _Final(failure) from None
-                finally:
-                    thread.stack.pop()
                 if dentry.inode is not None:
                     raise error(errno.EEXIST)
                 await self._permit(thread, parent.inode, os.W_OK | os.X_OK)

@@ -27,7 +27,6 @@ from aspenfs.features.client_mounts.service import channel, credentials_file, di
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.fuse import handshake, listing_ages, loop, mounts, notifier, session, tap
 from aspenfs.host.callers import CALLERS
-from aspenfs.vfs import processes
 from aspenfs.vfs.tree import OpenFile
 from tests.support.coherence.hosts import EPOCH_NS
 from tests.support.model.caches import Caches
@@ -191,7 +190,6 @@ def installed(seed: int) -> Iterator[None]:
         ClientCache: {"__hash__": number_of},
         ModelCallers: {"host": lambda _: CURRENT.get().host},
         CALLERS: {"__class__": ModelCallers},
-        processes: {"_stack_of": lambda thread: CALLERS.stack_of(thread)},
         value_host: {"DaemonCallers": lambda: CALLERS, "_has_requests": _of_tap("has_requests")},
         pyfuse3: {
             **{name: _of_tap(name) for name in ("init", "main", "terminate")},

@@ -68,7 +68,6 @@ class Process:
         self.shown_pid = 0 if visibility == HIDDEN else self.pid
         self.name = f"{host.name}.{self.pid - _FIRST_PID}"
         self.files: dict[int, File] = {}
-        self.stack: list[str] = []
         host.processes[self.pid] = self
         host.world.note(self.name, f"starts: uid {uid}, {visibility}")
 
@@ -245,9 +244,12 @@ class ModelCallers(callers.Callers):
         name, arguments = found.call
         return name in _LOOKING_CALLS and not (arguments[1:] and arguments[1] & os.O_EXCL)
 
-    def stack_of(self, thread: int) -> bytes:
-        found = self._find(thread)
-        return " ".join(found.stack).encode() if found and found.visibility == VISIBLE else b""
+    def wanted_access(self, thread: int) -> int | None:
+        if (found := self._find(thread)) is None or found.visibility != VISIBLE:
+            return None
+        name, arguments = found.call
+        writes = name == "open" and arguments[1:] and arguments[1] & (os.O_ACCMODE | os.O_CREAT | os.O_TRUNC)
+        return {"stat": 0, "fstat": 0, "open": os.R_OK | os.W_OK * bool(writes)}.get(name)
 
     def command_name(self, pid: int) -> str:
         return ""

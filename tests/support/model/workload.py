@@ -71,7 +71,9 @@ class Workload:
         # It matters that a call without permission fails, and not which of its errors comes first.
         if failure.errno in permitted or (DENIALS & {*permitted} and failure.errno in _REFUSALS):
             return
-        if is_lost or isinstance(failure, MoveInUse):
+        # The kernel sends no request before it denies a removal by the sticky bit.
+        is_sticky = failure.errno == errno.EPERM and process.call[0] in ("unlink", "rmdir", "rename")
+        if is_lost or is_sticky or isinstance(failure, MoveInUse):
             self.world.counts["errors that the manual allows"] += 1
         elif failure.errno in DENIALS:
             self.broken("a granted permission holds at once", process, f"{process.call[0]} was denied")

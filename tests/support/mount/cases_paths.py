@@ -1,6 +1,7 @@
 """A call that starts after another host's call has returned sees it, although its kernel caches the path."""
 
 import contextlib
+import errno
 import os
 import time
 from collections.abc import Callable
@@ -124,7 +125,7 @@ def test_a_call_after_a_change_elsewhere_ends_as_on_a_local_disk(
 def test_a_name_that_only_the_new_directory_has_is_made_or_refused_as_on_a_local_disk(
     cluster: Cluster, tmp_path: Path, way: str
 ) -> None:
-    """The kernel does not repeat the last lookup of these calls after ESTALE."""
+    """The kernel does not repeat the last lookup of these calls after ESTALE, so the caller may have to."""
     calls = [
         lambda at, fd: os.mkdir(at / "new", dir_fd=fd),
         lambda at, fd: os.mknod(at / "new", dir_fd=fd),
@@ -140,7 +141,13 @@ def test_a_name_that_only_the_new_directory_has_is_made_or_refused_as_on_a_local
         inside = os.open(user / "v1", os.O_PATH)
         try:
             replace_directory(changer)
-            call(Path("sub") if way == "descriptor" else user / way / "sub", inside)
+            at = Path("sub") if way == "descriptor" else user / way / "sub"
+            try:
+                call(at, inside)
+            except OSError as error:
+                if error.errno != errno.ESTALE or way == "old":
+                    raise
+                call(at, inside)
         except OSError as error:
             return error.strerror
         finally:
@@ -152,6 +159,57 @@ def test_a_name_that_only_the_new_directory_has_is_made_or_refused_as_on_a_local
         assert run(cluster[1].mountpoint / name, cluster[3].mountpoint / name, call) == run(
             local, local, call
         )
+
+
+def sent(path: Path) -> bytes:
+    """Copies a file as BusyBox's cat does, without a call that asks for its size."""
+    source, target = os.open(path, os.O_RDONLY), os.memfd_create("copy")
+    try:
+        while os.sendfile(target, source, None, 1 << 24):
+            pass
+        return os.pread(target, 1 << 24, 0)
+    finally:
+        os.close(source)
+        os.close(target)
+
+
+def test_sendfile_copies_the_whole_of_what_was_closed_elsewhere(cluster: Cluster) -> None:
+    there, here = (cluster[number].mountpoint / "files/sent" for number in (1, 3))
+    for number in range(sized(40, long=400)):
+        there.write_bytes(text := b"%d\n" % number * (number * 37 % 50 + 1))
+        assert sent(here) == text
+
+
+def test_sendfile_lacks_no_closed_append_to_a_file_that_goes_on_growing(cluster: Cluster) -> None:
+    there, here = (cluster[number].mountpoint / "files/growing" for number in (1, 3))
+    there.touch()
+    sizes = [0]
+
+    def append() -> None:
+        for _ in range(sized(100, long=1500)):
+            with there.open("ab") as file:
+                file.write(b"line\n")
+            sizes.append(sizes[-1] + 5)
+
+    def copy() -> None:
+        while not appending.done():
+            closed = sizes[-1]
+            assert len(sent(here)) >= closed
+
+    with ThreadPoolExecutor() as pool:
+        appending = pool.submit(append)
+        for done in [appending, *(pool.submit(copy) for _ in range(3))]:
+            done.result()
+
+
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_a_file_is_executable_as_soon_as_another_host_has_made_it_so(cluster: Cluster, tree: str) -> None:
+    for number in range(20):
+        there, here = (cluster[host].mountpoint / tree / f"program-{number}" for host in (1, 3))
+        there.write_text("text")
+        assert not os.access(here, os.X_OK)
+        there.chmod(0o755)
+        assert os.access(here, os.X_OK)
 
 
 def test_a_lock_file_protects_a_file_that_is_replaced_by_rename(cluster: Cluster) -> None:

@@ -68,7 +68,7 @@ WireStep = tuple[int, bytes, int]  # a negative directory stands for the path wh
 class Notice(IntEnum):
     """The first item of a NOTICE frame, which a member sends unasked, in order with its answers."""
 
-    INODE = 1  # number, whether its data has changed too
+    INODE = 1  # number, whether its data has changed too, and from 0.5.0 on True if its permissions have
     NAME = 2  # number of the directory, name
     EVERYTHING = 3
     BOUND = 4  # number, ticket: the member has taken a ticket, and knows the inode by this number now

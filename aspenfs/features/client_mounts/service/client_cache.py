@@ -197,18 +197,18 @@ class ClientCache:
         """Records that the client has been sent an answer, or is about to get one."""
         self._invalidated.clear()
 
-    def changed(self, known: Known, data: bool) -> None:
+    def changed(self, known: Known, data: bool, *, permissions: bool = False) -> None:
         known.changes += 1
         told = self._invalidated.get(known.number)
         if told is None or (data and not told):
             self._invalidated[known.number] = data
-            self._notify((Notice.INODE, known.number, data))
+            self._notify((Notice.INODE, known.number, data, *[True] * permissions))
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
-        ino, data, parent, name, child, permissions = invalidation
+        ino, data, parent, name, child, permissions, _ = invalidation
         base = self._bases[tree]
         if ino is not None:
-            self.changed(self.known[base | ino], data)
+            self.changed(self.known[base | ino], data, permissions=permissions)
             if permissions:
                 self._permissions_changed(base | ino)
             if base == KV << TREE_SHIFT:

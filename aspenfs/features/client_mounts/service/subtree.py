@@ -26,7 +26,7 @@ async def follow_subtree(remote: RemoteExport, subtree: str) -> None:
             if not await _is_reachable(remote):
                 remote.missing.add(subtree)
                 await remote.filesystem.inodes.walk_to_root(os.fsencode(subtree))
-                remote.filesystem.paths.all_changed()
+                remote.filesystem.names.all_changed()
                 remote.filesystem.coherence.inode_changed(ROOT_INODE, True)
                 remote.noticed(Notice.MOVED, 0)
             remote.missing.discard(subtree)

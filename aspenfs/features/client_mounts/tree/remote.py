@@ -224,7 +224,7 @@ class RemoteExport:
         if inode.is_top and kind in (Notice.BOUND, Notice.TICKET):
             self._bind_top(tree, inode, number if kind == Notice.BOUND else 0)
         elif kind == Notice.INODE:
-            self._invalidate(tree, inode, data=value)
+            self._invalidate(tree, inode, data=value, permissions=any(later[:1]))
         elif kind == Notice.PERMISSIONS:
             self.filesystem.invalidate(tree, Invalidation(inode.ino, permissions=True))
         elif kind == Notice.NAME:
@@ -260,7 +260,7 @@ class RemoteExport:
         for inode in (top, top.table.by_number.get(number)) if top.number != number else ():
             if inode is not None and inode.number:
                 self._invalidate(tree, inode, data=True)
-                self.filesystem.paths.all_changed(self.filesystem.inodes.inode_of(tree, inode.ino))
+                self.filesystem.names.all_changed(self.filesystem.inodes.inode_of(tree, inode.ino))
         top.table.bind(top, number)
 
     def warnings(self) -> list[tuple[str, str]]:
@@ -285,7 +285,7 @@ class RemoteExport:
         del self.files.closed[:CLOSED_MAX]
         return int(self.cache.now_s() * 1000), closed
 
-    def _invalidate(self, tree: Tree, inode: RemoteInode, *, data: bool) -> None:
+    def _invalidate(self, tree: Tree, inode: RemoteInode, *, data: bool, permissions: bool = False) -> None:
         inode.supersede()
         for file in self.files.by_inode.get(inode, ()) if inode.table.tree != SECRETS else ():
             file.need_handle()  # it keeps a file that has just been removed
@@ -293,7 +293,8 @@ class RemoteExport:
             inode.has_pages = False
             self.files.data_changed(inode)
             self.name_changed(inode, None)
-        self.filesystem.invalidate(tree, Invalidation(inode.ino, data))
+        invalidation = Invalidation(inode.ino, data, permissions=permissions, keeps_size=inode.is_directory)
+        self.filesystem.invalidate(tree, invalidation)
 
     def secrets_changed(self) -> None:
         """Drops what is cached of secrets/, so that a watcher reads the new state."""
@@ -331,7 +332,7 @@ class RemoteExport:
         self.moved()
         self.drop_caches()
         self._spare_fixed_names()
-        self.filesystem.paths.all_changed()
+        self.filesystem.names.all_changed()
         self.filesystem.paths.permission_notices = 0
         self.files.resume(kept, queued, may_reclaim=may_reclaim)
         self.pins.connected([table for _, table in self.tables.values()])
@@ -341,13 +342,13 @@ class RemoteExport:
         """Keeps the names of stems and tops from counting as outdated. The kernel repeats a call only once,
         and may need that for a deploy.
         """
-        inode_of, paths = self.filesystem.inodes.inode_of, self.filesystem.paths
+        inode_of, names = self.filesystem.inodes.inode_of, self.filesystem.names
         for tree, table in self.tables.values():
             for parent, entries in table.stems.items():
                 for part, below in entries.items():
                     ino = below if isinstance(below, int) else getattr(table.tops.get(below.id), "ino", 0)
-                    if paths.entry_of(name := (inode_of(tree, parent), part)) == inode_of(tree, ino):
-                        paths.removed(name)
+                    if names.inode_of(name := (inode_of(tree, parent), part)) == inode_of(tree, ino):
+                        names.dropped(name)
 
     async def recover(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]:
         recovery = Recovery(self.files)

@@ -259,8 +259,13 @@ class RemoteTree(Tree):
 
     # --- listings ---
 
+    def may_lag(self, ino: int) -> bool:
+        inode = self._inodes.by_ino.get(ino) if self.checks_paths else None
+        return inode is not None and self._left_s(inode) > 0 and not self._cache.may_be_stale(inode)
+
     async def before_read(self, ino: int) -> None:
-        pass
+        if self.may_lag(ino):  # else `getattr` asks the member
+            await self._getattr(self._inodes.find(ino))
 
     async def before_lookup(self, parent: int, name: bytes) -> None:
         pass
@@ -434,7 +439,7 @@ class RemoteTree(Tree):
     def _child(self, parent: int, name: bytes) -> RemoteInode | None:
         """Returns the inode that the kernel has last been given for a name, if that is recorded."""
         filesystem = self._remote.filesystem
-        inode = filesystem.paths.entry_of((self._mount.inode_of(parent), name))
+        inode = filesystem.names.inode_of((self._mount.inode_of(parent), name))
         return None if inode is None else self._inodes.by_ino.get(filesystem.inodes.locate(inode)[1])
 
     def _names_changed(

@@ -536,7 +536,7 @@ class FilesTree(Tree):
         elif kind == layout.XATTR_PREFIX:
             yield Invalidation(ino=ino)
         elif kind == layout.EXTENT_PREFIX:
-            yield Invalidation(ino=ino, data=True)
+            yield Invalidation(ino=ino, data=True, keeps_size=True)  # the inode's row has the size
 
 
 def is_atime_only(event: Event) -> bool:

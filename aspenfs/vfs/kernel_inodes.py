@@ -1,0 +1,311 @@
+"""The inodes of the kernel that have changed lately: one record for each, and their invalidations.
+
+The kernel discards a reply with attributes if an invalidation has overtaken it, and goes on with the size and
+the mode that it had. So a *hold* keeps an inode's invalidations back while a reply must take effect.
+docs/dev/design/coherence.md, "Inodes", has the table of states and holds. Inode numbers are the kernel's.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from aspenfs.vfs.ageing import SHORT_TICKS, Ageing, Record
+from aspenfs.vfs.tasks import Tasks
+
+# The holders besides threads. Holds of the first kind and of threads end by themselves.
+SETTLING, VALUE, READ = "settling", "value", "read"
+PAUSES_MAX: Final = 100  # of a wait for the kernel that the caller's own system call may be holding up
+_STEP_S: Final = 0.01  # holds are counted in steps, which stand still while the daemon stalls
+_BRIEF_STEPS: Final = 2  # for a request that is on its way
+_CALL_STEPS: Final = 10  # for a thread to wake up with its reply, and to send its next request
+_DUE_STEPS_MAX: Final = 100  # after which an invalidation is sent despite timed holds
+
+
+class KernelCache(Protocol):
+    """Invalidates the kernel's caches. Invalidations are queued; only `write_back` waits."""
+
+    def invalidate_inode(self, inode: int, data: bool) -> None:
+        """Drops the attributes of `inode`; with `data` also its pages (of a directory: its listing)."""
+
+    def invalidate_entry(self, parent_inode: int, name: bytes) -> None:
+        """Drops the cached entry `name` in `parent_inode`, including a negative one."""
+
+    def invalidate_all(self) -> None:
+        """Drops the attributes and pages of all inodes that have no hold."""
+
+    def is_pending(self, inode: int) -> bool:
+        """Whether an invalidation of `inode` is queued or under way."""
+
+    def holds_old_pages(self, inode: int) -> bool:
+        """Whether an invalidation of the inode's pages is queued or in progress."""
+
+    def drop_attributes(self, inode: int) -> None:
+        """Drops the inode's cached attributes synchronously."""
+
+    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
+        """Raises the size that the kernel has for a file to that of `content`. `is_open` may be False only if
+        the kernel has released all open files of the inode.
+        """
+
+    def mark(self) -> int:
+        """Returns a token for all invalidations queued so far, to pass to `is_finished`."""
+
+    def is_finished(self, mark: int) -> bool:
+        """Whether the kernel has carried out all invalidations that were queued before `mark` was taken."""
+
+    async def write_back(self, inode: int, start: int, end: int) -> None:
+        """Returns when the pages of [start, end) that were changed through mappings have been written."""
+
+
+@dataclass(slots=True, eq=False)
+class _Inode(Record):
+    """It is *changed* while it ages. It stays for longer while it `is_resized` or has `holds`."""
+
+    inode: int
+    is_dropped: bool = False  # an open has dropped its attributes since the change
+    is_resized: bool = False  # no open has shown since that the kernel has the size
+    walkers: tuple[int, ...] = ()  # threads whose next GETATTR no invalidation has overtaken so far
+    permissions: tuple[int, int] = 0, 0  # the number of their last change, and the tick until which it counts
+    holds: dict[int | str, float] = field(default_factory=dict)  # by holder: the step at which it ends
+    due: bool | None = None  # an invalidation is held back; True: of the pages too
+    limit: float = math.inf  # the step from which no new GETATTR delays that
+    settled: float = 0  # the step at which the replies to the earlier ones have had their effect
+
+
+class KernelInodes:
+    """`pause` sleeps for about as long as one invalidation takes. Without it nothing waits or is timed."""
+
+    def __init__(
+        self, kernel: KernelCache, ageing: Ageing, pause: Callable[[], Awaitable[None]] | None
+    ) -> None:
+        self._kernel, self._ageing, self._pause = kernel, ageing, pause
+        self._records: dict[int, _Inode] = {}
+        self._unrecorded: set[int] = set()  # changed by `all_changed`; each gets its record when it is needed
+        self._all, self.permissions_until = Record(), 0
+        # Written past their pages since the last open. A page that was read meanwhile lacks those bytes.
+        self.bypassed: set[int] = set()
+        self._timed: set[_Inode] = set()
+        self._getattrs: dict[int, list[int]] = {}  # under way: the steps at which they began
+        self._step, self._is_stepping = 0, False
+        self._tasks: Tasks | None = None
+        self._has_requests: Callable[[], bool] = bool
+
+    def use(self, tasks: Tasks, has_requests: Callable[[], bool]) -> None:
+        self._tasks, self._has_requests = tasks, has_requests
+
+    # --- questions ---
+
+    def _find(self, inode: int) -> _Inode | None:
+        if inode in self._unrecorded:
+            self._unrecorded.remove(inode)
+            self._mark(inode).is_resized = True
+        return self._records.get(inode)
+
+    def is_quiet(self, inode: int) -> bool:
+        """Whether none of the following questions needs to be asked."""
+        return inode not in self._records and inode not in self._unrecorded
+
+    def is_size_in_doubt(self, inode: int, thread: int | None = None) -> bool:
+        """Whether the kernel may have admitted a thread's OPEN with a former size."""
+        record = self._find(inode)
+        return record is not None and record.is_resized and record.ends > 0 and thread not in record.walkers
+
+    def new_permissions(self, inode: int) -> int | None:
+        """Returns the number of a recent change of an inode's mode, owner or ACL, or None."""
+        record = self._records.get(inode)
+        return record.permissions[0] if record and record.permissions[1] > self._ageing.now else None
+
+    def is_held(self, inode: int, holder: int | str | None = None) -> bool:
+        """Any thread of the daemon may call it."""
+        record = self._records.get(inode)
+        return record is not None and (bool(record.holds) if holder is None else holder in record.holds)
+
+    def holds_old_pages(self, inode: int) -> bool:
+        """Whether an invalidation of an inode's pages is needed, held back, queued or in progress."""
+        record = self._records.get(inode)
+        return bool(record and record.due) or inode in self.bypassed or self._kernel.holds_old_pages(inode)
+
+    # --- transitions ---
+
+    def _record(self, inode: int) -> _Inode:
+        return self._find(inode) or self._records.setdefault(inode, _Inode(inode))
+
+    def _mark(self, inode: int) -> _Inode:
+        record = self._record(inode)
+        record.is_dropped, record.walkers = False, ()
+        self._ageing.keep(record, SHORT_TICKS, self._tidy)
+        return record
+
+    def _tidy(self, record: _Inode) -> None:
+        if not (record.ends or record.is_resized or record.holds):
+            del self._records[record.inode]
+
+    def changed(self, inode: int, data: bool, *, resizes: bool = False) -> None:
+        """Invalidates an inode's attributes, and with `data` its pages, as soon as no hold prevents it."""
+        record = self._mark(inode)
+        record.is_resized |= resizes
+        if not record.holds:
+            self._kernel.invalidate_inode(inode, data)
+        else:
+            record.due, record.limit = record.due or data, min(record.limit, self._step + _DUE_STEPS_MAX)
+
+    def permissions_changed(self, inode: int) -> None:
+        """Call it before `changed`. The hold is for a call that the former permissions have just denied."""
+        self.permissions_until = self._ageing.now + SHORT_TICKS
+        self._mark(inode).permissions = self._ageing.next_change(), self.permissions_until
+        self.hold(inode, SETTLING, _BRIEF_STEPS)
+
+    def all_changed(self, known: Iterable[int], opened: Iterable[int]) -> None:
+        """Invalidates all inodes. A reader of an `opened` one may be waiting for its first GETATTR."""
+        for inode in opened:
+            self.hold(inode, SETTLING)
+        for inode in [inode for inode, record in self._records.items() if record.holds]:
+            self.changed(inode, True)
+        self._unrecorded.update(known)
+        self._ageing.keep(self._all, SHORT_TICKS, lambda _: self._unrecorded.clear())
+        self._kernel.invalidate_all()
+
+    def expect_getattr(self, inode: int, thread: int) -> None:
+        """Records a reply after which a thread sends a GETATTR before any OPEN."""
+        if thread and (record := self._find(inode)) and not self._kernel.is_pending(inode):
+            record.walkers = (*record.walkers[-PAUSES_MAX:], thread)
+
+    def opened(self, inode: int, thread: int) -> None:
+        """Records that a thread's OPEN for reading has passed."""
+        if (record := self._find(inode)) is not None:
+            record.is_resized = self.is_size_in_doubt(inode, thread)
+            self._tidy(record)
+            if thread:
+                self.release(inode, thread)
+
+    def drop_old_attributes(self, inode: int, *, despite_holds: bool = False) -> None:
+        """Drops the attributes of a changed inode, once: a reply under way may have brought old ones back."""
+        record = self._find(inode)
+        if record is None or record.is_dropped or not record.ends or VALUE in record.holds:
+            return
+        if despite_holds or record.holds.keys() <= {READ}:
+            self._drop_attributes(record)
+
+    def _drop_attributes(self, record: _Inode) -> None:
+        record.is_dropped, record.walkers = True, ()
+        self._kernel.drop_attributes(record.inode)
+
+    def forgotten(self, inode: int) -> None:
+        self._unrecorded.discard(inode)
+        self.bypassed.discard(inode)
+        if (record := self._records.get(inode)) is not None:
+            record.is_resized = False
+            self._ageing.drop(record)
+            self._tidy(record)
+
+    # --- holds ---
+
+    def hold(self, inode: int, holder: int | str, steps: int = _CALL_STEPS) -> None:
+        """Keeps an inode's invalidations back. Those that are queued already need `wait_invalidated`.
+        Replies get no timeouts meanwhile, and a thread's hold begins without cached attributes.
+        """
+        if holder in (VALUE, READ):
+            self._record(inode).holds[holder] = math.inf
+        elif self._tasks is not None and self._pause is not None:
+            self._timed.add(record := self._record(inode))
+            if holder != SETTLING and not record.holds:
+                self._drop_attributes(record)
+            record.holds[holder] = max(record.holds.get(holder, 0), self._step + steps)
+            if not self._is_stepping:
+                self._is_stepping = True
+                self._tasks.spawn(self._count_steps)
+
+    def release(self, inode: int, holder: int | str) -> None:
+        record = self._records.get(inode)
+        if record is not None and record.holds.pop(holder, None) is not None and not record.holds:
+            self._send_due(record)
+            self._tidy(record)
+
+    def _send_due(self, record: _Inode) -> None:
+        due, record.due, record.limit = record.due, None, math.inf
+        if due is not None:
+            self._mark(record.inode)
+            self._kernel.invalidate_inode(record.inode, due)
+
+    def begin_getattr(self, inode: int) -> int:
+        """Keeps an inode's holds from ending until after `end_getattr`, which takes the result."""
+        self._getattrs.setdefault(inode, []).append(self._step)
+        return self._step
+
+    def end_getattr(self, inode: int, began: int) -> None:
+        (under_way := self._getattrs[inode]).remove(began)
+        if not under_way:
+            del self._getattrs[inode]
+        if self._timed and (record := self._records.get(inode)):
+            record.holds = {one: max(end, self._step + _CALL_STEPS) for one, end in record.holds.items()}
+            if began < record.limit:
+                record.settled = self._step + _BRIEF_STEPS
+
+    async def _count_steps(self) -> None:
+        assert self._tasks is not None
+        while self._timed:
+            await self._tasks.wait(self._tasks.event(), _STEP_S)
+            await self.wait_for_requests()
+            self._step += 1
+            for record in list(self._timed):
+                self._end_holds(record)
+        self._is_stepping = False
+
+    def _end_holds(self, record: _Inode) -> None:
+        began = self._getattrs.get(record.inode, (math.inf,))[0]
+        is_overdue = began >= record.limit and self._step >= max(record.limit, record.settled)
+        if is_overdue and math.inf not in record.holds.values():
+            self._send_due(record)
+        for holder in [
+            holder for holder, end in record.holds.items() if end <= self._step and began == math.inf
+        ]:
+            self.release(record.inode, holder)
+        if min(record.holds.values(), default=math.inf) == math.inf:
+            self._timed.remove(record)
+
+    # --- waiting ---
+
+    async def _wait(self, is_over: Callable[[], object], pauses: float = PAUSES_MAX) -> None:
+        while pauses and self._pause is not None and not is_over():
+            await self._pause()
+            pauses -= 1
+
+    async def wait_for_requests(self) -> None:
+        """Waits a moment if the kernel has queued requests, so that their handlers begin first."""
+        await self._wait(lambda: not self._has_requests(), PAUSES_MAX // 10)
+
+    async def wait_invalidated(self, inode: int) -> None:
+        """Waits, for a bounded time, until no invalidation of an inode is queued or in progress."""
+        await self._wait(lambda: not self._kernel.is_pending(inode))
+
+    async def wait_queued(self, pauses: float = PAUSES_MAX) -> bool:
+        """Waits, for a bounded time, for all invalidations so far. Returns whether they are finished."""
+        mark = self._kernel.mark()
+        await self._wait(lambda: self._kernel.is_finished(mark), pauses)
+        return self._kernel.is_finished(mark)
+
+    async def wait_settled(self, inode: int | None = None) -> None:
+        """Hastens the invalidation that timed holds keep back, of an inode or of all, and waits for it."""
+        waited = [one for one in self._timed if one.due is not None and inode in (None, one.inode)]
+        limit = self._step + _BRIEF_STEPS
+        for record in waited:
+            record.limit = min(record.limit, limit)
+        await self._wait(lambda: all(one not in self._timed or one.limit > limit for one in waited), math.inf)
+
+    async def wait_all_invalidated(self, inode: int) -> None:
+        """Waits until all changes so far have reached the kernel, before a lock on `inode` is granted. A lock
+        may protect names or other files, so the wait has no time limit.
+        """
+        self.release(inode, READ)
+        await self.wait_settled()
+        await self.wait_queued(math.inf)
+        self.drop_old_attributes(inode)
+
+    def poll_all_invalidated(self, inode: int) -> bool:
+        """Does what `wait_all_invalidated` does if that need not wait, and returns whether it has."""
+        if self.is_held(inode) or any(one.due is not None for one in self._timed):
+            return False
+        if is_finished := self._kernel.is_finished(self._kernel.mark()):
+            self.drop_old_attributes(inode)
+        return is_finished

@@ -1,0 +1,287 @@
+"""The names that the kernel has: one record for each, with its state and the transitions between states.
+
+docs/dev/design/coherence.md, "Names", has the table of them. `path_tracker.py` decides which requests a state
+refuses. Names of files are recorded only while other hosts can change them. Inode numbers are the kernel's.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from aspenfs.limits import ABSENT_NAMES_MAX
+from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
+from aspenfs.vfs.coherence import Coherence
+from aspenfs.vfs.ledger import Tables
+
+Name = tuple[int, bytes]  # a directory, and a name in it
+
+CACHED: Final = "cached"  # the kernel may use it without a LOOKUP
+OUTDATED: Final = "outdated"  # likewise, but another host has changed it
+UNCACHED: Final = "uncached"  # each walk looks it up; one that has done so may be under way
+ABSENT: Final = "absent"  # the kernel may report ENOENT without a LOOKUP
+DORMANT: Final = "dormant"  # a directory's name that no recent walk has used
+
+
+@dataclass(slots=True, eq=False)
+class Entry(Record):
+    """A name with the inode that the kernel was given for it, or 0. One that was replaced stays until it has
+    aged, since walks may have come through it.
+    """
+
+    name: Name
+    inode: int
+    state: str = UNCACHED
+    contended_until: int = 0  # the tick until which it gets no timeout, because other hosts change it
+    change: int = 0  # the number of the change that has made it OUTDATED; 0 if it only may have changed
+    bypassers: frozenset[int] = frozenset()  # the threads that have since looked up the directory's new name
+    # Of a directory:
+    expires_ns: int = 0  # when the kernel's timeout ends; 0: unknown
+    wanted_until: int = 0  # the tick until which a rename needs it to have a timeout
+    renaming: Signal | None = None  # is set when this kernel's RENAME of it ends
+    moves: int = 0  # counts those that have succeeded
+
+
+class KernelNames:
+    """`directories` has the name under which the kernel has each directory, for as long as it knows the
+    inode. `is_full` means that the last absent name could not be recorded.
+    """
+
+    def __init__(self, coherence: Coherence, knows: Callable[[int], bool], table: Tables) -> None:
+        self._coherence, self._ageing, self._knows = coherence, coherence.ageing, knows
+        self._by_name: dict[Name, Entry] = {}
+        self._by_inode: dict[int, list[Entry]] = {}
+        self.get, self._ended = self._by_name.get, self._end
+        self.outdated: set[Entry] = set()
+        self.is_full, self._absent_count, self._any_absent_until = False, 0, 0
+        # The ledger's tables. While the kernel has long timeouts, the last two have the ABSENT names if other
+        # nodes can join, and the names whose invalidation may be unfinished, each with its batch.
+        self.directories: dict[int, Name] = table("paths.directories")
+        self._long_absent: dict[Name, None] = table("absent")
+        self._invalidating: dict[Name, int] = table("invalidating")
+        self._batch = 0  # the earlier ones are finished with `_batch_mark`
+        self._batch_mark: int | None = None
+        for inode, name in list(self.directories.items()):
+            self._by_name[name] = entry = Entry(name, inode)
+            self._by_inode[inode] = [entry]
+            self._end(entry)
+
+    # --- questions ---
+
+    def inode_of(self, name: Name) -> int | None:
+        """Returns the inode that the kernel has last been given for a name, or None."""
+        return (entry.inode or None) if (entry := self.get(name)) else None
+
+    def is_cached(self, name: Name) -> bool:
+        return (entry := self.get(name)) is not None and entry.state == CACHED
+
+    def directory_at(self, name: Name) -> Entry | None:
+        entry = self.get(name)
+        return entry if entry is not None and self.directories.get(entry.inode) == name else None
+
+    def may_cache(self, name: Name, inode: int) -> bool:
+        """Whether a name may get a timeout. Without one, each thread that uses the new name of a directory
+        shows itself by a LOOKUP.
+        """
+        if (entry := self.get(name)) is not None and entry.contended_until > self._ageing.now:
+            return False
+        return not (self.outdated and any(one.state == OUTDATED for one in self.of(inode)))
+
+    def of(self, inode: int) -> Sequence[Entry]:
+        return self._by_inode.get(inode, ())
+
+    def above(self, inodes: Iterable[int]) -> list[Entry]:
+        """Returns the names through which a recent walk may have reached these inodes, the lowest first."""
+        found, seen = list[Entry](), set(inodes)
+        queue = list(seen)
+        for inode in queue:
+            for entry in self._by_inode.get(inode, ()):
+                if entry.state != DORMANT:
+                    found.append(entry)
+                    if (parent := entry.name[0]) not in seen:
+                        seen.add(parent)
+                        queue.append(parent)
+        return found
+
+    def in_state(self, state: str) -> list[Entry]:
+        return [entry for entry in self._by_name.values() if entry.state == state]
+
+    # --- transitions by replies ---
+
+    def given(self, name: Name, inode: int, *, is_directory: bool = False) -> Entry:
+        """Records an entry that is sent to the kernel. Call `cache` next if it has a timeout."""
+        entry = self.get(name)
+        if entry is None or entry.inode != inode:
+            former, entry = entry, Entry(name, inode)
+            if former is not None:
+                entry.contended_until = former.contended_until
+                self.dropped(name)
+            self._by_name[name] = entry
+            if inode:
+                self._by_inode.setdefault(inode, []).append(entry)
+        if entry.state in (UNCACHED, DORMANT):
+            entry.state = UNCACHED
+            self._ageing.keep(entry, WALK_TICKS, self._ended)
+        if is_directory and self.directories.get(inode) != name:
+            self.invalidate_former(name, inode)
+            self._leave(inode)
+            self.directories[inode] = name
+        return entry
+
+    def cache(self, entry: Entry, ticks: int = WALK_TICKS) -> None:
+        if entry.state != CACHED or entry.ends < self._ageing.now + ticks:
+            self._enter(entry, CACHED, ticks)
+
+    def absent(self, name: Name) -> None:
+        """Records a negative entry that the kernel is about to get."""
+        entry, coherence = self.get(name), self._coherence
+        is_new = entry is None or entry.state != ABSENT
+        self.is_full = is_new and self._absent_count >= ABSENT_NAMES_MAX
+        if self.is_full:
+            self._any_absent_until = max(self._any_absent_until, self._ageing.now + SHORT_TICKS)
+            return
+        self._enter(self.given(name, 0), ABSENT, LONG_TICKS if coherence.alone else SHORT_TICKS)
+        self._absent_count += is_new
+        if coherence.alone and coherence.has_network:
+            self._long_absent[name] = None
+
+    def dropped(self, name: Name) -> None:
+        """Records that the kernel itself drops or replaces its entry for a name."""
+        if (entry := self.get(name)) is None:
+            return
+        if entry.state == ABSENT:
+            self._end(entry)
+        elif entry.state == CACHED:
+            self._enter(entry, UNCACHED, WALK_TICKS)
+        if self.directories.get(entry.inode) == name:
+            self._leave(entry.inode)
+
+    def moved(self, entries: dict[Name, Entry | None]) -> None:
+        """Records that the kernel moves entries to other names, with their timeouts."""
+        before = {one: (one.state, one is self.directory_at(one.name)) for one in entries.values() if one}
+        for name in (*entries, *(one.name for one in before)):
+            self.dropped(name)
+        for name, source in entries.items():
+            if source is not None and source.inode:
+                state, is_directory = before[source]
+                target = self.given(name, source.inode, is_directory=is_directory)
+                target.expires_ns, source.wanted_until, source.moves = source.expires_ns, 0, source.moves + 1
+                if state in (CACHED, OUTDATED):
+                    self.cache(target)
+
+    def forgotten(self, inode: int) -> None:
+        if inode in self.directories:
+            self._leave(inode)
+
+    # --- transitions by other hosts' changes ---
+
+    def changed(self, name: Name, *, is_certain: bool = True) -> None:
+        """Records that a name has changed, or may have, and not through this kernel."""
+        if (entry := self.get(name)) is None or entry.state == ABSENT:
+            return
+        if self._coherence.alone:
+            self.dropped(name)
+        elif entry.state != DORMANT:
+            self.contend(entry)
+            if entry.state == CACHED:
+                self.outdate(entry, self._ageing.next_change() if is_certain else 0)
+
+    def all_changed(self, directory: int | None = None) -> None:
+        """Records that any name may have changed, or that all in one directory have."""
+        for entry in self.in_state(CACHED):
+            if directory in (None, entry.name[0]):
+                self.changed(entry.name, is_certain=directory is not None)
+
+    def contend(self, entry: Entry) -> None:
+        entry.contended_until = self._ageing.now + WALK_TICKS
+
+    def outdate(self, entry: Entry, change: int) -> None:
+        self._enter(entry, OUTDATED, SHORT_TICKS)
+        entry.change, entry.bypassers = change, frozenset()
+        self.outdated.add(entry)
+
+    # --- ageing ---
+
+    def _enter(self, entry: Entry, state: str, ticks: int) -> None:
+        if entry.state == OUTDATED:
+            self.outdated.remove(entry)
+        entry.state = state
+        self._ageing.keep(entry, ticks, self._ended)
+
+    def _end(self, entry: Entry) -> None:
+        if entry.state == ABSENT:
+            self._absent_count -= 1
+            self._long_absent.pop(entry.name, None)
+        if entry.state in (CACHED, OUTDATED) or entry.contended_until > self._ageing.now:
+            self._enter(entry, UNCACHED, WALK_TICKS)
+        elif self.directory_at(entry.name) is not entry:
+            self._remove(entry)
+        else:
+            entry.state = DORMANT
+            if not self._knows(entry.inode):  # its reply was never sent
+                self._leave(entry.inode)
+
+    def _leave(self, inode: int) -> None:
+        """Records that the kernel has no name for a directory any more."""
+        name = self.directories.pop(inode, None)
+        if name is not None and (entry := self.get(name)) is not None and entry.state == DORMANT:
+            self._remove(entry)
+
+    def _remove(self, entry: Entry) -> None:
+        self._ageing.drop(entry)
+        if self.get(entry.name) is entry:
+            del self._by_name[entry.name]
+        if entry.inode:
+            (others := self._by_inode[entry.inode]).remove(entry)
+            if not others:
+                del self._by_inode[entry.inode]
+
+    # --- invalidations ---
+
+    def invalidate(self, name: Name, child_known: bool | None = None) -> None:
+        """Invalidates a changed name and its directory. `child_known` is whether the kernel knows the inode
+        that the name led to: False also if there was none, None if that is not known.
+        """
+        coherence, entry = self._coherence, self.get(name)
+        may_be_absent = self._any_absent_until > self._ageing.now or (entry and entry.state == ABSENT)
+        if child_known is not False or may_be_absent:
+            coherence.kernel.invalidate_entry(*name)
+            if coherence.has_long_timeouts:
+                self._invalidating[name] = self._batch
+        has_listing = coherence.may_cache_listings() or coherence.opendir_omitted
+        coherence.inode_changed(name[0], has_listing, keeps_size=True)
+
+    def invalidate_former(self, name: Name, inode: int) -> bool:
+        """Invalidates the name of a directory under another parent. Returns whether it had one.
+
+        The kernel moves a directory's only entry when a lookup finds it elsewhere. It only tries the locks
+        for that, so during any rename the lookup would fail with ESTALE (`__d_unalias` in fs/dcache.c).
+        """
+        former = self.directories.get(inode, name)
+        if former[0] == name[0] or not self._knows(inode):
+            return False
+        self._leave(inode)
+        self._coherence.kernel.invalidate_entry(*former)
+        return True
+
+    def forget_invalidated(self) -> None:
+        """Removes the names from the ledger whose invalidation is finished. Call it often."""
+        while self._invalidating:
+            if self._batch_mark is None:
+                self._batch, self._batch_mark = self._batch + 1, self._coherence.kernel.mark()
+            if not self._coherence.kernel.is_finished(self._batch_mark):
+                return
+            self._batch_mark = None
+            for name in [name for name, batch in self._invalidating.items() if batch < self._batch]:
+                del self._invalidating[name]
+
+    def invalidate_inherited(self) -> None:
+        """Invalidates the names that the previous daemon did not get to, and adopts its absent ones."""
+        coherence = self._coherence
+        if not (coherence.alone and coherence.has_network):  # the ledger lacks them
+            self._any_absent_until = self._ageing.now + (LONG_TICKS if coherence.alone else SHORT_TICKS)
+        for name in list(self._long_absent):
+            self.absent(name)
+        self._batch = max(self._invalidating.values(), default=0)
+        for name in self._invalidating:
+            coherence.kernel.invalidate_entry(*name)
