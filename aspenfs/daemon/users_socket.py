@@ -1,4 +1,4 @@
-"""Opens the socket on which users other than root and the daemon's reach keys, events and topics.
+"""Opens the socket on which users other than root and the daemon's reach keys, secrets, events and topics.
 
 It exists only if the mount lets other users in, and admits only those who can reach the mountpoint. The
 protocol is the control socket's; each feature checks the rights to its own methods.
@@ -18,6 +18,7 @@ from aspenfs import errors
 from aspenfs.control import server
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.host.local_user import LocalUser, MountView
+from aspenfs.host.mount_table import MountFlags
 from aspenfs.host.paths import StateDirectory, users_socket
 from aspenfs.seams import Succession
 from aspenfs.vfs import acl
@@ -32,7 +33,8 @@ def mount_view(options: MountOptions) -> MountView | None:
     """Returns how the mount shows its files to other users, or None if they get no socket."""
     if not options.allow_other or options.subtree != "/":
         return None
-    return MountView(options.read_only, options.uid, options.gid, options.umask or 0)
+    flags = MountFlags(options.mountpoint)
+    return MountView(options.read_only, options.uid, options.gid, options.umask or 0, flags.is_read_only)
 
 
 class UsersSocket:

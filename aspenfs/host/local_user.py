@@ -5,7 +5,7 @@ of the users' socket and of client mounts. `vfs/acl.py` has the stored form of a
 """
 
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 1, 2, 4, 8, 16, 32  # the tags of an ACL's entries
@@ -61,10 +61,15 @@ class MountView(NamedTuple):
     uid: int | None = None
     gid: int | None = None
     umask: int = 0
+    is_remounted_read_only: Callable[[], bool] = bool  # a remount does not reach the daemon
+
+    @property
+    def is_read_only(self) -> bool:
+        return self.read_only or self.is_remounted_read_only()
 
     def allows(self, user: LocalUser, wanted: int, stored: Ownership) -> bool:
         """Whether the kernel would grant `wanted` on a file of this mount."""
-        return not (self.read_only and wanted & _WRITE) and user.may(wanted, *self._shown(stored))
+        return not (wanted & _WRITE and self.is_read_only) and user.may(wanted, *self._shown(stored))
 
     def allows_removal(self, user: LocalUser, directory: Ownership, file: Ownership) -> bool:
         """Whether the kernel would let the user unlink `file`, by the rules of may_delete in Linux."""

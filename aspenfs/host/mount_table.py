@@ -2,6 +2,7 @@
 
 import os
 import re
+import select
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -34,6 +35,25 @@ def read_mounts() -> list[MountInfo]:
 def aspen_mounts() -> list[MountInfo]:
     """Returns the mounts of aspenfs, of any cluster and with bind mounts. Raises OSError."""
     return [mount for mount in read_mounts() if mount.fs_type == "fuse.aspen"]
+
+
+class MountFlags:
+    """Follows the flags of the aspenfs mount at a path. It reads the table again only after a change."""
+
+    def __init__(self, mountpoint: str) -> None:
+        self._mountpoint, self._is_read_only = mountpoint, False
+        self._changes: select.poll | None = None
+
+    def is_read_only(self) -> bool:
+        """The first call opens a descriptor, which lasts as long as the process. Raises OSError."""
+        if self._changes is None:
+            table, self._changes = os.open(MOUNTINFO, os.O_RDONLY), select.poll()
+            self._changes.register(table, select.POLLPRI)  # proc_pid_mounts(5)
+        elif not self._changes.poll(0):
+            return self._is_read_only
+        here = (mount for mount in aspen_mounts() if mount.mountpoint == self._mountpoint)
+        self._is_read_only = any("ro" in mount.options for mount in here)
+        return self._is_read_only
 
 
 def parse_mountinfo(text: bytes) -> list[MountInfo]:

@@ -46,7 +46,7 @@ class Requester:
             who,
             CallerCredentials(uid=call.uid, gid=call.gid, pid=call.pid),
             lambda repository: repository.settings.may_read(who),
-            is_read_only=view is not None and view.read_only,
+            is_read_only=view is not None and view.is_read_only,
         )
 
     def find(self, name: str) -> Repository:

@@ -49,7 +49,7 @@ class UserLeases:
         ttl_ms, lease = int_param(call.params, "ttl_ms"), int_param(call.params, "lease", 0)
         if lease == NO_LEASE:
             raise errors.InvalidArgument(f"the lease id {lease} is reserved")
-        if self._view.read_only:
+        if self._view.is_read_only:
             raise errors.ReadOnly("this node is mounted read-only")
         await store.barrier()
         await call.wait_room()
