@@ -114,7 +114,7 @@ def _control(resources: Resources, core: AccessCore) -> Mapping[str, Command]:
     search = with_keepalive(AuditSearch(core, resources.peers, resources.node_names).handle)
     check = Command(partial(_check, core))
     return {
-        **secrets_commands(core),
+        **secrets_commands(core, resources.users),
         **audit_commands(_trail(core), **_act_trails(core)),
         "audit.search": Command(search, for_users=search),
         "secrets.check": check,

@@ -1,25 +1,32 @@
 """The control socket's methods for secrets: any request of Vault's API, and the audit trails."""
 
+import os
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core.audit.acts import administering, by_process, is_administration
 from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.core.router import AccessCore, CallerCredentials, clean
 from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.control.command import Call, Command, Handler
 from aspenfs.host import exact_json
+from aspenfs.host.local_user import MountView, Ownership
 from aspenfs.web import json_body
 
+# Some of their routes need no policy, such as sys/init, and others turn a policy into a token or more rights.
+_NO_ENGINES: Final = ("sys", "auth", "identity")
+_READ_BY_USERS: Final = ("sys/seal-status/", "sys/internal/ui/mounts/")
 
-def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
-    async def request(call: Call) -> Mapping[str, Any]:
+
+def secrets_commands(core: AccessCore, users: MountView | None = None) -> Mapping[str, Command]:
+    async def request(call: Call, *, view: MountView | None = None) -> Mapping[str, Any]:
         """Executes the request given by `operation`, `path`, `data` and `wrap_ttl_s`.
 
-        The caller is authenticated by `token` if there is one, otherwise by its uid and gid.
+        The caller is authenticated by `token` if there is one, otherwise by its uid and gid. The users'
+        socket has a `view` of the mount, and serves only what `_admit` lets pass.
 
         msgpack has no numbers beyond 64 bits. So the text `json` may hold these parameters, and with
         `accepts_json` an answer's `data` is JSON text if it has such a number.
@@ -33,6 +40,8 @@ def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
             operation = SecretsOperation(params["operation"])
         except ValueError:
             raise errors.InvalidArgument(f"operation: {params['operation']!r} is none") from None
+        if view is not None:
+            _admit(call, view, operation, params)
         response = await core.request(
             caller,
             operation,
@@ -48,7 +57,23 @@ def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
         # `asdict` copies each element, and `data` may be a long list.
         return asdict(replace(response, data=None)) | {"data": data}
 
-    return {"secrets.request": Command(request)}
+    return {"secrets.request": Command(request, for_users=partial(request, view=users or MountView()))}
+
+
+def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Mapping[str, Any]) -> None:
+    """Raises AccessDenied unless a user's request is one to an engine, which the mount's options allow.
+
+    The user's policies decide afterwards, as they do for a file of secrets/.
+    """
+    if not isinstance(params.get("path"), str) or not isinstance(params.get("data") or {}, dict):
+        raise errors.InvalidArgument("a request needs text as its path, and a map as its data")
+    if params.get("token") or params.get("wrap_ttl_s"):
+        raise errors.AccessDenied("tokens are for Vault's API: this socket knows its users by their uid")
+    path, reads = clean(params["path"]), operation in (SecretsOperation.READ, SecretsOperation.LIST)
+    if path.partition("/")[0] in _NO_ENGINES and not (reads and f"{path}/".startswith(_READ_BY_USERS)):
+        raise errors.AccessDenied(f"only root and the user who runs the daemon may ask for {path!r:.80}")
+    if not view.allows(call.user, os.R_OK if reads else os.W_OK, Ownership(0o600, call.uid, call.gid)):
+        raise errors.AccessDenied("permission denied by the mount's option ro, uid= or umask=")
 
 
 def audit_commands(trail: AuditTrail, **others: AuditTrail) -> Mapping[str, Command]:

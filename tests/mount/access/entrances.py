@@ -311,6 +311,12 @@ ENTRANCES = [
         ("aspen audit search", "uid with policies", "access", call("audit.search", name="root", count=1)),
         ("secrets/", "uid with policies", "secrets/tree/tree", file("secrets/secret/app")),
         (
+            "secrets by socket",
+            "uid with policies",
+            "access/service/rpc",
+            call("secrets.request", operation="read", path="secret/data/app"),
+        ),
+        (
             "account by socket",
             "uid with policies",
             "forge/service/self_service forge/service/requester",

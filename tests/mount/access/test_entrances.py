@@ -42,7 +42,7 @@ _ADMITS = re.compile(
 # Nobody calls a renewal of a certificate: test_renewal.py has the events that end those.
 # A restart reopens the file of the update hook, which changes no ref.
 NO_ENTRANCES = """
-    access/core/router access/core/logins/cert/method access/service/rpc client_mounts/service/rpc
+    access/core/router access/core/logins/cert/method client_mounts/service/rpc
     forge/service/import_rpc forge/service/rpc hooks/service/handlers secrets/tree/system
     forge/web/rights hooks/tree/files secrets/core/pki/renewal setup/service/requests forge/tree/unfinished
 """

@@ -140,11 +140,22 @@ def test_options_of_the_mount_and_the_way_to_it_apply():
         acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
         os.setxattr(mount.base, "system.posix_acl_access", acl)
         connect(mount, NOBODY).close()
+        with connect(mount, NOBODY) as client:
+            put(client, b"socket-65534-1777-666/new")
+            subprocess.run([BIN / "mount.aspen", "demo", mount.mountpoint, "-o", "remount,ro"], check=True)
+            assert outcome(put, client, b"socket-65534-1777-666/new") == "refused"
         mount.stop()
         assert not users_socket(mount.state, 0).exists()
         mount.start("ro")
         with connect(mount, NOBODY) as client, pytest.raises(errors.AccessDenied):
             put(client, b"socket-4001-1777-666/f")
+        for options, operation in ("ro", "update"), ("uid=0", "read"):
+            mount.stop()
+            mount.start(options)
+            with connect(mount, NOBODY) as client, pytest.raises(errors.AccessDenied, match="mount's option"):
+                client.call("secrets.request", operation=operation, path="secret/data/a")
+        with connect(mount, NOBODY) as client, pytest.raises(errors.AccessDenied, match="tokens"):
+            client.call("secrets.request", operation="read", path="secret/data/a", token="t")
         mount.stop()
         mount.start("noallow_other")
         assert not users_socket(mount.state, 0).exists()

@@ -37,7 +37,7 @@ def _secrets(client: ControlClient, typed: str) -> Iterable[str]:
         answer = client.call("secrets.request", operation=operation, path=path, data=data).result
         return answer["data"] or {}
 
-    for mount, about in ask("read", "sys/mounts").items():
+    for mount, about in ask("read", "sys/internal/ui/mounts")["secret"].items():
         if about["type"] != "kv":
             continue
         if not typed.startswith(mount):

@@ -163,8 +163,16 @@ def rm(settings: GlobalOptions, path: str, versions: Sequence[int], everything: 
     if everything or not (secret.has_versions or versions):
         ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
         ask(settings, "delete", secret.api_path("metadata"))
-    else:
+    elif versions:
         _change(settings, "delete", path, versions)
+    else:
+        _metadata(settings, path)
+        try:
+            ask(settings, "delete", secret.api_path("data"))  # as rm(1) does, which `allow --write` permits
+        except Failure as failure:
+            if failure.name != "AccessDenied":
+                raise
+            _change(settings, "delete", path, versions)  # a policy may have only the path delete/
 
 
 @click.command("undelete")
