@@ -1,16 +1,13 @@
 """KV secrets as read-only environment files: .env/<mount>/<path> has the fields of <mount>/<path>."""
 
-import logging
 import os
 import stat
 from collections.abc import Sequence
-from contextlib import suppress
 
 from aspenfs import errors
 from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.environment import environment_file
-from aspenfs.features.secrets.core.kv.rows import SecretValue
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.tree.engine_view import EngineView, NamePager, ViewContext, ViewStat
 from aspenfs.features.secrets.tree.kv import KvSecretsView, secret_of
@@ -18,15 +15,13 @@ from aspenfs.features.secrets.tree.readers import VersionFile
 from aspenfs.features.secrets.tree.writers import OpenWriters
 from aspenfs.vfs.tree import OpenFile
 
-log = logging.getLogger(__name__)
-
 
 class EnvironmentView(EngineView):
     """Has the names, rights and audit records of a `KvSecretsView`, and another content."""
 
     def __init__(self, place: ViewContext) -> None:
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
-        self._mount, self._versions = place.mount, place.engine.versions
+        self._versions = place.engine.versions
         self._secrets = KvSecretsView(
             place._replace(writers=OpenWriters(place.writers.new_event)), shows_fields=False
         )
@@ -43,24 +38,16 @@ class EnvironmentView(EngineView):
             return found
         stored = await self._versions.read(secret_of(path)) if found.mode & stat.S_IRUSR else None
         if stored is not None and stored.value is not None:
-            with suppress(errors.InvalidArgument):  # the open reports it
-                size = len(environment_file(stored.value.fields()))
+            size = len(environment_file(stored.value.fields()))
         return found._replace(mode=found.mode & ~stat.S_IWUSR, size=size)
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             raise errors.AccessDenied("an environment file is read-only: write the secret")
         value, version = await self._secrets.read(who, secret_of(path))
-        return VersionFile(self._content(path, value), version)
+        return VersionFile(environment_file(value.fields()), version)
 
     async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
         secret = secret_of(path)
         value, _ = await self._secrets.read(who, secret, await self._secrets.if_older(secret, version))
-        return self._content(path, value)
-
-    def _content(self, path: str, value: SecretValue) -> bytes:
-        try:
-            return environment_file(value.fields())
-        except errors.InvalidArgument as error:  # the caller gets only the errno
-            log.warning("the secret %r is no environment file: %s", f"{self._mount}/{path}", error)
-            raise
+        return environment_file(value.fields())
