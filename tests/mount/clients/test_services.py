@@ -67,6 +67,10 @@ def test_a_certificate_renews_itself_and_belongs_to_one_export(member, connect):
         host.sh(f"openssl verify -no_check_time -CAfile secrets/pki/ca.pem {place}/cert.pem")
         key = host.sh(f"openssl pkey -pubout -in {place}/key.pem")
         assert key == host.sh(f"openssl x509 -noout -pubkey -in {place}/full.pem")
+        assert key == host.sh(f"openssl pkey -pubout -in {place}/combined.pem")
+        combined = host.sh(f"cat {place}/combined.pem")
+        assert first not in combined
+        assert combined.count("BEGIN CERTIFICATE") == 2
         assert host.sh(f"cd {ROLE}; mkdir b.example; touch b.example && rmdir b.example; ls") == "a.example\n"
 
     rules = 'path "exports/web" { capabilities = ["read"] } path "pki/issue/*" { capabilities = ["update"] }'

@@ -2,9 +2,9 @@
 
     <mount>/ca.pem chain.pem crl.pem crl.der    readable by everybody
     <mount>/roles/<role>/www.example.com/       mkdir(1) issues, touch(1) renews, rmdir(1) revokes:
-        cert.pem key.pem chain.pem full.pem expires
+        cert.pem key.pem chain.pem full.pem combined.pem expires
     <mount>/roles/<role>/csr/NAME.csr           a CSR written to this file is signed into NAME.pem
-    <mount>/files/<uid>/<role>/<name>/          for administrators: everybody's, without key.pem
+    <mount>/files/<uid>/<role>/<name>/          for administrators: everybody's, without the key
 
 A certificate below roles/ is visible only to the uid that requested it, on every host, until that user
 removes it. The private key is stored, encrypted, since programs reread it when they start.
@@ -43,7 +43,7 @@ ISSUED: Final = owned.ROWS
 PUBLIC: Final = {"ca.pem": "ca/pem", "chain.pem": "ca_chain", "crl.der": "crl", "crl.pem": "crl/pem"}
 REQUESTS: Final = "csr"
 _WITHOUT_KEY: Final = ("cert.pem", "chain.pem", "expires", "full.pem")
-_FILES: Final = (*_WITHOUT_KEY, "key.pem")
+_FILES: Final = (*_WITHOUT_KEY, "combined.pem", "key.pem")
 
 
 class PkiView(EngineView):
@@ -283,12 +283,13 @@ def _public(name: str, response: SecretsResponse) -> bytes:
 
 def _file(issued: OwnedCertificate, name: str) -> bytes:
     chain = "".join(f"{part.strip()}\n" for part in issued.chain if part.strip())
-    certificate = issued.certificate.strip() + "\n"
+    certificate, key = issued.certificate.strip() + "\n", issued.key.strip() + "\n"
     texts = {
         "cert.pem": certificate,
         "chain.pem": chain,
+        "combined.pem": certificate + chain + key,
         "expires": fields.show_time(issued.expiration * 1_000_000_000) + "\n",
         "full.pem": certificate + chain,
-        "key.pem": issued.key.strip() + "\n",
+        "key.pem": key,
     }
     return texts[name].encode()

@@ -308,4 +308,6 @@ def test_only_administrators_see_all_certificates_and_they_see_no_key():
         with pytest.raises(errors.NotFound):
             await root.read(f"pki/{ROW}/key.pem")
         with pytest.raises(errors.NotFound):
+            await root.read(f"pki/{ROW}/combined.pem")
+        with pytest.raises(errors.NotFound):
             await (await root.other({"pki/*": "read"})).stat("pki/files")
