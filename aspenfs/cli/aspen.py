@@ -59,7 +59,7 @@ for _record in records():
 SECTIONS = {
     "Get started": ("setup", "init", "ticket", "join", "status"),
     "Files": ("snapshot", "trash", "quota", "sync"),
-    "Keys and secrets": ("kv", "lock", "election", "secrets"),
+    "Keys and secrets": ("kv", "lock", "election", "secrets", "run"),
     "Git": ("forge", "issue", "patch", "review", "git-credential"),
     "Messages and events": ("topic", "watch", "hook"),
     "People and access": ("account", "login", "logout", "identity", "access", "audit"),

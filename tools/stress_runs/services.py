@@ -1,6 +1,6 @@
 """Runs the services of docs/services.md under systemd, through changes, restarts and outages.
 
-nginx and a service with an environment file are set up by that page's own commands. Traefik's file provider,
+nginx and a service with a secret's variables are set up by that page's own commands. Traefik's file provider,
 watchdog and chokidar watch beside them, all as www-data. No request may fail, and each change of another
 member must arrive. Needs what `tools/stress boot` needs, and `micromamba` or a static `traefik`.
 """
@@ -111,8 +111,8 @@ class Services:
         for block in (*blocks, change):
             box.sh(block)
         assert wait_for(lambda: time.sleep(1) or "two" in box.sh(look, check=False).split(), ARRIVAL_S), look
-        if without:
-            box.sh(f"aspen restart -o {'noinotify' if without == 'inotify' else 'outage_reads='}")
+        if without != "inotify":  # which only the other watchers need
+            box.sh(f"aspen restart -o inotify{',outage_reads=' if without else ''}")
         box.sh(f"cd /mnt/b; mkdir kv/traefik {' '.join(WATCHED)}; cat secrets/pki/ca.pem > /etc/ca.pem")
         box.sh("aspen secrets allow www-data secret/watched/")
         self.change()
@@ -167,10 +167,10 @@ class Services:
         self.box.sh("ip -n others link set far up")
 
     def seal(self) -> None:
-        """Makes a change while the first member is sealed, at which a path unit fails."""
+        """Makes a change while the first member is sealed, and starts a service, which must wait."""
         self.box.sh("aspen secrets seal")
         self.change()
-        self.box.sh("until systemctl is-failed web.path; do sleep 0.5; done")
+        self.box.sh("systemctl restart app; until grep -q 'sealed; waiting' /app.log; do sleep 0.5; done")
         self.box.sh("awk '/^share [123]:/ { print $3 }' /root/shares | aspen secrets unseal")
 
     def requests(self, name: str) -> list[str]:
@@ -202,8 +202,8 @@ class Services:
             self.check(event.__name__)
             time.sleep(max(0, now_s + CHANGE_S - time.monotonic()))
         self.box.sh("! grep -A20 ' ERROR ' /var/lib/aspenfs/daemon.log /srv/?/daemon.log")
-        # nginx serves on after a failed reload, and a failed path unit is started again.
-        self.box.sh("! journalctl --unit=web --unit=app --unit='*.path' | grep -E 'emerg|Failed with'")
+        # nginx serves on after a failed reload, and a failed unit is started again.
+        self.box.sh("! journalctl --unit=web --unit=app | grep -E 'emerg|Failed with'")
         self.seal()
         self.check("seal")
         for name, delays_s in self.delays_s.items():

@@ -103,5 +103,10 @@ FEATURE: Final = Feature(
             "secrets",
             "Secrets: init, unseal, get, put, status.",
         ),
+        "run": (
+            "aspenfs.features.secrets.cli.run.command",
+            "run",
+            "Run a program with secrets as its variables.",
+        ),
     },
 )

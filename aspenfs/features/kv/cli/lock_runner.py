@@ -30,23 +30,20 @@ from aspenfs.client.locks import (
     now_s,
 )
 from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.console.user_command import (
+    EXIT_TIMEOUT,
+    STOPPING,
+    BlockedSignals,
+    as_in_a_shell,
+    cannot_run,
+    is_from_keyboard,
+)
 from aspenfs.host import descendants
 from aspenfs.host.supervisor import GRACE_S, Exited, Signalled, Supervisor
 
-EXIT_TIMEOUT, EXIT_LOST, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 127  # as timeout(1)
-_SIGNALLED: Final = 128
+EXIT_LOST: Final = 125
 _KILL_AT: Final = 0.95  # of a lease without a renewal: the command must be gone before the next holder starts
 _LINGER_S: Final = 1.0  # for what a command leaves running to end by itself, such as the `tee` of its output
-_STOPPING: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-_PASSED_ON: Final = (
-    signal.SIGHUP,
-    signal.SIGINT,
-    signal.SIGQUIT,
-    signal.SIGTERM,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-)
-_SI_KERNEL: Final = 0x80
 
 
 class LockRunner:
@@ -56,12 +53,9 @@ class LockRunner:
 
     def __init__(self, claim: LockClaim, title: str) -> None:
         self._claim, self._title, self._holder = claim, title, os.getpid()
-        heeded = (number for number in _PASSED_ON if signal.getsignal(number) != signal.SIG_IGN)  # nohup(1)
-        self._signals = {signal.SIGCHLD, *heeded}
 
     def __enter__(self) -> "LockRunner":
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, the exit code would be lost
-        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*self._signals, signal.SIGPIPE})
+        self._signals = BlockedSignals()
         main = threading.get_ident()
         self._claim.start(lambda: signal.pthread_kill(main, signal.SIGCHLD))
         return self
@@ -103,7 +97,7 @@ class LockRunner:
                 click.echo(f"aspen: waiting for {self._title}: {cause}", err=True)
             left_s = math.inf if timeout_s is None else begun_s + max(timeout_s, wait_s) - now_s()
             if (received := self._wait(left_s)) is not None:
-                sys.exit(_SIGNALLED + received.si_signo)
+                sys.exit(as_in_a_shell(-received.si_signo))
 
     def keep(self) -> None:
         """Holds the lock until a signal arrives. Raises Failure if the lock is lost."""
@@ -127,12 +121,9 @@ class LockRunner:
             if (code := descendants.reap().get(supervisor)) is not None:
                 if code < 0:
                     descendants.end(spared=inherited)
-                return _as_in_a_shell(code)
+                return as_in_a_shell(code)
             received = self._wait(self._safe_s())
-            # The terminal sends Ctrl-C and Ctrl-\ to the command too.
-            if received is not None and (
-                received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP
-            ):
+            if received is not None and not is_from_keyboard(received):
                 os.kill(supervisor, received.si_signo)
         claim = self._claim
         grace_s = (_KILL_AT - max(claim.spent, LOST_AT)) * claim.ttl_s
@@ -165,9 +156,9 @@ class LockRunner:
         """Forwards signals to the command until it ends, then ends the processes that it left behind. Returns
         its exit code.
         """
-        is_stopped, events = False, supervisor.events(self._signals)
+        is_stopped, events = False, supervisor.events(self._signals.numbers)
         while isinstance(event := next(events), Signalled):
-            is_stopped |= event.number in _STOPPING
+            is_stopped |= event.number in STOPPING
             descendants.send([command], event.number)
         if not isinstance(event, Exited):
             descendants.end()
@@ -179,7 +170,7 @@ class LockRunner:
             # A daemon that the command has started on purpose has a session of its own.
             descendants.wait(_LINGER_S, _in_session)
             descendants.end(GRACE_S, living=_in_session)
-        return _as_in_a_shell(event.code)
+        return as_in_a_shell(event.code)
 
     def _safe_s(self) -> float:
         """Returns the seconds until the lock must count as lost, unless its lease is renewed."""
@@ -189,11 +180,7 @@ class LockRunner:
         """Sleeps up to `seconds`, until a signal arrives, a child ends or the claim changes. Returns the
         signal if it is one to forward.
         """
-        received = signal.sigtimedwait(self._signals, min(max(seconds, 0), SLEEP_S_MAX))
-        # After SIGSTOP and SIGCONT beyond the timeout, Python returns an unfilled siginfo instead of None.
-        if received is None or received.si_signo not in self._signals - {signal.SIGCHLD}:
-            return None
-        return received
+        return self._signals.wait(min(seconds, SLEEP_S_MAX))
 
     def _loss(self) -> Failure | None:
         if self._claim.failure is None and self._claim.spent < LOST_AT:
@@ -207,21 +194,14 @@ class LockRunner:
 
         def prepare() -> None:
             descendants.die_with_parent(parent)
-            signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
+            self._signals.unblock()
 
         try:
             return supervisor.start(
                 command, env={**os.environ, **environment}, preexec_fn=prepare, close_fds=False
             )
         except OSError as error:
-            code = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
-            raise Failure(
-                f"cannot run {escape_bytes(os.fsencode(command[0]))}: {error.strerror}", exit_code=code
-            ) from None
-
-
-def _as_in_a_shell(code: int) -> int:
-    return code if code >= 0 else _SIGNALLED - code
+            raise cannot_run(command, error) from None
 
 
 def _in_session() -> list[int]:

@@ -1,0 +1,179 @@
+"""The command `aspen run`: its options, the mount that it reads, and the wait before the first start."""
+
+import math
+import os
+import re
+import signal
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NoReturn
+
+import click
+
+from aspenfs import errors
+from aspenfs.console.amounts import TIME
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import Failure, failures
+from aspenfs.console.user_command import EXIT_TIMEOUT
+from aspenfs.features.secrets.cli.run.inputs import Inputs, InputState, Secret
+from aspenfs.features.secrets.cli.run.program import EXIT_FAILED, Program, Reaction, execute
+from aspenfs.host.mount_table import aspen_mounts
+
+_NAMED: Final = re.compile(r"(?:([^=/]+)=)?(.+)", re.DOTALL)
+_ABSOLUTE: Final = "give the secret's file, as in --env /mnt/aspen/secrets/secret/app"
+
+
+def _signal(ctx: click.Context, param: click.Parameter, name: str | None) -> signal.Signals | None:
+    if name is None:
+        return None
+    with suppress(KeyError, ValueError):
+        if name.isdecimal():
+            return signal.Signals(int(name))
+        return signal.Signals[f"SIG{name.upper().removeprefix('SIG')}"]
+    raise click.BadParameter(f"{name!r} is no signal, such as HUP or USR2")
+
+
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog="""\b
+Examples:
+  aspen run --env secret/app -- ./migrate
+  aspen run --env secret/common --env secret/app --restart -- ./server
+  aspen run --env PGPASSWORD=secret/app/db.d/password -- psql
+  aspen run --watch /mnt/aspen/kv/web --signal HUP -- nginx -g 'daemon off;'
+
+With both --restart and --signal, other variables cause a restart, and other files the signal. While a secret
+or file is missing or cannot be read, COMMAND keeps running, and other changes wait.
+
+\b
+Exit codes: that of COMMAND, or
+  124       --timeout has passed; COMMAND did not run
+  125       a secret or file is missing or refused; COMMAND did not run
+  126, 127  COMMAND cannot be run, was not found
+""",
+)
+@click.argument("command", nargs=-1, required=True, metavar="-- COMMAND...", type=click.UNPROCESSED)
+@click.option(
+    "--env",
+    "secrets",
+    multiple=True,
+    metavar="[NAME=]SECRET",
+    help="Set a variable for each field of SECRET, or NAME to its whole content. SECRET is a path below "
+    "secrets/, or the absolute path of its file. Several times; the last one wins.",
+)
+@click.option(
+    "--watch",
+    "watched",
+    multiple=True,
+    metavar="PATH",
+    help="A file or directory that COMMAND reads; several times. Without --signal it implies --restart.",
+)
+@click.option("--restart", "restarts", is_flag=True, help="Restart COMMAND when a SECRET or PATH changes.")
+@click.option(
+    "--signal", "number", metavar="NAME", callback=_signal, help="Send this signal at a change, such as HUP."
+)
+@click.option(
+    "--grace",
+    "grace_ms",
+    type=TIME,
+    metavar="TIME",
+    default="10s",
+    show_default=True,
+    help="How long COMMAND has between SIGTERM and SIGKILL at a restart.",
+)
+@click.option(
+    "--timeout",
+    "timeout_ms",
+    type=TIME,
+    metavar="TIME",
+    help="Stop waiting for a sealed node or an outage after this time; 0 does not wait.  [default: never]",
+)
+@click.pass_obj
+def run(
+    settings: GlobalOptions,
+    command: Sequence[str],
+    secrets: Sequence[str],
+    watched: Sequence[str],
+    restarts: bool,
+    number: signal.Signals | None,
+    grace_ms: int,
+    timeout_ms: int | None,
+) -> NoReturn:
+    """Run COMMAND with the fields of secrets as its environment variables.
+
+    It reads through the mount with your own rights, on a member or a client, and waits while the secrets are
+    sealed. Without --restart, --signal or --watch, COMMAND replaces this process.
+    """
+    if not (secrets or watched) or "" in (*secrets, *watched, command[0]):
+        raise click.UsageError("give --env SECRET or --watch PATH, and a command; none may be empty")
+    try:
+        with failures():
+            inputs = Inputs(_secrets(settings, secrets), watched)
+            state = _first_state(inputs, timeout_ms, settings.timeout_s)
+    except Failure as failure:
+        if failure.name == FileNotFoundError.__name__:
+            failure.advice = "it does not exist, or is a secret that no policy or export shows to this user"
+        failure.exit_code = EXIT_FAILED  # type: ignore[misc]  # as in `Failure`
+        raise
+    if not (restarts or watched or number):
+        execute(command, state.variables)
+    Program(command, inputs, state, Reaction(restarts, number, grace_ms / 1000)).run()
+
+
+def _secrets(settings: GlobalOptions, words: Sequence[str]) -> list[Secret]:
+    given = [Secret(found[2], found[1] or "") for word in words if (found := _NAMED.fullmatch(word))]
+    if all(os.path.isabs(one.path) for one in given):
+        return given
+    top = os.path.join(_mountpoint(settings), "secrets")
+    return [one._replace(path=os.path.join(top, one.path)) for one in given]
+
+
+def _mountpoint(settings: GlobalOptions) -> str:
+    """Returns the mountpoint of the node that other commands use, or else of this host's only mount."""
+    socket = ""
+    with suppress(Failure):  # a service may have no home
+        socket = settings.socket_path
+    if os.path.exists(socket) or click.get_current_context().find_root().params["state_dir"]:
+        with settings.client() as client:
+            try:
+                status = client.call("status").result
+            except errors.AccessDenied:  # the users' socket has no status, and exists only for whole mounts
+                return str(client.call("forge.mountpoint").result)
+        if status["subtree"] != "/":
+            raise Failure(f"this node mounts only {status['subtree']}", advice=_ABSOLUTE)
+        return str(status["mountpoint"])
+    # Any user can mount something of this type, and would choose the program's LD_PRELOAD.
+    trusted = {"user_id=0", f"user_id={os.geteuid()}"}
+    found = {
+        mount.minor: mount.mountpoint
+        for mount in reversed(aspen_mounts())
+        if mount.root == "/" and ":/" not in mount.source and trusted.intersection(mount.super_options)
+    }
+    if len(found) != 1:
+        places = ", ".join(sorted(found.values()))
+        raise Failure(
+            f"there are several mounts: {places}" if found else "nothing is mounted", advice=_ABSOLUTE
+        )
+    return found.popitem()[1]
+
+
+def _first_state(inputs: Inputs, timeout_ms: int | None, answer_s: float) -> InputState:
+    """Waits until the inputs can be read. With a timeout of 0 it makes one attempt, for up to `answer_s`."""
+
+    def give_up() -> NoReturn:
+        try:
+            Failure(f"the program was not started: {inputs.obstacle or 'the mount does not answer'}").show()
+        finally:
+            os._exit(EXIT_TIMEOUT)  # no signal handler would run while a call waits on the mount
+
+    limit_s = math.inf if timeout_ms is None else timeout_ms / 1000 or answer_s
+    timer = threading.Timer(min(limit_s, threading.TIMEOUT_MAX), give_up)
+    timer.start()
+    try:
+        return inputs.first(waits=timeout_ms != 0)
+    except TimeoutError:
+        give_up()
+    finally:
+        timer.cancel()
+        timer.join()

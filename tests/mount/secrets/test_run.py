@@ -1,0 +1,247 @@
+"""`aspen run` and `aspen secrets` as a user who is not root, on a member and on a client.
+
+No mount has the option `inotify`. The programs append what they see to a log.
+"""
+
+import json
+import os
+import signal
+import subprocess
+from contextlib import closing, suppress
+
+import pytest
+
+from tests.support.mount.clients import ClientHost, make_export, open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import BIN, alive
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.waiting import DEADLINE_S, pause, wait_for
+
+SMALL_LOG = True
+NOBODY = 65534
+AS_NOBODY = {"user": NOBODY, "group": NOBODY, "extra_groups": [], "cwd": "/"}
+SERVICE = 'trap "echo HUP" HUP; echo "start $A $$"; while :; do sleep 0.1; done'
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, network=ProxyNetwork(1)) as cluster:
+        open_secrets(cluster.start())
+        cluster[1].aspen("secrets", "allow", str(NOBODY), "secret/app/", "--write")
+        cluster[1].aspen("secrets", "put", "secret/closed", "A=closed")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    line = make_export(cluster[1], "app", "kv", "secrets/secret/app:ro")
+    with closing(ClientHost(1, cluster[1].network, f"uid={NOBODY},hard")) as host:
+        yield host.attach(line)
+
+
+@pytest.fixture
+def member(cluster):
+    cluster.extend()
+    open_secrets(cluster)
+    return cluster[1]
+
+
+def put(member, name, **fields):
+    member.call("secrets.request", operation="update", path=f"secret/data/app/{name}", data={"data": fields})
+
+
+def aspen(node, *words):
+    options = {"env": node.environment, "timeout": DEADLINE_S, **AS_NOBODY}
+    return subprocess.run([BIN / "aspen", *words], capture_output=True, text=True, **options)
+
+
+def records(member):
+    """Returns the user's records in the trail of secrets, without what differs between two requests."""
+    found = member.aspen("audit", "search", "nobody", "-n0", "--json").splitlines()
+    names = "operation", "path", "result", "uid", "gid", "caller", "entity", "version"
+    return [{name: one.get(name) for name in names} for one in map(json.loads, found)]
+
+
+class Running:
+    def __init__(self, node, log, words):
+        self._log = log
+        with log.open("ab") as file:
+            options = {"env": node.environment, "stdout": file, "stderr": file, **AS_NOBODY}
+            self.process = subprocess.Popen([BIN / "aspen", "run", *words], start_new_session=True, **options)
+
+    def lines(self, text):
+        return [line for line in self._log.read_text().splitlines() if text in line]
+
+    def wait(self, text, count=1):
+        """Waits for that many lines with the text, and returns the last word of the last one."""
+        assert wait_for(lambda: len(self.lines(text)) >= count), self._log.read_text()
+        return self.lines(text)[-1].split()[-1]
+
+
+@pytest.fixture
+def start(tmp_path):
+    started = []
+
+    def start(node, *options, script=SERVICE):
+        started.append(Running(node, tmp_path / str(len(started)), [*options, "--", "sh", "-c", script]))
+        return started[-1]
+
+    yield start
+    for one in started:
+        with suppress(ProcessLookupError):
+            os.killpg(one.process.pid, signal.SIGKILL)
+        one.process.wait()
+
+
+# --- aspen secrets ---
+
+
+def test_a_user_runs_the_commands_with_the_rights_and_records_of_the_files(member):
+    assert aspen(member, "secrets", "put", "secret/app/own", "value=one").stdout == "version 1\n"
+    assert aspen(member, "secrets", "get", "secret/app/own", "--field", "value").stdout == "one\n"
+    subprocess.run(["cat", member.mountpoint / "secrets/secret/app/own"], check=True, **AS_NOBODY)
+    by_command, by_file = records(member)[-2:]
+    assert by_command == by_file
+    assert (by_file["uid"], by_file["operation"], by_file["result"]) == (NOBODY, "read", "ok")
+    assert "own" in aspen(member, "secrets", "ls", "secret/app").stdout.split()
+    assert aspen(member, "secrets", "status").stdout == "open\n"
+    assert aspen(member, "secrets", "rm", "secret/app/own").returncode == 0
+    assert "deleted" in aspen(member, "secrets", "history", "secret/app/own").stdout
+    for words in ("get", "secret/closed"), ("put", "secret/closed", "A=b"), ("ls", "secret"):
+        assert "permission denied" in aspen(member, "secrets", *words).stderr
+        assert records(member)[-1]["result"] == "AccessDenied"
+
+
+def test_no_policy_lets_a_user_administer_through_the_socket(member):
+    rules = 'path "*" { capabilities = ["create", "read", "update", "list", "sudo"] }'
+    member.aspen("secrets", "policy", "put", "all", "-", stdin=rules.encode())
+    member.aspen("secrets", "write", "auth/unix/users/all", f"uid={NOBODY}", "policies=all")
+    try:
+        assert aspen(member, "secrets", "get", "secret/closed").returncode == 0
+        for words in ["init"], ["seal"], ["write", "/auth/token/create"], ["list", "identity/entity/name"]:
+            assert "only root" in aspen(member, "secrets", *words).stderr
+    finally:
+        member.aspen("secrets", "delete", "auth/unix/users/all")
+
+
+# --- aspen run ---
+
+
+def test_the_program_replaces_the_command_and_has_the_fields_as_they_are(member, start):
+    odd = {"api-key": 'it\'s "$x"\n`\\', "N": [1], "A": "first", "ä.b": ""}
+    put(member, "one", **odd)
+    put(member, "two", A="second")
+    member.aspen("secrets", "put", "secret/app/two/below", "C=ignored")
+    options = "--env", "secret/app/one", "--env", "secret/app/two", "--env", "B=secret/app/one.d/api-key"
+    shown = aspen(member, "run", *options, "env", "-0").stdout.split("\0")[:-1]
+    wanted = odd | {"N": "[1]", "A": "second", "B": odd["api-key"]} | member.environment
+    assert dict(one.split("=", 1) for one in shown).items() >= wanted.items()
+    running = start(member, *options, script='grep ^Sig[BI] /proc/self/status; echo "start $$"; exit 7')
+    assert running.process.wait(DEADLINE_S) == 7
+    assert int(running.wait("start")) == running.process.pid
+    plain = subprocess.check_output(["sh", "-c", "grep ^Sig[BI] /proc/self/status"], text=True)
+    assert running.lines("Sig") == plain.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("--env secret/closed true", 125, "no policy"),
+        ("--env secret/app/nul true", 125, "'A' of"),
+        ("--env secret/app/name true", 125, "this name"),
+        ("--env secret/app/fine /nothing", 127, "cannot run"),
+        ("--env secret/app/fine --restart /etc/passwd", 126, "cannot run"),
+        ("--env secret/app/fine --restart false", 1, ""),
+    ],
+)
+def test_each_failure_has_its_exit_code_and_shows_no_value(member, words, code, text):
+    put(member, "nul", A="hunter2\0")
+    put(member, "name", **{"A=B": "hunter2"})
+    put(member, "fine", A="hunter2")
+    done = aspen(member, "run", *words.split())
+    assert (done.returncode, text in done.stderr, "hunter2" in done.stderr) == (code, True, False)
+
+
+@pytest.mark.parametrize("place", ["member", "client"])
+def test_a_program_follows_its_secret_and_outlasts_a_seal_and_a_deletion(member, start, place, request):
+    node, name = request.getfixturevalue(place), f"secret/app/{place}"
+    given = name if node is member else f"{node.mountpoint}/secrets/{name}"
+    put(member, place, A="hunter1")
+    member.aspen("secrets", "seal")
+    running = start(node, "--env", given, "--restart", script=f"sleep 999 & echo left $!; {SERVICE}")
+    assert aspen(node, "--timeout=1", "run", "--env", given, "--timeout=0", "true").returncode == 124
+    if node is member:  # a call on a hard client waits by itself
+        running.wait("sealed; waiting")
+    open_secrets(request.getfixturevalue("cluster"))
+    first, left = int(running.wait("start hunter1")), int(running.wait("left"))
+    assert b"hunter1" not in subprocess.check_output(
+        ["ps", "-o", "args", "-ww", "-s", str(running.process.pid)]
+    )
+    member.aspen("secrets", "rm", name)
+    running.wait("keeps running")
+    assert alive(first)
+    put(member, place, A="hunter2")
+    second = int(running.wait("start hunter2"))
+    assert not alive(first)
+    assert not alive(left)
+    running.process.terminate()
+    assert running.process.wait(DEADLINE_S) == -signal.SIGTERM
+    assert not alive(second)
+
+
+def test_polls_leave_no_record_and_files_get_the_signal(member, start):
+    put(member, "both", A="one")
+    member.sh("mkdir kv/conf; echo 1 | tee kv/conf/cert kv/conf/key; touch -d @0 kv/conf/*")
+    options = (
+        "--env",
+        "secret/app/both",
+        "--watch",
+        member.mountpoint / "kv/conf",
+        "--restart",
+        "--signal=hup",
+    )
+    running = start(member, *options)
+    running.wait("start one")
+    before = records(member)
+    pause(2.5)
+    member.sh("echo 2 > kv/conf/key; touch -d @0 kv/conf/key")
+    running.wait("HUP", 2)  # the announcement, and the program's line
+    assert records(member) == before
+    put(member, "both", A="two")
+    pid = int(running.wait("start two"))
+    assert (len(running.lines("start ")), len(running.lines("HUP"))) == (2, 2)
+    running.process.kill()
+    assert wait_for(lambda: not alive(pid))
+
+
+def test_signals_and_the_exit_pass_while_the_mount_does_not_answer(member, client, start):
+    put(member, "stuck", A="one")
+    file = client.mountpoint / "secrets/secret/app/stuck"
+    running = start(client, "--env", file, "--restart")
+    pid = int(running.wait("start one"))
+    member.pause()
+    try:
+        pause(1.5)  # for the next poll to begin
+        running.process.send_signal(signal.SIGHUP)
+        running.wait("HUP")
+        os.kill(pid, signal.SIGUSR1)
+        assert running.process.wait(DEADLINE_S) == -signal.SIGUSR1
+        assert aspen(client, "run", "--timeout", "100ms", "--env", file, "true").returncode == 124
+    finally:
+        member.resume()
+
+
+def test_a_stop_during_a_restart_starts_nothing_and_a_stubborn_program_is_killed(member, start):
+    put(member, "stubborn", A="one")
+    options, script = ("--env", "secret/app/stubborn", "--restart"), f'trap "echo TERM" TERM; {SERVICE}'
+    killed = start(member, *options, "--grace", "100ms", script=script)
+    stopped = start(member, *options, "--grace", "1h", script=script)
+    pid, _ = int(stopped.wait("start one")), killed.wait("start one")
+    put(member, "stubborn", A="two")
+    killed.wait("start two")
+    stopped.wait("TERM")
+    stopped.process.terminate()
+    stopped.wait("TERM", 2)
+    os.kill(pid, signal.SIGKILL)
+    assert stopped.process.wait(DEADLINE_S) == -signal.SIGKILL
+    assert not stopped.lines("start two")
