@@ -144,7 +144,6 @@ READERS_OF_PROC = {
     "host/descendants.py",  # the children of a supervisor or a command
     "daemon/state_lock.py",  # who keeps an earlier daemon alive
     "fuse/mounts.py",  # the mount tables of other namespaces
-    "vfs/processes.py",
 }
 
 
