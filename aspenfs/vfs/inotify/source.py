@@ -94,6 +94,9 @@ class ChangeSource(ABC):
                 await step()
         return found
 
+    def count_watch(self, ino: int, change: int) -> None:  # noqa: B027 – most directories last by themselves
+        """Is called with 1 before a watch of an inode begins, and with -1 when that has ended."""
+
     def places_of(self, ino: int) -> Iterable[Place]:
         """Returns the names of a file, unless the tree `has_links`."""
         return ()

@@ -84,6 +84,8 @@ class Watches:
         """
         inos, new = set(map(self.ino, watched)), watched - self._shown.keys()
         fetched = await self.source.fetch(inos, set(map(self.ino, new)), since_s)
+        for inode in watched ^ self._watched:
+            self.source.count_watch(self.ino(inode), 1 if inode in watched else -1)
         self._watched = watched
         for inode in self._shown.keys() - watched:
             for name in list(self._shown[inode]):

@@ -12,11 +12,13 @@ import pytest
 
 from aspenfs.cli.remount import remount
 from aspenfs.host import echo
+from tests.support.mount.calls import error
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.fleets import CLIENTS_MAX, MEMBERS_MAX, Fleet, exporting_cluster
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.watching import Watcher, echo_pid
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True
@@ -133,6 +135,40 @@ def test_a_local_change_is_reported_once_and_its_file_is_followed(folder):
     events = folder.change(":", "CLOSE_WRITE d/local")
     assert (events.count("CREATE d/local"), events.count("CLOSE_WRITE d/local")) == (1, 1)
     folder.change("echo 2 > d/local", "CLOSE_WRITE d/local")
+
+
+def test_a_watched_directory_outlasts_its_last_key_until_it_is_removed(nodes, here):
+    name, there = f"t{next(numbers)}", nodes[1]
+    top, web = here.mountpoint / "kv", f"{name}/services/web"
+
+    def come_and_go(key):
+        there.aspen("kv", "put", f"{web}/{key}", "1")
+        events = watcher.until(f"CLOSE_WRITE {web}/{key}")
+        there.aspen("kv", "delete", f"{web}/{key}")
+        return events + watcher.until(f"DELETE {web}/{key}")
+
+    there.aspen("kv", "put", f"{web}/a", "1")
+    here.catch_up()
+    with Watcher(top, web, uid=NOBODY) as watcher:
+        there.aspen("kv", "delete", f"{web}/a")
+        watcher.until(f"DELETE {web}/a")
+        assert (os.listdir(top / name), os.listdir(top / web)) == (["services"], [])
+        assert not (there.mountpoint / "kv" / name).exists()
+        assert "DELETE_SELF" not in str(come_and_go("b"))
+        if sized(0, long=1):
+            (here if here is nodes[2] else nodes[3]).restart()
+            assert wait_for((top / web).exists)
+            assert "DELETE_SELF" not in str(come_and_go("c"))
+        assert error(os.rmdir, (top / web).parent) == "ENOTEMPTY"
+        (top / web).rmdir()
+        watcher.until(f"DELETE_SELF [{web}]")
+    there.aspen("kv", "put", f"{name}/unwatched/a", "1")
+    here.catch_up()
+    with Watcher(top, f"{name}/unwatched") as watcher:
+        there.aspen("kv", "delete", f"{name}/unwatched/a")
+        watcher.until(f"DELETE {name}/unwatched/a")
+    there.aspen("kv", "put", f"{name}/other", "1")
+    assert wait_for(lambda: sorted(os.listdir(top / name)) == ["other", "services"])
 
 
 def test_a_mount_on_a_new_directory_stays(nodes):

@@ -397,10 +397,16 @@ class ClientCall:
     async def watch(self, key: int, reference: Reference, age_ms: int, with_names: bool) -> None:
         known = await self._find(reference)
         await self._coherence.barrier()
-        attr = await self._attr(known)
-        if has_names := with_names and stat.S_ISDIR(attr.mode):
-            await self._check(known, attr, READ | SEARCH)
-        await self._watched.add(key, known, age_ms / 1000, has_names=has_names)
+        if (source := known.scope.tree.inotify) is None:
+            raise errors.NotFound("a snapshot never changes")
+        source.count_watch(known.ino, 1)  # a directory of keys may have lost its last one by now
+        try:
+            attr = await self._attr(known)
+            if has_names := with_names and stat.S_ISDIR(attr.mode):
+                await self._check(known, attr, READ | SEARCH)
+            await self._watched.add(key, known, source, age_ms / 1000, has_names=has_names)
+        finally:
+            source.count_watch(known.ino, -1)
 
     async def unwatch(self, keys: Sequence[int]) -> None:
         await self._watched.remove(keys)

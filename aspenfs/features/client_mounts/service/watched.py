@@ -66,6 +66,8 @@ class WatchedInodes:
 
     def close(self) -> None:
         self._feed.followers.discard(self)
+        for key in list(self._watches):
+            self._forget(key)
 
     def _send(self, watch: _Watch, kind: Watched, *fields: Any) -> None:
         self._notify((Notice.WATCHED, watch.known.path.tree, kind, *fields))
@@ -79,10 +81,10 @@ class WatchedInodes:
             for key in keys:
                 self._forget(key)
 
-    async def add(self, key: int, known: Known, age_s: float, *, has_names: bool) -> None:
+    async def add(
+        self, key: int, known: Known, source: ChangeSource, age_s: float, *, has_names: bool
+    ) -> None:
         """Sends what an inode shows, and later its changes from `age_s` ago on. Raises NotFound."""
-        if (source := known.scope.tree.inotify) is None:
-            raise errors.NotFound("a snapshot never changes")
         self._feed.follow(self)
         async with self._lock:
             self._forget(key)
@@ -99,6 +101,7 @@ class WatchedInodes:
             if not shown or not known.is_inside():
                 raise errors.NotFound("this inode is gone")
             self._watches[key], self._position = watch, min(self._position or now, watch.since)
+            source.count_watch(known.ino, 1)
             for name, entry in shown.items():
                 self._keep(watch, name, entry)
             pairs = list(shown.items())
@@ -230,6 +233,7 @@ class WatchedInodes:
 
     def _forget(self, key: int) -> None:
         if (watch := self._watches.pop(key, None)) is not None:
+            watch.source.count_watch(watch.known.ino, -1)
             for name in list(watch.shown):
                 self._keep(watch, name, None)
 

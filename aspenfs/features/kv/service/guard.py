@@ -41,7 +41,7 @@ async def guard(space: KeySpace, call: Call) -> Mapping[str, Any]:
 
 
 def _ownership(space: KeySpace, prefix: bytes) -> Ownership | None:
-    if not space.is_directory(prefix):
+    if not space.is_stored(prefix):
         return None
     marker = space.marker(prefix)
     return directory_ownership(marker.attributes if marker else NO_ATTRIBUTES, space.uid, space.gid)

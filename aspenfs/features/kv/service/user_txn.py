@@ -100,7 +100,7 @@ class UserTransaction:
         space, access = self._space, self._access
         path = [b"", *(level.directory for level in levels(access.parent(name)))]
         missing = []
-        while not space.is_directory(path[-1]):
+        while not space.is_stored(path[-1]):
             missing.append(path.pop())
         access.require_write(name, access.directory(path[-1]))
         marker = space.marker(path[-1])

@@ -76,7 +76,16 @@ def _target(record: Record) -> bytes | None:
 
 
 class DirectoryInode:
-    __slots__ = ("absent", "changed_ns", "ino", "name_bytes_min", "prefix", "removed", "witness")
+    __slots__ = (
+        "absent",
+        "changed_ns",
+        "has_lost_marker",
+        "ino",
+        "name_bytes_min",
+        "prefix",
+        "removed",
+        "witness",
+    )
 
     def __init__(self, number: int, prefix: bytes, name_bytes_min: int) -> None:
         self.ino = number
@@ -85,6 +94,7 @@ class DirectoryInode:
         self.changed_ns = 0  # when an entry last came or went, as far as this mount saw
         self.absent = False  # nothing was below it when we last looked
         self.removed = False  # by rmdir or rename: the kernel will not use this inode for a new one
+        self.has_lost_marker = False  # another mount has removed it, or one above it; see `watched.py`
         self.witness = b""  # the key in the store that was found below it last, see `KeySpace.is_there`
 
 

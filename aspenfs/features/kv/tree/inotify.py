@@ -7,7 +7,7 @@ from typing import Final
 from aspenfs.features.kv.tree import attributes
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
-from aspenfs.features.kv.tree.listing import list_names
+from aspenfs.features.kv.tree.listing import kept_names, list_names
 from aspenfs.lru import Lru
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event, Record
@@ -60,6 +60,7 @@ class KeyChanges(ChangeSource):
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         position = None
+        yield kept_names(self._space, self._space.directory(ino))
         while True:
             names, position = list_names(self._space, self._space.directory(ino), position, PAGE_NAMES)
             yield names
@@ -68,6 +69,11 @@ class KeyChanges(ChangeSource):
 
     def is_directory(self, ino: int) -> bool:
         return isinstance(self._inodes.by_ino.get(ino), DirectoryInode)
+
+    def count_watch(self, ino: int, change: int) -> None:
+        watched = self._space.watched
+        if isinstance(inode := watched.inodes.get(ino) or self._inodes.by_ino.get(ino), DirectoryInode):
+            self._space.count_watch(inode, change)
 
     def path_of(self, ino: int) -> Sequence[bytes]:
         return [level.name for level in levels(self._space.directory(ino).prefix)]

@@ -76,6 +76,8 @@ def _directories(space: KeySpace, prefix: bytes, *, gone: bool) -> Iterator[Inva
             if there is not inode.absent:
                 continue  # as it was
             inode.absent = not there
+            if space.is_kept(directory):
+                continue
         space.advance_times(above)
         yield Invalidation(parent=above.ino, name=name)
 

@@ -6,7 +6,7 @@
 A directory exists if it has a marker, or if a key or marker is below it (then it is *implicit*). A name that
 is a directory is never shown as a file; the key of the same name is `%value` inside it. A directory that a
 change through the mount empties gets a marker in the same transaction, so that it does not vanish under a
-shell.
+shell. One that is watched lasts without a marker (`watched.py`).
 """
 
 import re
@@ -32,6 +32,7 @@ from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.mode_age import same_mode
 from aspenfs.features.kv.tree.recent_edits import RecentEdits
+from aspenfs.features.kv.tree.watched import WatchedDirectories
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
@@ -55,7 +56,14 @@ from aspenfs.state_machine.types import (
 )
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller
-from aspenfs.vfs.values.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
+from aspenfs.vfs.values.paths import (
+    ChildTarget,
+    child,
+    escaped_bytes,
+    is_continuation,
+    levels,
+    name_bytes_min,
+)
 
 _NEW_ROWS_MAX: Final = 32  # that are read to decide whether a directory is new
 _ROW_BYTES: Final = 4096  # of a value, which take as long to pass as one row
@@ -112,6 +120,7 @@ class KeySpace:
         self.inherited_markers = self.facts.get("markers")
         self.edits = RecentEdits(store, mount.table("kv.edits"))
         self.lost: Collection[FileInode] = ()  # open files whose content only the previous daemon had
+        self.watched = WatchedDirectories()
         self.moves: list[PendingRename] = []
         self.origin: object = self
         self.started_ns = clock.time_ns()
@@ -134,6 +143,7 @@ class KeySpace:
             self.record_orphan(inode)
         elif isinstance(inode, DirectoryInode):
             self._saw_markers(self.store.revision)
+            self.watched.count(inode, 0)
         self.mount.inode_changed(ino)
         if not is_kept:
             self.orphans.pop(ino, None)
@@ -282,6 +292,44 @@ class KeySpace:
         """Returns whether a directory with this prefix exists. `likely` is a hint for speed: check for a
         marker first.
         """
+        return self.is_stored(prefix, likely=likely) or self.is_kept(prefix)
+
+    def is_kept(self, prefix: bytes) -> bool:
+        """Whether a directory would last without any key, because it is watched. It yields to a key."""
+        return (
+            prefix in self.watched.below
+            and self.watched.keep(prefix)
+            and not self.store.get(KEYS + prefix[:-1])
+        )
+
+    def only_kept(self, prefix: bytes) -> list[bytes]:
+        """Returns the prefixes at or below one whose directories exist only because they are watched."""
+        below = (one for one in self.watched.below if one.startswith(prefix))
+        return [one for one in below if self.is_kept(one) and not self.is_stored(one)]
+
+    def count_watch(self, inode: DirectoryInode, change: int) -> None:
+        """Adds or removes a watch. A new one may bring its directory back, since watches are found late."""
+        before = [(level, self.is_directory(level.directory)) for level in levels(inode.prefix)]
+        self.watched.count(inode, change)
+        for (parent, name, prefix), was_there in before:
+            if was_there != self.is_directory(prefix) and (above := self.inodes.directories.get(parent)):
+                self.changes += 1
+                self.advance_times(above)
+                self.mount.invalidate_name(above.ino, name, inode.ino)
+                self.mount.invalidate_data(above.ino)
+
+    def lost_marker(self, prefix: bytes) -> None:
+        """Notes that another mount has removed a directory, so that no watch keeps it."""
+        for inode in filter(None, (self.inodes.directories.get(prefix), *self.watched.below.get(prefix, ()))):
+            inode.has_lost_marker = True
+
+    async def make_marker(self, prefix: bytes) -> None:
+        """Stores a directory that has no key. All fronts get the events of that."""
+        marker = put(MARKERS + prefix, b"", 0, {MTIME: self.clock.time_ns()})
+        await self.store.txn([absent(MARKERS + prefix)], [marker])
+
+    def is_stored(self, prefix: bytes, *, likely: bool = True) -> bool:
+        """Like `is_directory`, by the store alone."""
         if not prefix or (likely and self.store.get(MARKERS + prefix) is not None):
             return True
         if is_continuation(prefix):
@@ -293,20 +341,20 @@ class KeySpace:
         return False
 
     def is_there(self, inode: DirectoryInode) -> bool:
-        """Returns whether a directory exists, like `is_directory`, but stays fast while many of its keys are
+        """Returns whether a directory exists, like `is_stored`, but stays fast while many of its keys are
         deleted.
 
         The search resumes at the key that it found last time, instead of passing all deleted keys again.
         """
         prefix, base = inode.prefix, KEYS + inode.prefix
         if is_continuation(prefix):
-            return self.is_directory(prefix)
+            return self.is_stored(prefix)
         witness = inode.witness if inode.witness.startswith(base) else base
         if self.store.get(witness) is not None or self.store.get(MARKERS + prefix) is not None:
             return True
         found = self.store.range(witness, prefix_end(base), limit=1, keys_only=True)
         inode.witness = found[0][0] if found else b""
-        return bool(found) or self.is_directory(prefix, likely=False)
+        return bool(found) or self.is_stored(prefix, likely=False)
 
     def _is_continued(self, prefix: bytes) -> bool:
         """Returns whether a continuation directory contains anything other than its own marker.
@@ -359,21 +407,20 @@ class KeySpace:
         if inode.removed or not inode.prefix:
             return self._directory_attr(inode, None, 0 if inode.removed else 1)
         if is_continuation(inode.prefix):
-            if not self._is_continued(inode.prefix):
-                inode.absent = True
-                raise errors.NotFound(inode.prefix)
-            inode.absent = False
-            return self._directory_attr(inode, None, 1)
-        for space in (KEYS, MARKERS):
-            base = space + inode.prefix
-            found = self.store.range(base, prefix_end(base), limit=1, keys_only=True)
-            if found:
-                inode.absent = False
-                # Implicit: nobody stored a time for it. That of the first thing in it is one that
-                # stays and costs one seek.
-                return self._directory_attr(inode, None, 1, times(found[0][1])[1])
+            if self._is_continued(inode.prefix):
+                inode.absent = inode.has_lost_marker = False
+                return self._directory_attr(inode, None, 1)
+        else:
+            for base in (KEYS + inode.prefix, MARKERS + inode.prefix):
+                if found := self.store.range(base, prefix_end(base), limit=1, keys_only=True):
+                    inode.absent = inode.has_lost_marker = False
+                    # Implicit: nobody stored a time for it. That of the first thing in it is one that
+                    # stays and costs one seek.
+                    return self._directory_attr(inode, None, 1, times(found[0][1])[1])
         inode.absent = True
-        raise errors.NotFound(inode.prefix)
+        if not self.is_kept(inode.prefix):
+            raise errors.NotFound(inode.prefix)
+        return self._directory_attr(inode, None, 1)
 
     def _directory_attr(
         self, inode: DirectoryInode, marker: Record | None, nlink: int, mtime: int | None = None

@@ -23,6 +23,7 @@ from aspenfs.vfs.values.paths import (
     escaped_bytes,
     first_piece,
     is_continuation,
+    levels,
 )
 
 STEP_BYTES = 8 * MIB  # of the rows that one call of `list_names` passes
@@ -94,6 +95,12 @@ def list_names(
             if len(names) == limit or rows.passed_bytes > STEP_BYTES:
                 return names, behind
     return names, behind if len(names) == limit else None
+
+
+def kept_names(space: KeySpace, directory: DirectoryInode) -> list[bytes]:
+    """Returns the names of the directories that `list_names` leaves out, since only a watch keeps them."""
+    last = (list(levels(prefix))[-1] for prefix in space.only_kept(directory.prefix))
+    return [level.name for level in last if level.parent == directory.prefix]
 
 
 def _is_key(space: KeySpace, prefix: bytes) -> bool:

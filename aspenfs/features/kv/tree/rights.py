@@ -185,7 +185,7 @@ class UserAccess:
         if record is not None:
             return self._write(key, self.file(record.attributes))
         path = [level.directory for level in levels(self.parent(key))]
-        return self._write(key, self.directory(next(filter(self._space.is_directory, reversed(path)), b"")))
+        return self._write(key, self.directory(next(filter(self._space.is_stored, reversed(path)), b"")))
 
     def file(self, attributes: Attributes) -> Ownership:
         return file_ownership(attributes, self._space.uid, self._space.gid)
@@ -276,7 +276,7 @@ class UserAccess:
 
     def parent(self, key: bytes) -> bytes:
         """Returns the prefix of the directory that a key's file is in, or would be in."""
-        return key + b"/" if self._space.is_directory(key + b"/") else place_of(key)[0]
+        return key + b"/" if self._space.is_stored(key + b"/") else place_of(key)[0]
 
     def require_removal(self, key: bytes, record: Record | None) -> None:
         """Raises AccessDenied unless the user may unlink a key. An absent one counts as the user's own."""

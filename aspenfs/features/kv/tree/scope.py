@@ -6,12 +6,11 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.kv.tree import provisional
-from aspenfs.features.kv.tree.attributes import MAKER, MTIME, directory_ownership
+from aspenfs.features.kv.tree.attributes import MAKER, directory_ownership
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
-from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.types import Record, absent, put
+from aspenfs.state_machine.types import Record, put
 from aspenfs.vfs.fronts import Fronts
 from aspenfs.vfs.scopes import ExportedPath
 from aspenfs.vfs.tree import Attr, Invalidation, Step, Tree
@@ -37,7 +36,7 @@ class KvScope:
         for name in path.names:
             self._fronts.hold(self, self.tree, directory.ino)
             key, prefix = space.try_child(directory, name) or (None, None)
-            is_absent = prefix is None or not space.is_directory(prefix)
+            is_absent = prefix is None or not space.is_stored(prefix)
             if prefix is None or (is_absent and key and space.store.get(KEYS + key)):
                 raise errors.NotFound(f"{path} is not a directory")
             directory = space.directory_inode(prefix)
@@ -54,9 +53,8 @@ class KvScope:
     async def make_if_empty(self, path: ExportedPath, ino: int) -> None:
         """Makes the directory `ino` if it is that of `path`, and has vanished with its last key."""
         space, prefix = self._space, self._prefix(path)
-        if space.directory_inode(prefix).ino == ino and not space.is_directory(prefix):
-            marker = put(MARKERS + prefix, b"", 0, {MTIME: space.clock.time_ns()})
-            await space.store.txn([absent(MARKERS + prefix)], [marker])  # all fronts get its events
+        if space.directory_inode(prefix).ino == ino and not space.is_stored(prefix):
+            await space.make_marker(prefix)
 
     def steps(self, path: ExportedPath) -> list[Step]:
         return []

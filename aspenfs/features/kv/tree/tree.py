@@ -20,7 +20,7 @@ from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, cre
 from aspenfs.features.kv.tree.inotify import KeyChanges
 from aspenfs.features.kv.tree.invalidations import invalidations
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
-from aspenfs.features.kv.tree.listing import list_names
+from aspenfs.features.kv.tree.listing import kept_names, list_names
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.mode_age import new_mode, same_mode
 from aspenfs.features.kv.tree.open_file import KVFile, create_now, edit, truncate
@@ -176,9 +176,12 @@ class KVTree(Tree):
         return KVFile(self.space, inode, flags, self.mount)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        """Provisional files come first. The cursor has their names, since they may be stored meanwhile."""
+        """What is not stored comes first. The cursor has those names, since they may be stored meanwhile."""
         directory = self.space.directory(ino)
-        new, position = behind or (provisional.names(self.space, directory), None)
+        new, position = behind or (
+            provisional.names(self.space, directory) + kept_names(self.space, directory),
+            None,
+        )
         names, position = list_names(self.space, directory, position, limit)
         if new:
             names = [name for name in names if name not in new] if behind else new + names
@@ -291,6 +294,7 @@ class KVTree(Tree):
     async def rmdir(self, parent: int, name: bytes) -> None:
         if provisional.at_or_below(self.space, parent, name):
             raise errors.DirectoryNotEmpty(name)
+        await self._store_kept(parent, name)
         await namespace.rmdir(self.space, parent, name)
 
     async def rename(
@@ -305,7 +309,19 @@ class KVTree(Tree):
         for place in ((parent, name), (new_parent, new_name)):
             for new in provisional.at_or_below(self.space, *place):
                 await create_now(self.space, new)
+            await self._store_kept(*place)
         await rename(self.space, parent, name, new_parent, new_name, flags)
+
+    async def _store_kept(self, parent: int, name: bytes) -> None:
+        """Gives a marker to the directories at or below a name that only a watch keeps."""
+        space = self.space
+        if (
+            space.watched.below
+            and (child := space.try_child(space.directory(parent), name))
+            and child.directory
+        ):
+            for prefix in space.only_kept(child.directory):
+                await space.make_marker(prefix)
 
     # --- locks ---
 
@@ -434,6 +450,8 @@ class KVTree(Tree):
         for key, record, previous in events:
             if previous is None and record is not None and key.startswith(MARKERS):
                 self.space.new_directory(key[len(MARKERS) :], record.attributes)
+            elif record is None and key.startswith(MARKERS):
+                self.space.lost_marker(key[len(MARKERS) :])
 
     def on_change(self, event: Event, own: bool) -> None:
         if own:
