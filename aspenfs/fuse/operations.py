@@ -23,6 +23,7 @@ from aspenfs.fuse.prepared_reads import PreparedReads
 from aspenfs.fuse.slots import SYNCING
 from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.fuse.waiting import abandoned, hold, own_abandoned
+from aspenfs.host.local_user import MountView
 from aspenfs.vfs.acl import ACCESS, DEFAULT
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
@@ -185,8 +186,10 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def getattr(self, inode: int, ctx: Any = None) -> pyfuse3.EntryAttributes:
         (fh,) = tap.arguments(GETATTR_IN)
-        tree, attr = await self.fs.getattr(inode, ctx, fh)
-        return self.attributes(inode, tree, attr)
+        entry, values = self.attributes(inode, *await self.fs.getattr(inode, ctx, fh)), self.fs.values
+        if inode in values.links.pairs and not fh and (number := await values.linked_number(inode)):
+            entry.st_ino, entry.st_nlink = number, 2
+        return entry
 
     @errors_to_errno
     async def setattr(self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any) -> Any:
@@ -276,7 +279,8 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any) -> Any:
-        inode, timeouts, attr = await self.fs.link(inode, new_parent_inode, new_name, ctx)
+        view = MountView(False, self.show.uid, self.show.gid, self.show.umask)
+        inode, timeouts, attr = await self.fs.link(inode, new_parent_inode, new_name, ctx, view)
         await self._done(inode)
         return self.attributes(inode, timeouts, attr)
 

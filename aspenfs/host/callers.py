@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 LENGTH_BYTES: Final = 4  # before each answer of the child process
 _READS_MAX: Final = 4096  # descriptors and threads of one search, which then takes some 15 ms
 _SHORT_READS_MAX: Final = 64  # in the daemon's own process
+_GENERATIONS_MAX: Final = 32  # between a process and its descendant
 _NAMES_KEPT: Final = 64  # open `comm` files
 _BLOCK_BYTES: Final = 1 << 14
 _RUNNING_READS_MAX: Final = 20  # a thread shows no system call until it has left its CPU
@@ -119,6 +120,17 @@ class Callers:
             return True
         first, second = self.process(thread), self.process(other)
         return None if first is None or second is None else first.pid == second.pid
+
+    def descends_from(self, thread: int, pid: int) -> bool | None:
+        """Whether a thread belongs to a process, or to one of its descendants."""
+        if not pid or (process := self.process(thread)) is None:
+            return None
+        for _ in range(_GENERATIONS_MAX):
+            if process.pid == pid:
+                return True
+            if (process := self.process(process.parent)) is None:
+                break
+        return False
 
     def is_thread_of(self, thread: int, pid: int) -> bool | None:
         return os.path.exists(f"/proc/{pid}/task/{thread}") if thread and abilities().has_proc else None

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
+from aspenfs.host.local_user import MountView
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
@@ -46,6 +47,7 @@ from aspenfs.vfs.tree import (
 from aspenfs.vfs.values.files import ValueFile
 from aspenfs.vfs.values.handle import ValueHandle
 from aspenfs.vfs.values.host import ValueHost, host_without_loop
+from aspenfs.vfs.values.links import check_source
 from aspenfs.vfs.values.whole_values import WholeValues
 from aspenfs.vfs.values.writer import WriterHandle
 
@@ -426,13 +428,10 @@ class FileSystem:
         if inode in self.values.views:
             file, size = None if fh is None else self.file(fh), wanted.size
             if size is not None and isinstance(file, WriterHandle) and await file.truncate(size, caller):
-                try:
-                    attr = await tree.getattr_by(ino, caller)
-                except errors.NotFound:
-                    _, attr = await self.getattr(inode, caller)  # which answers for a removed secret
+                attr = await self._attr_of_open(inode, caller)
                 return self.guests.for_kernel(inode, UNCACHED, attr._replace(size=size))
             if (at_once := await self.values.before_setattr(inode, wanted, caller)) is None:
-                return self.for_kernel(tree, inode, UNCACHED, await tree.getattr_by(ino, caller))
+                return self.for_kernel(tree, inode, UNCACHED, await self._attr_of_open(inode, caller))
             change = partial(tree.setattr, ino, at_once, caller)
         try:
             if by_path and wanted.size is not None:
@@ -445,6 +444,13 @@ class FileSystem:
             raise
         finally:
             self._announce_inode(inode, wanted.size is not None, permissions=wanted.changes_permissions)
+
+    async def _attr_of_open(self, inode: int, caller: Caller) -> Attr:
+        tree, ino = self.inodes.locate(inode)
+        try:
+            return await tree.getattr_by(ino, caller)
+        except errors.NotFound:
+            return (await self.getattr(inode, caller))[1]  # which answers for a removed secret
 
     async def readlink(self, inode: int, caller: Caller | None = None) -> bytes:
         tree, ino = self.inodes.locate(inode)
@@ -479,16 +485,34 @@ class FileSystem:
         return self._made(tree, ino, name, attr)
 
     async def link(
-        self, inode: int, parent: int, name: bytes, caller: Caller | None = None
+        self,
+        inode: int,
+        parent: int,
+        name: bytes,
+        caller: Caller | None = None,
+        view: MountView | None = None,
     ) -> tuple[int, CacheTimeouts, Attr]:
+        """`view` has the options by which the kernel checks permissions."""
         tree, ino = self.inodes.locate(inode)
         new_tree, new_parent = self.inodes.locate(parent)
         if tree is not new_tree:
             raise errors.CrossTree("a link cannot point into another tree")
-        link = partial(tree.link_by, ino, new_parent, name, caller)
+
+        async def link() -> Attr:
+            if tree.has_keys and caller is not None:
+                check_source(await tree.getattr(ino), caller, view or MountView())
+            return await tree.link_by(ino, new_parent, name, caller)
+
+        if tree.has_values:
+            await self.values.wait_for_late()
+            await self.values.before_link(inode)
         attr = await self._changing(caller, link, (parent, name), inode=inode)
         self._announce_inode(inode, False)
-        return self._made(tree, new_parent, name, attr)
+        if not tree.has_values:
+            return self._made(tree, new_parent, name, attr)
+        copy, timeouts, attr = self._made(tree, new_parent, name, attr)
+        await self.values.links.add(inode, copy)
+        return copy, *self.for_kernel(tree, copy, timeouts, attr)
 
     async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
@@ -603,6 +627,8 @@ class FileSystem:
                 await self._wait_invalidated(inode)
         if flags & os.O_TRUNC:
             flags = await self.values.before_open(tree, flags)
+        elif inode in self.values.views and not (tree.has_keys or flags & os.O_ACCMODE):
+            flags = await self.values.before_reading_secret(inode, flags, caller)
         target = await tree.open(ino, flags, caller)
         if tree.is_remote and not self._changed.is_quiet(inode):  # notices have come ahead of the reply
             await self._wait_invalidated(inode)

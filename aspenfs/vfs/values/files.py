@@ -8,7 +8,8 @@ from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 from aspenfs.vfs.values.draft_buffer import Span
 
 # Among the flags of an open with O_TRUNC or O_CREAT: the caller keeps a draft, so the tree neither empties
-# nor creates the key yet. Linux does not use this bit, and a member of release 0.3.0 ignores it.
+# nor creates the key yet. For reading a secret: the caller gets the draft of its user. Linux does not use
+# this bit, and a member of release 0.3.0 ignores it.
 O_DRAFT: Final = 1 << 30
 
 

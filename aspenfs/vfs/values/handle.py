@@ -141,7 +141,12 @@ class ValueHandle(OpenFile):
     def undisputed_value(self) -> bytes | None:
         """Returns the value of a new reader, if it is the stored one and no other file is open."""
         view = self.view
-        if self.reader is None or len(view.handles) > 1 or view.queue:
+        if (
+            self.reader is None
+            or len(view.handles) > 1
+            or view.queue
+            or view.inode in self.shared.links.pairs
+        ):
             return None
         return self.reader.content if not self.is_key or self.target.is_unchanged() else None
 

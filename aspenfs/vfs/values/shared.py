@@ -9,6 +9,7 @@ from aspenfs.seams import Clock
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.values.failures import Failures
 from aspenfs.vfs.values.host import ValueHost
+from aspenfs.vfs.values.links import Links
 from aspenfs.vfs.values.reader import Reader
 
 USER_BYTES_MAX: Final = 256 * MIB  # of the large values and drafts that one user has open
@@ -73,6 +74,7 @@ class Shared:
     def __init__(self, inodes: MountInodes, host: ValueHost) -> None:
         self.inodes, self.host = inodes, host
         self.failures, self.sizes = Failures(inodes.table, host.clock), KernelSizes(host.clock)
+        self.links = Links(inodes)
         self.records: dict[int, Any] = inodes.table("values.handles")  # see `ValueHandle.record`
         self.drafts: dict[tuple[int, int], Any] = inodes.table("values.drafts")  # see `KeyDraft`
         self.large: dict[int, set[OpenValue]] = {}  # by uid

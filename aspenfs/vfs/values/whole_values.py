@@ -39,6 +39,7 @@ class WholeValues:
         self.storing_late: list[Signal] = []  # the ends of the RELEASEs in `run_late`
         self.shared = shared = Shared(inodes, host)
         self.failures, self._sizes, self._records = shared.failures, shared.sizes, shared.records
+        self.links = shared.links
 
     # --- opening ---
 
@@ -49,6 +50,16 @@ class WholeValues:
             return flags
         await self.shared.check_store()
         return flags | O_DRAFT
+
+    async def before_reading_secret(self, inode: int, flags: int, caller: Caller) -> int:
+        """Returns the flags for the tree. A writer that keeps its draft open may have started the reader, as
+        to validate it. That reader gets the draft, which no timer stores.
+        """
+        if any(one.shows_draft_to(caller) for one in self._writers_of(inode)):
+            await self.views[inode].wait_for(lambda other: other.writes)
+            if any(one.shows_draft_to(caller) for one in self._writers_of(inode)):
+                return flags | O_DRAFT
+        return flags
 
     async def open(self, inode: int, target: ValueFile, flags: int, caller: Caller) -> ValueHandle:
         """Returns the kernel's open file for a tree's, which has its handle. Releases that on failure."""
@@ -84,6 +95,8 @@ class WholeValues:
     def is_undisputed(self, inode: int, size: int) -> bool:
         """Whether a new reader of the stored value, which has this size, has nothing to wait for."""
         if inode in self.views or self.storing_late or not self.admits_readers:
+            return False
+        if inode in self.links.pairs:
             return False
         is_certain = self._sizes.is_certain  # most sizes need no clock, whose use starts a task
         return is_certain(inode, size, 1) or is_certain(inode, size, self.host.clock.monotonic_ns())
@@ -134,6 +147,7 @@ class WholeValues:
 
     async def _open_writer(self, handle: WriterHandle, request: int, end_ns: int) -> None:
         view, flags, mtime_ns = handle.view, handle.flags, 0
+        self.links.end(view.inode)
         if any(other.writes for other in view.handles):
             search = Search(view.inode, self.host.device(), (handle.process,), handle.process)
             handle.earlier = (handle.process and await self.host.callers.writers(search)) or ()
@@ -202,7 +216,8 @@ class WholeValues:
                     view.note_lookup(walker)
             view.note_kept(attr)
         # While the kernel applies a new size, fstat(2) on another CPU can take the old one for valid.
-        return timeouts if self._sizes.note(inode, attr.size) else timeouts._replace(attr_timeout_s=0.0), attr
+        lasts = self._sizes.note(inode, attr.size) and inode not in self.links.pairs
+        return timeouts if lasts else timeouts._replace(attr_timeout_s=0.0), attr
 
     async def for_caller(
         self, inode: int, timeouts: CacheTimeouts, attr: Attr, thread: int, file: OpenFile | None
@@ -248,6 +263,16 @@ class WholeValues:
             view.note_kept(attr)
             self._sizes.note(inode, attr.size)
         return UNCACHED, attr
+
+    async def linked_number(self, inode: int) -> int | None:
+        """Returns the inode number for the reply to a GETATTR, if that must show a link (`links.py`). The
+        kernel is made to forget a foreign one, which /proc would show for its descriptors.
+        """
+        if (source := await self.links.source_of(inode)) not in (None, inode):
+            if (view := self.views.get(inode)) is not None:
+                await view.wait_until_quiet_ends()
+            self._coherence.kernel.drop_attributes(inode)
+        return source
 
     def of_removed(self, inode: int) -> Attr | None:
         """Returns the attributes of an open secret that was removed or renamed, and None for other inodes.
@@ -296,7 +321,9 @@ class WholeValues:
             await view.store_drafts()
             await view.wait_for_readers()
             return wanted
-        drafts = [one for one in self._writers_of(inode) if one.is_key and one.draft_size is not None]
+        if not tree.has_keys and self._writers_of(inode):  # it keeps none, and may have lost this name
+            return None
+        drafts = [one for one in self._writers_of(inode) if one.draft_size is not None]
         if not drafts:
             return wanted
         writer, stored = max(reversed(drafts), key=lambda one: one.is_written), await tree.getattr(ino)
@@ -321,6 +348,13 @@ class WholeValues:
                 await writer.store()
         if self.failures.inodes.get(inode):
             self.failures.check(inode)
+
+    async def before_link(self, inode: int) -> None:
+        """Like `before_rename`. A truncation is stored too, since no draft follows into the copy."""
+        for writer in self._writers_of(inode):
+            if writer.draft_size is not None and not writer.is_due:
+                await writer.store()
+        await self.before_rename(inode)
 
     async def sync(self) -> None:
         for writer in [one for one in self.writers if one.is_key and one.is_due]:

@@ -161,6 +161,15 @@ class WriterHandle(ValueHandle):
 
     # --- reading ---
 
+    def shows_draft_to(self, caller: Caller) -> bool:
+        """Whether it has written, and a caller is its opener or a descendant. If that is unknown, it is
+        enough that this file has created the value, which therefore had no readers.
+        """
+        if not self.is_written or caller.uid != self.uid:
+            return False
+        is_family = self.shared.host.callers.descends_from(caller.pid, self.process)
+        return bool(self.flags & os.O_CREAT) if is_family is None else is_family
+
     async def read(self, offset: int, size: int) -> bytes:
         if self.draft_size is not None:
             return await self._draft.read(offset, size)

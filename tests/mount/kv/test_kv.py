@@ -253,7 +253,6 @@ def test_renames(kv: Path) -> None:
 
 def test_what_a_key_cannot_be(kv: Path) -> None:
     (kv / "key").write_text("x")
-    assert error(os.link, kv / "key", kv / "second") == "EPERM"
     assert error(os.mkfifo, kv / "fifo") == "EPERM"
     assert error(os.mknod, kv / "device", 0o20600, 259) == "EPERM"
     assert error((kv / "100%").write_text, "x") == "EINVAL"

@@ -1,5 +1,6 @@
 """Keys and secrets as whole values, judged by real programs: on a member, its client, and a node alone."""
 
+import ctypes
 import errno
 import fcntl
 import itertools
@@ -9,6 +10,7 @@ import os
 import shutil
 import signal
 import sqlite3
+import struct
 import subprocess
 import sys
 import termios
@@ -27,6 +29,7 @@ from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.forking.confinement import CALLERS, IS_HIDDEN
 from tests.support.mount.mounting import Mount
 from tests.support.mount.releases import THIRD, upgrade
+from tests.support.mount.watching import LIBC
 from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import pause, wait_for
 
@@ -34,6 +37,7 @@ OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"
 BIG = "".join(f"{number}\n" for number in range(100_000, 120_000)).encode()
 REPLACE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 NOBODY = 65534
+CAP_DAC_OVERRIDE, CAP_FOWNER = 1, 3
 PYTHON = "/usr/bin/python3 -S -c"
 VIM = "vim -u NONE -i NONE -N -n -es -c 'set backupskip= backupdir=. backupcopy=yes' -c s/old/a/ -c wq $f"
 # The calls of scp, sudoedit and rsync --inplace.
@@ -459,7 +463,82 @@ def test_a_truncation_yields_to_a_later_value_that_has_grown_since(site):
     assert site.history(path) == [OLD, A, AB]
 
 
+# --- attributes and links ---
+
+COPIES = (
+    "rsync -a from/ $f",
+    "mkdir $f && tar -C from -c . | tar -C $f -xp",
+    "cp -a from $f",
+    "install -D -m 644 -g $(id -g) from/d/a $f/d/a",
+)
+
+
+@pytest.mark.parametrize(
+    ("site", "top", "uid"),
+    [("member secret", "secret", NOBODY), ("member secret", "keys", 0), ("client secret", "secret", 0)],
+    indirect=["site"],
+)
+def test_programs_that_copy_modes_owners_and_times_write_secrets_and_grant_nothing(site, top, uid):
+    work = site.host.base / f"work{next(_numbers)}"
+    (work / "from/d").mkdir(parents=True)
+    (work / "from/d/a").write_bytes(A)
+    for path in (work / "from", work / "from/d", work / "from/d/a"):
+        os.chown(path, uid or 7, uid or 7), path.chmod(0o2775 if path.is_dir() else 0o664)
+    for command in COPIES:
+        path = site.host.mountpoint / "secrets" / top / f"k{next(_numbers)}"
+        assert sh(f"{command} 2>&1 && cat $f/d/a", path, cwd=work, user=uid, group=uid) == A, command
+        assert (path / "d/a").stat().st_mode & 0o7777 == 0o600
+        assert sh("cat $f/d/a", path, user=7, group=7) == b""
+
+
+@on("member", "client", "member secret", "client secret")
+def test_a_link_is_an_exclusive_copy_that_lock_files_take_for_their_own(site):
+    path, copy, taken = site.fresh(None), site.fresh(None), site.fresh()
+    with opened(path, REPLACE) as file:
+        os.write(file, A)
+        assert error(os.link, path, taken) == "EEXIST"
+        os.link(path, copy)
+        with opened(copy) as reader:
+            shown = {(one.st_ino, one.st_nlink) for one in (*map(os.stat, (file, reader, copy)), path.stat())}
+        assert shown == {(path.stat().st_ino, 2)}
+    with opened(copy, REPLACE) as file:
+        os.write(file, A), os.close(os.dup(file)), os.write(file, b"b\n")
+    assert (site.history(path), site.history(copy), site.history(taken)) == ([A], [A, AB], [OLD])
+    assert (path.samefile(copy), path.stat().st_nlink, copy.stat().st_nlink) == (False, 1, 1)
+
+
+@on("member", "client")
+def test_a_link_of_a_key_keeps_its_attributes_and_needs_the_right_to_read_it(site):
+    """Its thread has the capability that passes fs.protected_hardlinks, as if that were off."""
+
+    def link_as_nobody():
+        LIBC.setfsgid(NOBODY), LIBC.setfsuid(NOBODY)
+        header, sets = struct.pack("Ii", 0x20080522, 0), ctypes.create_string_buffer(24)
+        LIBC.capget(header, sets)
+        assert not LIBC.capset(
+            header, struct.pack("I", 1 << CAP_FOWNER | 1 << CAP_DAC_OVERRIDE) + sets.raw[4:]
+        )
+        return error(os.link, path, copy)
+
+    path, copy = site.fresh(), site.fresh(None)
+    path.chmod(0o622), os.utime(path, (1, 1))
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(link_as_nobody).result() == "EACCES"
+    os.link(path, copy), path.unlink()
+    assert (copy.stat().st_mode & 0o777, copy.stat().st_mtime, copy.read_bytes()) == (0o622, 1, OLD)
+
+
 # --- readers ---
+
+
+@on("member secret", "client secret")
+def test_only_a_program_that_its_writer_starts_reads_the_draft_of_a_secret(site):
+    old, new = site.fresh(), site.fresh(None)
+    script = f"exec 3>$f 4>{old}; echo a >&3; echo a >&4; cat $f {old} | tr -d '\\n'; echo; read end"
+    with running(script, new) as writer:
+        assert writer.stdout.readline() == (b"aold\n" if IS_HIDDEN else b"aa\n")
+        assert (old.read_bytes(), error(new.read_bytes)) == (OLD, "" if IS_HIDDEN else "ENOENT")
+        assert (site.history(old), site.history(new)) == ([OLD], [])
 
 
 @on("alone", long=["member", "client"])

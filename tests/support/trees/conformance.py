@@ -574,12 +574,8 @@ class Names(Conformance):
     @case
     async def test_hard_links(self, at: Mounted) -> None:
         await at.create(b"f", b"shared")
-        if not self.can.hard_links:
-            with pytest.raises(errors.NotPermitted):
-                await at.link(b"f", b"g")
-            return
-        attr = await at.link(b"f", b"g")
-        assert (attr.nlink, attr.ino) == (2, (await at.stat(b"f")).ino)
+        attr, source = await at.link(b"f", b"g"), await at.stat(b"f")
+        assert (attr.nlink, attr.ino == source.ino) == ((2, True) if self.can.hard_links else (1, False))
         await at.unlink(b"f")
         assert await at.read(b"g") == b"shared"
         assert (await at.stat(b"g")).nlink == 1

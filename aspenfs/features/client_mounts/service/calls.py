@@ -430,7 +430,8 @@ class ClientCall:
         async def change() -> Attr:
             attr = await self._existing(known)
             allowed = makers.without_maker(self._session, known.path.tree, attr, wanted)
-            allowed = await self._user.check_setattr(tree, attr, allowed, self._member.clock.time_ns())
+            if known.path.tree != SECRETS:  # which stores no mode or owner
+                allowed = await self._user.check_setattr(tree, attr, allowed, self._member.clock.time_ns())
             if wanted.size is not None:
                 _check_regular(attr)
                 _check_end(wanted.size)
@@ -518,17 +519,20 @@ class ClientCall:
         known = await self._find(source)
         parent, tree, _ = await self._changing(reference)
         _check_same_path(known, parent)
-        attr = await self._existing(known)
-        if stat.S_ISDIR(attr.mode):
-            raise errors.NotPermitted("a directory has one name")
-        if not self._user.owns(attr):  # fs.protected_hardlinks
-            try:
-                _check_regular(attr)
-                check_mode(attr.mode)
-                await self._user.check(tree, attr, READ | WRITE)
-            except errors.AspenError:
-                raise errors.NotPermitted("only its owner may link this inode") from None
-        link = partial(tree.link_by, known.ino, parent.ino, name, self._user)
+
+        async def link() -> Attr:
+            attr = await self._existing(known)
+            if stat.S_ISDIR(attr.mode):
+                raise errors.NotPermitted("a directory has one name")
+            if not self._user.owns(attr):  # fs.protected_hardlinks, which also guards the copy of a key
+                try:
+                    _check_regular(attr)
+                    check_mode(attr.mode)
+                    await self._user.check(tree, attr, READ | WRITE)
+                except errors.AspenError:
+                    raise errors.NotPermitted("only its owner may link this inode") from None
+            return await tree.link_by(known.ino, parent.ino, name, self._user)
+
         attr = await self._change(link, (parent, name))
         self._announce(known.path.tree, known.ino, data=False)
         await self._made(parent, attr)

@@ -530,7 +530,7 @@ class RemoteTree(Tree):
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         inode = self._inodes.find(ino)
-        if self._cache.keeps(inode) and not flags & (os.O_ACCMODE | os.O_TRUNC):
+        if self._cache.keeps(inode) and not flags & (os.O_ACCMODE | os.O_TRUNC | O_DRAFT):
             return await self._open_kept(inode, flags)
         return await self._open_at_member(ino, flags)
 

@@ -6,7 +6,18 @@ Each change is one transaction, whose compares verify what was looked up. It is 
 import os
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.attributes import FILE_MODE, SYMLINK, TYPE, is_symlink
+from aspenfs.features.kv.tree.attributes import (
+    CTIME,
+    FILE_MODE,
+    MTIME,
+    OPENED,
+    ORIGIN,
+    SYMLINK,
+    TYPE,
+    is_symlink,
+    origin_of,
+    times,
+)
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.key_space import (
     MARKERS,
@@ -93,6 +104,19 @@ async def make_symlink(
         attributes = space.owner(directory, FILE_MODE, caller) | {TYPE: SYMLINK}  # a link shows 0777
         made = await _make(space, directory, name, target, attributes)
         if made is not None:
+            return made
+
+
+async def make_copy(space: KeySpace, parent: int, name: bytes, source: Record) -> tuple[FileInode, Record]:
+    """Creates a key with the value and the attributes of another, and without its lease."""
+    attributes = {key: value for key, value in source.attributes.items() if key != OPENED}
+    attributes |= {MTIME: times(source)[1], CTIME: space.clock.time_ns(), ORIGIN: origin_of(source)}
+    retry = Retry()
+    while retry.attempt():
+        directory = space.existing_directory(parent)
+        if resolve(space, directory, name) is not None:
+            raise errors.AlreadyExists(name)
+        if (made := await _make(space, directory, name, source.value, attributes)) is not None:
             return made
 
 

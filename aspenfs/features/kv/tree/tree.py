@@ -283,7 +283,10 @@ class KVTree(Tree):
         return self.space.file_attr(*await namespace.make_symlink(self.space, parent, name, target, caller))
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
-        raise errors.NotPermitted("a key has one name")
+        """A key has one name, so this makes a copy. Its caller has checked the right to read it."""
+        if (record := self.space.record(self.space.file(ino))) is None:
+            raise errors.NotFound("this key was removed")
+        return self.space.file_attr(*await namespace.make_copy(self.space, parent, name, record))
 
     async def unlink(self, parent: int, name: bytes) -> None:
         if (new := provisional.find(self.space, self.space.directory(parent), name)) is not None:

@@ -260,6 +260,9 @@ class KvSecretsView(EngineView, WrittenView):
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
             return await self._open_field(who, *field[:2])
         path, writes = self._data(secret), access != os.O_RDONLY
+        if (draft := self._writers.draft_for(self._mount, secret, who, flags)) is not None:
+            await who.check(SecretsOperation.READ, path)
+            return VersionFile(draft, 0)
         newest = await self.newest(secret) if writes else 0
         own = self._writers.of(self._mount, secret, who) if writes else ()
         is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own)
@@ -380,6 +383,16 @@ class KvSecretsView(EngineView, WrittenView):
             await who.request(SecretsOperation.DELETE, self._data(secret))
             self._directories.note_deleted(secret, self._has_below)
             self._writers.removed(self._mount, secret)
+
+    async def link(self, who: Authorizer, path: str, new_path: str) -> None:
+        await self._keep_fields(new_path)
+        secret, target = await self._changeable(path), await self._changeable(new_path)
+        self.check_write(who, target)
+        async with self._writers.changing(self._mount, target):
+            newest = await self.newest(target)
+            if await self.exists(target):
+                raise errors.AlreadyExists(new_path)
+            await self.write(who, target, (await self.read(who, secret))[0], newest)
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Writes the secret's value as a new version of the target and deletes the source, in one

@@ -53,7 +53,7 @@ class PlainKeysView(EngineView, WrittenView):
         return prefix is not None and is_directory(self.keys, prefix)
 
     def _is_emptied(self, path: str) -> bool:
-        """Whether a directory has lost its last key by this mount, and no key has taken its name."""
+        """Whether a directory was made or emptied by this mount, and no key has taken its name."""
         if path not in self._directories.shown or self._has_below(path):
             return False
         key = target_of(path).key
@@ -107,6 +107,9 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         key, access = key_of(path), flags & os.O_ACCMODE
+        if (draft := self._writers.draft_for(self.mount, key, who, flags)) is not None:
+            await who.check(SecretsOperation.READ, self._policy_path(key))
+            return FrozenFile(draft)
         value, seen = b"", await self.newest(key)
         if access != os.O_RDONLY:
             await who.check(SecretsOperation.UPDATE, self._policy_path(key))
@@ -195,11 +198,36 @@ class PlainKeysView(EngineView, WrittenView):
             self._directories.note_deleted(path, self._has_below)
             self._writers.removed(self.mount, key_of(path))
 
+    async def make_directory(self, who: Authorizer, path: str) -> None:
+        """Like those of secrets, it is only on this mount until it has a key."""
+        if (prefix := target_of(path).directory) is None:
+            raise errors.InvalidArgument(f"{path} can only be a key")
+        if not who.may_create_below(above := self._listing_path(prefix)[:-1]):
+            await who.check(SecretsOperation.CREATE, ExactPath(above))
+        self._directories.make(path)
+
     async def remove_directory(self, who: Authorizer, path: str) -> None:
         who.require(SecretsOperation.DELETE, self._listing_path(target_of(path).directory or b""))
         if self._has_below(path) or self._emptied_in(path):
             raise errors.DirectoryNotEmpty(path)
         self._directories.shown.pop(path, None)
+
+    async def link(self, who: Authorizer, path: str, new_path: str) -> None:
+        key, target = key_of(path), key_of(new_path)
+        self.check_write(who, target)
+        async with self._writers.changing(self.mount, target):
+            if self.keys.get(target) is not None or self._has_below(new_path):
+                raise errors.AlreadyExists(new_path)
+            self._check_plain(key)
+            await self.store(who, target, await self.content(who, key), 0)
+
+    def _check_plain(self, key: str) -> None:
+        """Refuses another name for a key whose mode may keep it from the users of kv/."""
+        record = self.keys.get(key)
+        if record is not None and (record.lease or record.attributes.keys() - _TIMES):
+            raise errors.NotSupported(
+                "this key would lose its owner, mode or lease: rename or link it in kv/"
+            )
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Moves the value in one transaction. The target keeps its owner and mode."""
@@ -213,8 +241,7 @@ class PlainKeysView(EngineView, WrittenView):
             return
         async with self._writers.changing(self.mount, key, target):
             record, revision, value = self.keys.get(key), await self.newest(key), b""
-            if record is not None and (record.lease or record.attributes.keys() - _TIMES):
-                raise errors.NotSupported("this key would lose its owner, mode or lease: rename it in kv/")
+            self._check_plain(key)
             creator = who if record is None and self._writers.is_creating(self.mount, key, who) else None
             if creator is None:
                 value = await self.content(who, key)

@@ -490,12 +490,18 @@ class SecretsTree(Tree):
         return self._attached(file, place)
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        """Policies say who may read a secret. So a writer's mode, owner and times are accepted and ignored:
+        programs that copy them would otherwise fail, and some would remove their target.
+        """
         place = self._inodes.item(ino)
         attr = self._attr(place, await self._find(place))
-        if wanted.uid not in (None, attr.uid, caller.uid) or wanted.gid not in (None, attr.gid, caller.gid):
-            raise errors.NotPermitted("policies say who may read a secret, not its owner")
-        if wanted.mode is not None and wanted.mode & 0o077:
-            raise errors.NotPermitted("policies say who may read a secret, not its mode")
+        is_given = wanted.uid not in (None, attr.uid, caller.uid) or wanted.gid not in (
+            None,
+            attr.gid,
+            caller.gid,
+        )
+        if (is_given or (wanted.mode or 0) & 0o077) and not attr.mode & stat.S_IWUSR:
+            raise errors.NotPermitted("policies say who may read a secret, not its mode or owner")
         if wanted.size is not None:
             asked = place._replace(uid=caller.uid, gid=caller.gid)
             area, who, below = await self._at(asked, caller.pid)
@@ -543,6 +549,21 @@ class SecretsTree(Tree):
         while retry.attempt():
             with suppress(errors.Conflict):  # another host has changed the source
                 return await area.rename(who, below, new_below, flags)
+
+    async def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Attr:
+        new = self._child(parent, name, caller)
+        area, who, below = await self._at(new._replace(path=self._inodes.item(ino).path), _pid(caller))
+        target, _, new_below = await self._at(new, _pid(caller))
+        if target is not area:
+            raise errors.CrossTree("a link cannot cross mounts of engines")
+        retry = Retry()
+        while retry.attempt():
+            with suppress(errors.Conflict):
+                await area.link(who, below, new_below)
+                break
+        with suppress(errors.NotFound):  # its user may only create it, or it is gone already
+            return await self.lookup_by(parent, name, caller)
+        return self._attr(new, ViewStat(stat.S_IFREG))
 
     # --- locks ---
 

@@ -18,7 +18,7 @@ from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.draft_buffer import DraftBuffer
-from aspenfs.vfs.values.files import DraftFile
+from aspenfs.vfs.values.files import O_DRAFT, DraftFile
 
 DRAFT: Final = "draft"  # describes a file that is open for writing, which a successor lacks after a crash
 
@@ -102,6 +102,11 @@ class OpenWriters(list["SecretWriter"]):
 
     def is_creating(self, mount: str, name: str, who: Authorizer) -> bool:
         return any(one.writing.is_new for one in self.of(mount, name, who))
+
+    def draft_for(self, mount: str, name: str, who: Authorizer, flags: int) -> bytes | None:
+        """Returns the user's newest draft, if an open with these flags asks for it."""
+        drafts = [one for one in self.of(mount, name, who) if one.draft_size] if flags & O_DRAFT else []
+        return drafts[-1].buffer.whole() if drafts and not flags & os.O_ACCMODE else None
 
     def new_names(self, mount: str) -> list[str]:
         return [one.writing.name for one in self if one.writing.is_new and one.writing.mount == mount]

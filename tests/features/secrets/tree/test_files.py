@@ -32,9 +32,11 @@ async def fill(root: User) -> None:
 
 REFUSED = [
     (errors.InvalidArgument, "stat", "secret/\udcff"),
-    (errors.NotPermitted, "change", "secret/app/db", SetAttr(uid=7)),
-    (errors.NotPermitted, "change", "secret/app/db", SetAttr(mode=0o644)),
+    (errors.NotPermitted, "change", "pki/roles/web/a.example/key.pem", SetAttr(mode=0o644)),
     (errors.CrossTree, "rename", "secret/app/db", "keys/db"),
+    (errors.CrossTree, "link", "secret/app/db", "keys/db"),
+    (errors.AccessDenied, "link", "secret/app/db.d/user", "secret/b"),
+    (errors.NotPermitted, "link", "pki/roles/web/a.example/key.pem", "pki/roles/web/b"),
     (errors.NotSupported, "rename", "secret/app", "secret/b"),
     (errors.InvalidArgument, "rename", "secret/app/db", "secret/b", 2),
     (errors.NotFound, "rename", "secret/none", "secret/b"),

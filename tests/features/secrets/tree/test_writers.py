@@ -234,6 +234,24 @@ def test_a_rename_of_a_new_file_moves_nothing_that_its_user_may_not_read(mount):
     as_root(main)
 
 
+@pytest.mark.parametrize("mount", ["secret", "old", "keys"])
+def test_a_link_replaces_nothing_and_copies_only_what_its_user_may_read(mount):
+    async def main(root):
+        await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
+        top = mount.replace("secret", "secret/data")
+        user = await root.other({f"{top}/a": "update", f"{top}/b": "create read"})
+        await put(root, f"{mount}/a", "source")
+        with pytest.raises(errors.AccessDenied):
+            await user.link(f"{mount}/a", f"{mount}/b")
+        before_next_commit(root, lambda: put(root, f"{mount}/b", "first"))
+        with pytest.raises(errors.AlreadyExists):
+            await root.link(f"{mount}/a", f"{mount}/b")
+        await root.link(f"{mount}/a", f"{mount}/c")
+        assert [await root.read(f"{mount}/{name}") for name in "abc"] == [b"source", b"first", b"source"]
+
+    as_root(main)
+
+
 @pytest.mark.parametrize("mount", ["secret", "keys"])
 @pytest.mark.parametrize("flags", [APPEND, os.O_RDWR, os.O_RDONLY, APPEND | os.O_EXCL])
 def test_a_creation_keeps_a_value_that_was_made_since_the_lookup(mount, flags):

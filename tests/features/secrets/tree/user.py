@@ -106,6 +106,9 @@ class User:
     async def unlink(self, path: str) -> None:
         await self.tree.unlink_by(*await self._entry(path), self)
 
+    async def link(self, path: str, new_path: str) -> None:
+        await self.tree.link_by((await self.stat(path)).ino, *await self._entry(new_path), self)
+
     async def rename(self, path: str, new_path: str, flags: int = 0) -> None:
         await self.tree.rename(*await self._entry(path), *await self._entry(new_path), flags, self)
 

@@ -1,0 +1,62 @@
+"""link(2) of a whole value, which has one name. Its tree makes an exclusive copy, as one revision.
+
+Lock files that are made by link(2) do not trust its result. liblockfile compares the inode numbers of both
+names, and shadow expects two links. They would take their own lock for another's, and leave it behind. So
+until either file is changed, stat(2) on this mount shows both with two links and the number of the source.
+"""
+
+import os
+import stat
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.host.local_user import LocalUser, MountView, Ownership
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.permissions import groups_of
+from aspenfs.vfs.tree import Attr, Caller
+
+_INODES_MAX: Final = 2048  # a lock file is compared right after its link
+
+
+def check_source(attr: Attr, caller: Caller, view: MountView) -> None:
+    """Raises AccessDenied unless the caller may read a file. Its owner could allow that by chmod(2)."""
+    user = LocalUser.of(caller.uid, caller.gid, *groups_of(caller.pid))
+    if not view.allows(user, os.R_OK, Ownership(attr.mode | stat.S_IRUSR, attr.uid, attr.gid)):
+        raise errors.AccessDenied("a link is a copy, which needs the right to read its source")
+
+
+class Links:
+    """`pairs` has, for both inodes of a link, its source, its copy and the state of each at that time."""
+
+    def __init__(self, inodes: MountInodes) -> None:
+        self._inodes = inodes
+        self.pairs: dict[int, Any] = inodes.table("values.links")
+
+    async def add(self, source: int, copy: int) -> None:
+        self.end(source)
+        self.end(copy)
+        if (states := await self._states(source, copy)) is not None:
+            self.pairs[source] = self.pairs[copy] = source, copy, states
+        if len(self.pairs) > _INODES_MAX:
+            self.end(next(iter(self.pairs)))
+        self._inodes.coherence.kernel.drop_attributes(source)
+
+    def end(self, inode: int) -> None:
+        for each in self.pairs.get(inode, ())[:2]:
+            self.pairs.pop(each, None)
+
+    async def source_of(self, inode: int) -> int | None:
+        """Returns the source of the link to which an inode still belongs."""
+        if (pair := self.pairs.get(inode)) is not None and await self._states(*pair[:2]) == pair[2]:
+            return int(pair[0])
+        self.end(inode)
+        return None
+
+    async def _states(self, *inodes: int) -> tuple[tuple[int, int], ...] | None:
+        with suppress(errors.AspenError):
+            found = [await tree.getattr(ino) for tree, ino in map(self._inodes.locate, inodes)]
+            return (
+                tuple((one.ctime_ns, one.size) for one in found) if all(one.nlink for one in found) else None
+            )
+        return None
