@@ -33,6 +33,7 @@ from aspenfs.features.secrets.tree.engine_view import (
 from aspenfs.features.secrets.tree.readers import VersionFile
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.host import exact_json
+from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
 
 _DELETED_MAX: Final = 1_000  # secrets below a directory that rmdir(2) hides; each lookup of it checks them
@@ -389,16 +390,14 @@ class KvSecretsView(EngineView, WrittenView):
         secret, target = await self._changeable(path), await self._changeable(new_path)
         self.check_write(who, target)
         async with self._writers.changing(self._mount, target):
-            newest = await self.newest(target)
-            if await self.exists(target):
-                raise errors.AlreadyExists(new_path)
-            await self.write(who, target, (await self.read(who, secret))[0], newest)
+            seen = await self.absent_since(target)
+            await self.write(who, target, (await self.read(who, secret))[0], seen)
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Writes the secret's value as a new version of the target and deletes the source, in one
         transaction. Editors save files this way.
         """
-        if flags:
+        if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         secret, target = secret_of(path), secret_of(new_path)
         if path in self._empty or self._has_below(path) or self._has_below(new_path):
@@ -413,8 +412,9 @@ class KvSecretsView(EngineView, WrittenView):
             if not is_new:
                 value, version = await self._read_stamped(who, secret)
             source = None if is_new else (secret, version)
+            seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._data(secret)):
-                number = await self.write(who, target, value, None, source=source)
+                number = await self.write(who, target, value, seen, sends_cas=False, source=source)
             self._directories.note_deleted(secret, self._has_below)
             await self._writers.renamed(
                 self._mount, (secret, version), (target, number), who if is_new else None

@@ -30,6 +30,7 @@ from aspenfs.features.secrets.tree.key_names import (
 )
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.vfs.bytes_file import FrozenFile
+from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
 
 _TIMES: Final = frozenset({"mtime", "ctime", "atime", "origin", "opened"})  # among the attributes of kv/
@@ -216,10 +217,9 @@ class PlainKeysView(EngineView, WrittenView):
         key, target = key_of(path), key_of(new_path)
         self.check_write(who, target)
         async with self._writers.changing(self.mount, target):
-            if self.keys.get(target) is not None or self._has_below(new_path):
-                raise errors.AlreadyExists(new_path)
+            seen = await self.absent_since(target)
             self._check_plain(key)
-            await self.store(who, target, await self.content(who, key), 0)
+            await self.store(who, target, await self.content(who, key), seen)
 
     def _check_plain(self, key: str) -> None:
         """Refuses another name for a key whose mode may keep it from the users of kv/."""
@@ -231,7 +231,7 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Moves the value in one transaction. The target keeps its owner and mode."""
-        if flags:
+        if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
             raise errors.NotSupported("directories of keys are renamed in kv/")
@@ -245,8 +245,9 @@ class PlainKeysView(EngineView, WrittenView):
             creator = who if record is None and self._writers.is_creating(self.mount, key, who) else None
             if creator is None:
                 value = await self.content(who, key)
+            seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._policy_path(key)):
-                new_revision = await self.store(who, target, value, None, source=(key, revision))
+                new_revision = await self.store(who, target, value, seen, source=(key, revision))
             self._directories.note_deleted(path, self._has_below)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
 

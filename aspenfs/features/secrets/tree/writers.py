@@ -34,6 +34,13 @@ class WrittenView(ABC):
     async def exists(self, name: str, /) -> bool:
         """Whether there is a newest version that is not deleted."""
 
+    async def absent_since(self, name: str) -> int:
+        """Returns the `seen` for a write that must replace nothing. Raises AlreadyExists."""
+        newest = await self.newest(name)
+        if await self.exists(name):
+            raise errors.AlreadyExists(name)
+        return newest
+
     @abstractmethod
     def may_read(self, who: Authorizer, name: str) -> bool: ...
 

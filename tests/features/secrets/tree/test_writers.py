@@ -11,6 +11,7 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.secrets.tree.writers import DraftCopy
+from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from tests.features.secrets.tree.user import REPLACE, as_root
 
 APPEND = os.O_WRONLY | os.O_CREAT | os.O_APPEND
@@ -235,7 +236,7 @@ def test_a_rename_of_a_new_file_moves_nothing_that_its_user_may_not_read(mount):
 
 
 @pytest.mark.parametrize("mount", ["secret", "old", "keys"])
-def test_a_link_replaces_nothing_and_copies_only_what_its_user_may_read(mount):
+def test_a_link_copies_only_what_its_user_may_read_and_like_rename_noreplace_loses_a_race(mount):
     async def main(root):
         await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
         top = mount.replace("secret", "secret/data")
@@ -246,6 +247,9 @@ def test_a_link_replaces_nothing_and_copies_only_what_its_user_may_read(mount):
         before_next_commit(root, lambda: put(root, f"{mount}/b", "first"))
         with pytest.raises(errors.AlreadyExists):
             await root.link(f"{mount}/a", f"{mount}/b")
+        before_next_commit(root, lambda: put(root, f"{mount}/d", "first"))
+        with pytest.raises(errors.AlreadyExists):
+            await root.rename(f"{mount}/a", f"{mount}/d", RENAME_NOREPLACE)
         await root.link(f"{mount}/a", f"{mount}/c")
         assert [await root.read(f"{mount}/{name}") for name in "abc"] == [b"source", b"first", b"source"]
 
