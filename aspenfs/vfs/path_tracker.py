@@ -434,6 +434,8 @@ class PathTracker:
         if repeated and repeated.target:
             return
         wanted = {parent: os.W_OK | os.X_OK for parent, _ in names}
+        if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
+            wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
         if inode is not None:
             wanted[inode] = access
         entries = self._names.above([*wanted, *(call.symlinks if call else ())])

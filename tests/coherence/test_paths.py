@@ -114,6 +114,17 @@ def test_new_permissions_refuse_once_and_only_the_users_whom_they_deny(closed: i
     with_mounts(test)
 
 
+def test_a_directory_that_another_host_has_made_read_only_is_not_moved_by_its_old_mode() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        (directory, _), (other, _) = await cached_file(a, b), await cached_file(a, b, b"other")
+        for inode, mode in ((a.files, 0o777), (other, 0o777), (directory, 0o555)):
+            await a.fs.setattr(inode, SetAttr(mode=mode), CALLER)
+        with pytest.raises(errors.Stale):
+            await b.fs.rename(b.files, b"d", other, b"d", 0, User(7, 7))
+
+    with_mounts(test)
+
+
 def test_a_repeated_call_that_ended_in_eacces_does_not_admit_the_next_call() -> None:
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         directory, file = await cached_file(a, b)
