@@ -162,13 +162,12 @@ class WriterHandle(ValueHandle):
     # --- reading ---
 
     def shows_draft_to(self, caller: Caller) -> bool:
-        """Whether it has written, and a caller is its opener or a descendant. If that is unknown, it is
-        enough that this file has created the value, which therefore had no readers.
+        """Whether it has created and written the value, and a caller may be its opener or a descendant. A
+        value that was there before has readers, also among the opener's threads, and they need it whole.
         """
-        if not self.is_written or caller.uid != self.uid:
+        if not (self.is_written and self.flags & os.O_CREAT) or caller.uid != self.uid:
             return False
-        is_family = self.shared.host.callers.descends_from(caller.pid, self.process)
-        return bool(self.flags & os.O_CREAT) if is_family is None else is_family
+        return self.shared.host.callers.descends_from(caller.pid, self.process) is not False
 
     async def read(self, offset: int, size: int) -> bytes:
         if self.draft_size is not None:

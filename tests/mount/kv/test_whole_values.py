@@ -532,11 +532,11 @@ def test_a_link_of_a_key_keeps_its_attributes_and_needs_the_right_to_read_it(sit
 
 
 @on("member secret", "client secret")
-def test_only_a_program_that_its_writer_starts_reads_the_draft_of_a_secret(site):
+def test_only_a_program_that_its_writer_starts_reads_the_draft_of_a_new_secret(site):
     old, new = site.fresh(), site.fresh(None)
     script = f"exec 3>$f 4>{old}; echo a >&3; echo a >&4; cat $f {old} | tr -d '\\n'; echo; read end"
     with running(script, new) as writer:
-        assert writer.stdout.readline() == (b"aold\n" if IS_HIDDEN else b"aa\n")
+        assert writer.stdout.readline() == b"aold\n"
         assert (old.read_bytes(), error(new.read_bytes)) == (OLD, "" if IS_HIDDEN else "ENOENT")
         assert (site.history(old), site.history(new)) == ([OLD], [])
 
