@@ -6,6 +6,7 @@ docs/dev/design/secrets.md lists the entrances.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -62,7 +63,10 @@ class Act(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The result of `decide`. `by_policy` and `listed` are the rules that have led to it."""
+    """The result of `decide`. `by_policy` and `listed` are the rules that have led to it.
+
+    With an `original`, the policies refuse that path, and `path` is named as a copy of it.
+    """
 
     is_allowed: bool
     subject: Subject
@@ -71,11 +75,13 @@ class Decision(NamedTuple):
     by_policy: bool = False
     listed: Listed | None = None
     act: Act | None = None
+    original: str = ""
 
     @property
     def rule(self) -> str:
         """The deciding rules, in words for an administrator."""
-        rules = [self.subject.acl.explain(self.action, self.path)] if self.by_policy else []
+        rules = [f"it is named as a copy of {self.original}"] if self.original else []
+        rules += [self.subject.acl.explain(self.action, self.original or self.path)] if self.by_policy else []
         rules += [self.listed.rule] if self.listed else []
         return "; ".join(rules) or ("nothing denies it" if self.is_allowed else "the identity is disabled")
 
@@ -87,7 +93,8 @@ class Decision(NamedTuple):
         if not self.by_policy:
             return errors.AccessDenied(self.rule if self.listed else f"permission denied: {self.rule}")
         cause = "a policy denies" if self.subject.is_local else "no policy allows"
-        return errors.AccessDenied(f"permission denied: {cause} {self.action.value} on {self.path}")
+        path = f"{self.original}, and {self.path} is named as its copy" if self.original else self.path
+        return errors.AccessDenied(f"permission denied: {cause} {self.action.value} on {path}")
 
     def require(self) -> None:
         """Records a refusal, and raises AccessDenied for it."""
@@ -112,6 +119,8 @@ def decide(
 
     `path` is that of policies. `data`, `sudo` and `wrap_ttl_s` are as for `Acl.check`. With `is_free`, a rule
     with conditions allows nothing. `is_prefix` requires that for every path that begins with `path`.
+
+    To read an editor's copy (`policies/copy_names.py`), the policies must allow reading its original too.
     """
     if subject.identity.person.is_disabled:
         return Decision(False, subject, action, path)
@@ -119,15 +128,24 @@ def decide(
     binding = [subject.acl] if by_policy else []
     if (limit := subject.acl.limit) is not None and _has_deny(limit, action, path, is_prefix):
         binding.insert(0, limit)
+
+    def grants(acl: Acl, one: str, is_start: bool) -> bool:
+        if is_start:
+            return acl.allows_all(action, one)
+        if is_free or is_prefix:
+            return acl.allows_freely(action, one)
+        return acl.allows(action, one, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s)
+
+    def admits(acl: Acl, one: str, is_start: bool) -> bool:
+        needs_rule = (acl is subject.acl and not subject.is_local) or acl.has_deny(one, is_prefix=is_start)
+        return not needs_rule or grants(acl, one, is_start)
+
     for acl in binding:
-        if is_prefix:
-            is_granted = acl.allows_all(action, path)
-        elif is_free:
-            is_granted = acl.allows_freely(action, path)
-        else:
-            is_granted = acl.allows(action, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s)
-        if not is_granted:
+        if not grants(acl, path, is_prefix):
             return Decision(False, subject._replace(acl=acl), action, path, by_policy=True)
+    for acl in filter(None, (limit, subject.acl)) if action is SecretsOperation.READ else ():
+        if original := acl.unreadable_original(path, partial(admits, acl), is_prefix=is_prefix):
+            return Decision(False, subject._replace(acl=acl), action, path, by_policy=True, original=original)
     is_allowed = listed is None or listed.is_allowed
     return Decision(is_allowed, subject, action, path, by_policy and is_allowed, listed)
 

@@ -11,11 +11,17 @@ import pytest
 from tests.mount.access.entrances import (
     ENTRANCES,
     REFS,
+    call,
+    connect,
+    encoded,
+    file,
     git_by_path,
     request,
+    send,
 )
 from tests.mount.access.sites import Person, Site
 from tests.support.mount.mounting import ROOT
+from tests.support.secrets.people import rule
 from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
@@ -64,6 +70,33 @@ def check(probes):
     assert (named(left), named(cell for cell in staying if not probes[cell]())) == ([], [])
 
 
+def check_copies(site):
+    """Of two backups, every entrance serves only the one whose original the person may read."""
+    person, admin = Person(site, "copies", 5200), site.admin
+    denied = "secret/data/no", "keys/open/no", "events/secrets/secret/no"
+    admin.write("sys/policy/copies", policy="".join(rule(path, "deny") for path in denied))
+    admin.write(f"identity/entity/id/{person.id}", policies="work,copies")
+    events = site.keep(send(connect(person, "/"), "/api/v1/events", None, person.authorization["token"]))
+    for name, is_served in (("no.bak", False), ("yes.bak", True)):
+        admin.write(f"secret/data/{name}", data={"value": "v"})
+        admin.write(f"keys/open/{name}", value="v")
+        key, end = f"open/{name[:-2]}", f"open/{name[:-3]}c"
+        entrances = (
+            request(f"/v1/secret/data/{name}"),
+            request(f"/v1/keys/open/{name}"),
+            request("/v3/kv/range", {"key": encoded(f"open/{name}")}),
+            request("/v3/kv/range", {"key": encoded(key), "range_end": encoded(end)}),
+            *(file(f"secrets/{path}") for path in (f"secret/{name}", f".versions/secret/{name}/1")),
+            *(file(f"secrets/{path}") for path in (f".env/secret/{name}", f"keys/open/{name}")),
+            call("secrets.request", operation="read", path=f"secret/data/{name}"),
+            call("kv.range", start=f"open/{name}".encode(), end=f"open/{name}\0".encode()),
+        )
+        assert [one(person)() for one in entrances] == [is_served] * len(entrances)
+        answer = admin.call("access.check", name="copies", action="read", path=f"secret/{name}")
+        assert answer["allowed"] == is_served
+    assert b"secret/yes.bak" in next(line for line in events if b"secrets.write" in line)
+
+
 @pytest.mark.mount
 def test_access_ends_at_every_entrance_and_only_where_it_should():
     with ExitStack() as stack:
@@ -73,6 +106,8 @@ def test_access_ends_at_every_entrance_and_only_where_it_should():
         probes = {(person, one): one.open(person) for person in people.values() for one in ENTRANCES}
         lapsing = [(people["expired"], one) for one in ENTRANCES if one.proof in SHORT_LIVED]
         check({cell: probe for cell, probe in probes.items() if cell not in lapsing})
+
+        check_copies(site)
 
         for event, person in people.items():
             person.undergo(event)

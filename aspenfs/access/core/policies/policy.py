@@ -5,16 +5,18 @@ whose first wildcard is furthest to the right, then one that does not end in '*'
 then the longer one. Rules of several policies for the same path are merged, and `deny` wins.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.policies import parameters, rules
+from aspenfs.access.core.policies import copy_names, parameters, rules
 from aspenfs.access.core.policies.rules import CAPABILITIES, DENY, SUDO, AclRule, Parameters
 from aspenfs.access.core.request import JSON, NO_DATA, SecretsOperation
 
 _BITS: Final = {operation: CAPABILITIES[operation.value] for operation in SecretsOperation}
+# No editor saves there, so the repository `app.old` is no copy of `app`.
+_WITHOUT_COPIES: Final = ("auth/", "forge/", "identity/", "sys/")
 DEFAULT_TEXT: Final = """\
 # Every token and every user has this policy. It can be changed.
 
@@ -118,7 +120,41 @@ class Acl:
         words = {word for word, bit in CAPABILITIES.items() if allows & bit}
         if self.limit is not None and self.limit.has_deny(path):
             words.intersection_update(self.limit.capabilities(path))
+        if self.unreadable_original(path, lambda one, _: self.allows(SecretsOperation.READ, one, None)):
+            words.discard("read")
         return sorted(words) or ["deny"]
+
+    def unreadable_original(
+        self, path: str, may_read: Callable[[str, bool], bool], *, is_prefix: bool = False
+    ) -> str:
+        """Returns a path of which `path` is named as a copy and which `may_read` refuses, or "". The flag of
+        `may_read` means a prefix. A copy that its own rule names needs no right to its original.
+        """
+        if self.is_root or not self._rules or path.startswith(_WITHOUT_COPIES):
+            return ""
+        copies = [(path, is_prefix)]
+        for _ in range(copy_names.NESTING_MAX):
+            found: list[tuple[str, bool]] = []
+            for copy, is_start in copies:
+                if is_start:
+                    found += copy_names.originals_outside(copy)
+                elif (originals := copy_names.originals(copy)) and not self.names_for_reading(copy):
+                    found += ((one, False) for one in originals)
+            if not found:
+                break
+            copies = list(dict.fromkeys(found))
+            if refused := next((one for one, is_start in copies if not may_read(one, is_start)), ""):
+                return refused
+        return ""
+
+    def names_for_reading(self, path: str) -> bool:
+        """Whether the rule that applies to `path` allows reading, and spells out its last segment."""
+        rule = self._find(path, listing=False)
+        return (
+            rule is not None
+            and bool(rule.allows & _BITS[SecretsOperation.READ])
+            and rule.path.rpartition("/")[2] == path.rpartition("/")[2]
+        )
 
     def check(
         self,
@@ -329,6 +365,9 @@ class ScopedAcl(Acl):
     ) -> bool:
         checks = (super().allows, *(bound.allows for bound in self._bounds))
         return all(check(operation, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s) for check in checks)
+
+    def names_for_reading(self, path: str) -> bool:
+        return all(bound.is_root or bound.names_for_reading(path) for bound in self._bounds)
 
     def allows_freely(self, operation: SecretsOperation, path: str) -> bool:
         checks = (super().allows_freely, *(bound.allows_freely for bound in self._bounds))
