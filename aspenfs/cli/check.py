@@ -1,7 +1,9 @@
 """`aspen check`: verifies a running or stopped node, or compares the states of all members."""
 
+import shlex
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -38,6 +40,7 @@ sent nothing. A member that differs from a majority serves nothing until it has 
 With an object store, both online checks download and verify every object, upload damaged chunks again if a
 host has them, and name foreign objects. --cluster then also has "findings" and "totals".
 The same holds where the secrets are unsealed: both open every sealed row with the stored keyring.
+They also list deleted secrets that seem to be copies left by a save ("leftovers"), which are no failure.
 
 {EXIT_CODES_HELP}
 Here 1 means: something is wrong, and is still so.
@@ -62,8 +65,9 @@ def check(
         raise click.UsageError("--repair needs --offline: unmount first, then aspen check --offline --repair")
     findings, totals = _offline(settings, repair) if offline else _online(settings, quick)
     left = [one for one in findings if not one["mended"]]
+    leftovers = {} if offline else _leftovers(settings, as_json)
     if as_json:
-        print_json({"clean": not left, "findings": findings, "totals": totals})
+        print_json({"clean": not left, "findings": findings, "totals": totals, **leftovers})
     else:
         _show(findings, totals, offline)
     if left:
@@ -119,6 +123,26 @@ def _check_objects_and_secrets(
     return findings, totals
 
 
+def _leftovers(settings: GlobalOptions, as_json: bool) -> dict[str, list[str]]:
+    """Prints the deleted secrets that seem to be copies, unless `as_json`. Returns them as a JSON field."""
+    paths: list[str] = []
+    reported = errors.Sealed, errors.Corrupt, errors.Diverged  # by the check of the secrets
+    with failures(), settings.client() as client, suppress(errors.NotSupported, *reported):
+        paths = [path for page in client.call("secrets.leftovers").items for path in page]
+    if paths and not as_json:
+        click.echo("These deleted secrets seem to be copies left by a save. To remove one permanently, run:")
+        for path in paths:
+            click.echo(f"  aspen secrets rm --all {_quoted(path)}")
+    return {"leftovers": paths} if paths else {}
+
+
+def _quoted(path: str) -> str:
+    """Quotes a name that any writer may have chosen, for a shell and a terminal."""
+    if path.isprintable():
+        return shlex.quote(path)
+    return "$'" + "".join(f"\\x{byte:02x}" for byte in path.encode()) + "'"
+
+
 def _findings(items: Iterable[Any]) -> list[dict[str, object]]:
     names = ("part", "where", "text", "mendable", "mended")
     return [dict(zip(names, item, strict=True)) for item in items if item is not None]
@@ -131,12 +155,13 @@ def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
     is_same = digest is not None and not any(member["differs"] for member in members)
     findings, totals = _check_objects_and_secrets(settings, quick=quick, cluster=True)
     clean = is_same and all(one["mended"] for one in findings)
+    leftovers = _leftovers(settings, as_json)
     if as_json:
         shown = [
             {name: member[name] for name in ("name", "id", "digest", "differs", "cause")}
             for member in members
         ]
-        objects = {"findings": findings, "totals": totals} if totals or findings else {}
+        objects = {"findings": findings, "totals": totals, **leftovers} if totals or findings else {}
         print_json({"clean": clean, "index": found["index"], "digest": digest, "members": shown, **objects})
     else:
         rows = [

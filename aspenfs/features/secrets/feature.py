@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
@@ -9,6 +11,7 @@ from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
     from aspenfs.access.service.rights.ports import ResourceRights
+    from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.resources import Resources
     from aspenfs.features.secrets.service.expiries import ExpiryMonitor
@@ -62,6 +65,13 @@ def _make(resources: Resources) -> SecretsTree:
     )
 
 
+def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:
+    from aspenfs.control.command import Command
+    from aspenfs.features.secrets.service.leftovers import send_leftovers
+
+    return {"secrets.leftovers": Command(partial(send_leftovers, tree.core))}
+
+
 def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
     from aspenfs.features.secrets.service.events import decoder
 
@@ -93,6 +103,7 @@ FEATURE: Final = Feature(
     name="secrets",
     requires=("files", "kv", "access"),
     make=_make,
+    control=_control,
     events=_events,
     rights=_rights,
     monitor=_monitor,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.mount.mounting import Mount
+from tests.support.secrets.people import rule
 
 NOBODY = 65534
 
@@ -431,3 +432,37 @@ def test_an_open_secret_stays_usable_without_its_name(here: Path) -> None:
     script = "printf a > was; exec 3< was 4>> was; mv was is; printf b | cat >&4; exec 4>&-; cat - is <&3"
     assert sh(here / "secret", script).stdout == "aab"
     assert not (here / "secret/was").exists()
+
+
+def test_editing_a_denied_secret_shows_no_copy_and_the_check_names_what_is_left(
+    mount: Mount, here: Path
+) -> None:
+    policy = rule("secret/+/denied/*", "read", "list") + rule("secret/data/denied/root", "deny")
+    mount.aspen("secrets", "policy", "put", "denied", "-", stdin=policy.encode())
+    mount.aspen("secrets", "write", "auth/unix/users/denied", "uid=4321", "policies=denied")
+    look = "setpriv --reuid=4321 --regid=4321 --clear-groups grep -rlas hunter2 secret/denied"
+    said = sh(
+        here,
+        f"""set -e; mkdir secret/denied; echo hunter2 | tee secret/denied/root > secret/denied/open
+        vim -u NONE -N -i NONE -e --cmd 'set backupskip=' -c 'normal oport=1' -c preserve \\
+            -c '!(grep -rla hunter2 secret/denied | sort; echo; {look}) > {mount.base}/seen' -c wq \\
+            secret/denied/root > /dev/null
+        sed -i s/=1/=2/ secret/denied/root; sed -i.bak s/=2/=3/ secret/denied/root
+        cat {mount.base}/seen secret/denied/root.bak; {look} || true""",
+    )
+    assert said.stdout.replace("secret/denied/", "").split("\n") == [
+        *(".root.swp", "open", "root", "", "open"),
+        *("hunter2", "port=2", "open", ""),
+    ], said
+    assert versions(mount, "secret/denied/root") == 4
+    assert not [name for name in os.listdir(here / ".metadata/secret/denied") if name.startswith("sed")]
+
+    for odd in ("it's $(odd)~", "new\nline~"):
+        (here / "secret/denied" / odd).write_text("hunter2")
+        (here / "secret/denied" / odd).unlink()
+    assert "secret/denied/.root.swp" in json.loads(mount.aspen("check", "--json"))["leftovers"]
+    for line in [line for line in mount.aspen("check").decode().splitlines() if "rm --all" in line]:
+        words = sh(here, f"printf '%s\\0' {line}").stdout.split("\0")
+        mount.aspen(*words[1:-1])
+    assert "leftovers" not in json.loads(mount.aspen("check", "--json"))
+    assert not {".root.swp", "root~", odd} & {*os.listdir(here / ".metadata/secret/denied")}

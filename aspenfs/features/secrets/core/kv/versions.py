@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors, limits
 from aspenfs.access.core import fields
+from aspenfs.access.core.policies import copy_names
 from aspenfs.access.core.request import JSON, SecretsResponse
 from aspenfs.access.core.storage import EngineStorage, GuardedChanges, StorageEntry
 from aspenfs.features.secrets.core.kv.rows import (
@@ -142,29 +143,42 @@ class VersionStore:
     async def write_fields(
         self, path: str, data: JSON, cas: int | None = None, *, keeps_history: bool = True
     ) -> tuple[int, SecretMetadata]:
-        """Writes the fields of a request like `write`. Without `keeps_history`, a rename removes its source
-        permanently.
+        """Writes the fields of a request like `write`. Without `keeps_history`, a rename always removes its
+        source permanently.
         """
         make = partial(SecretValue.of_fields, data)
         if not isinstance(data, StoredFields):
             return await self.write(path, make, cas)
-        also = partial(self._without_source, data.source, keeps_history) if data.source else None
+        also = partial(self._without_source, data.source, path, keeps_history) if data.source else None
         number, metadata = await self.write(path, make, cas, data.stamp, also, data.fence)
         data.new_stamp = metadata.stamp
         return number, metadata
 
-    async def _without_source(self, source: Source, keeps_history: bool) -> GuardedChanges:
+    async def _without_source(self, source: Source, target: str, keeps_history: bool) -> GuardedChanges:
+        """Returns the changes that take the newest version from the source of a rename.
+
+        The name goes too, unless it has other values or settings. An editor that renames a secret to its
+        backup is about to write the next version, so then the history stays whole.
+        """
         path, stamp = source
         row = METADATA + check_path(path)
         if (entry := await self.storage.get(row)) is not None:
             metadata, now_ns = SecretMetadata.unpacked(entry.value), self.clock.time_ns()
             newest = metadata.versions.get(metadata.current)
             if metadata.stamp == stamp and newest is not None and newest.is_readable(now_ns):
-                if not keeps_history:
+                is_backup = path in copy_names.originals(target)
+                if not keeps_history or not (is_backup or self._has_more_than_newest(path, metadata)):
                     return _without_secret(path, metadata), {row: entry.revision}
+                moved = {} if is_backup else without_value(path, metadata.current, newest)
                 newest.deletion_ns = metadata.updated_ns = now_ns
-                return {row: metadata.packed()}, {row: entry.revision}
+                newest.destroyed = not is_backup
+                return {row: metadata.packed(), **moved}, {row: entry.revision}
         raise errors.Conflict("the secret has changed during its rename")
+
+    def _has_more_than_newest(self, path: str, metadata: SecretMetadata) -> bool:
+        """Empty versions do not count: mktemp(1) makes one."""
+        older = (self.size(path, number) for number in metadata.versions if number != metadata.current)
+        return bool(metadata.custom) or metadata.settings != KvSettings() or any(older)
 
     async def write(
         self,

@@ -1,0 +1,52 @@
+"""Finds for `aspen check` the deleted names that probably hold a copy of another secret.
+
+Up to release 0.4.0, a rename only marked its source as deleted, so each save by `sed -i` left such a name.
+The original may be erased by now, so the names are judged by themselves, and nothing is removed.
+
+    secrets.leftovers
+        items   lists of paths such as secret/app/sedvLkPlL. Error Sealed
+"""
+
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.policies import copy_names
+from aspenfs.access.core.router import AccessCore
+from aspenfs.control.command import Call
+from aspenfs.features.secrets.core.kv.engine import KvEngine
+from aspenfs.features.secrets.core.kv.rows import METADATA
+from aspenfs.features.secrets.core.kv.versions import VersionStore
+
+_TEMPORARY_NS: Final = 60 * 10**9  # a version that was deleted so soon counts as a temporary file
+_ROWS_A_STEP: Final = 200
+
+
+async def send_leftovers(core: AccessCore, call: Call) -> None:
+    if core.seal.config is None:
+        return
+    mounts = core.opened().mounts
+    for mount in (await mounts.table()).values():
+        if not isinstance(engine := mounts.engine(mount), KvEngine):
+            continue
+        versions, rows = engine.versions, engine.versions.storage.walk(METADATA)
+        while paths := [row.removeprefix(METADATA) for row in islice(rows, _ROWS_A_STEP)]:
+            found = []
+            with suppress(errors.Corrupt):  # `secrets.check` reports those rows
+                await versions.load("", paths)
+                found = [f"{mount.path}/{path}" for path in paths if await _is_leftover(versions, path)]
+            await call.item(found)
+
+
+async def _is_leftover(versions: VersionStore, path: str) -> bool:
+    """Whether a deleted secret still has a value, and was an editor's copy, temporary, or renamed."""
+    metadata = await versions.metadata(path)
+    newest = metadata.versions.get(metadata.current) if metadata is not None else None
+    if metadata is None or newest is None or newest.is_readable(versions.clock.time_ns()):
+        return False
+    held = [version for number, version in metadata.versions.items() if versions.size(path, number)]
+    # A deletion reads the clock twice, and the renames of release 0.4.0 read it once.
+    is_renamed = held == [newest] and newest.deletion_ns == metadata.updated_ns
+    is_temporary = all(0 < one.deletion_ns < one.created_ns + _TEMPORARY_NS for one in held)
+    return bool(held) and (is_renamed or is_temporary or bool(copy_names.originals(path)))
