@@ -505,7 +505,7 @@ class FileSystem:
 
         if tree.has_values:
             await self.values.wait_for_late()
-            await self.values.before_link(inode)
+            await self.values.before_naming(inode)
         attr = await self._changing(caller, link, (parent, name), inode=inode)
         self._announce_inode(inode, False)
         if not tree.has_values:
@@ -542,7 +542,8 @@ class FileSystem:
         if self.values.has_unstored(tree):
             with suppress(errors.NotFound):  # the rename reports it
                 found = await tree.lookup_by(ino, name, caller)
-                await self.values.before_rename(self.inodes.inode_of(tree, found.ino))
+                inode = self.inodes.inode_of(tree, found.ino)
+                await self.values.before_naming(inode, is_empty=not found.size)
         source, target = (parent, name), (new_parent, new_name)
         rename = partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
         checked = partial(self._changing, caller, rename, source, target, moves=True, removes=True)

@@ -67,6 +67,11 @@ class ValueFile(OpenFile):
         """Its name for the log, if the log may have that."""
         return ""
 
+    @property
+    def own_size(self) -> int:
+        """The size of a secret's copy that this file has for writing, whether it is stored or not."""
+        return 0
+
     async def load(self) -> Value:
         """Returns the value that this open file reads. For a `KeyFile` that is the newest one."""
         raise NotImplementedError
@@ -108,6 +113,10 @@ class DraftFile(BufferedFile, ValueFile):
     @property
     def draft_size(self) -> int | None:
         return len(self.buffer) if self._is_changed and self.buffer.is_whole else None
+
+    @property
+    def own_size(self) -> int:
+        return len(self.buffer)
 
     async def load(self) -> Value:
         return Value(self.buffer.read(0, len(self.buffer)))

@@ -23,7 +23,7 @@ class ValueHandle(OpenFile):
     """
 
     direct_io, keep_cache = True, False
-    writes = is_written = is_reused = locks_file = False
+    writes = is_written = is_reused = may_begin = locks_file = False
     claim_ends_ns = 0
     reader: Reader | None = None
     needs_quiet = False  # no invalidation may come during its claim (`KernelView.show`)

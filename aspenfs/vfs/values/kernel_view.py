@@ -155,9 +155,11 @@ class KernelView(Generic[H]):
         return content
 
     async def store_drafts(self) -> None:
-        """Stores the drafts of a key before it is edited in place."""
-        for handle in [one for one in self.handles if one.is_key and one.draft_size is not None]:
-            await handle.store_quietly()
+        """Stores the drafts of a key before it is edited in place. Their next writes keep that edit."""
+        for handle in [one for one in self.handles if one.is_key and one.writes]:
+            if handle.draft_size is not None:
+                await handle.store_quietly()
+            handle.may_begin = False
 
     # --- the kernel's size and pages ---
 

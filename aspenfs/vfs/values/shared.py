@@ -27,6 +27,7 @@ class OpenValue(Protocol):
     writes: bool
     is_written: bool
     is_reused: bool
+    may_begin: bool
     needs_quiet: bool
     claim_ends_ns: int
     reader: Reader | None

@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import reduce
 from itertools import chain
 from typing import Final, TypeVar
@@ -282,7 +283,7 @@ class WholeValues:
         if view is None or not view.handles or not tree.has_values or tree.has_keys:
             return None
         mode, uid, gid = view.access or (stat.S_IFREG | 0o600, view.handles[0].uid, 0)
-        size = max(one.size or 0 for one in view.handles)
+        size = max(one.size or one.target.own_size for one in view.handles)
         view.resized()
         return _with_size(Attr(ino, mode, 1, uid, gid, 0, 0, 0, 0, 0, 0), size)
 
@@ -321,7 +322,11 @@ class WholeValues:
             await view.store_drafts()
             await view.wait_for_readers()
             return wanted
-        if not tree.has_keys and self._writers_of(inode):  # it keeps none, and may have lost this name
+        if not tree.has_keys:  # it keeps none, and may have lost this name
+            with suppress(errors.NotFound):
+                if not self._writers_of(inode):
+                    await tree.getattr(ino)
+                    return wanted
             return None
         drafts = [one for one in self._writers_of(inode) if one.draft_size is not None]
         if not drafts:
@@ -336,25 +341,20 @@ class WholeValues:
         return SetAttr(mode=stored.mode & (wanted.mode or 0)) if is_narrower else None
 
     def has_unstored(self, tree: Tree) -> bool:
-        """Whether a rename in this tree needs `before_rename`."""
-        written = (writer.view.inode for writer in self.writers if writer.is_due)
-        inodes = chain(written, self.failures.inodes) if tree.has_values else ()
+        """Whether a rename in this tree needs `before_naming`."""
+        drafts = (writer.view.inode for writer in self.writers if writer.draft_size is not None)
+        inodes = chain(drafts, self.failures.inodes) if tree.has_values else ()
         return any(self.inodes.locate(inode)[0] is tree for inode in inodes)
 
-    async def before_rename(self, inode: int) -> None:
-        """Stores the drafts of a file. Raises if one has failed, so that it replaces no good value."""
+    async def before_naming(self, inode: int, *, is_empty: bool = False) -> None:
+        """Stores the drafts of a file that gets another name. Raises if one has failed, so that it replaces
+        no good value. If it `is_empty`, a rename can take a mere truncation along.
+        """
         for writer in self._writers_of(inode):
-            if writer.is_due:
+            if writer.is_due or (writer.draft_size is not None and not is_empty):
                 await writer.store()
         if self.failures.inodes.get(inode):
             self.failures.check(inode)
-
-    async def before_link(self, inode: int) -> None:
-        """Like `before_rename`. A truncation is stored too, since no draft follows into the copy."""
-        for writer in self._writers_of(inode):
-            if writer.draft_size is not None and not writer.is_due:
-                await writer.store()
-        await self.before_rename(inode)
 
     async def sync(self) -> None:
         for writer in [one for one in self.writers if one.is_key and one.is_due]:

@@ -63,7 +63,6 @@ class WriterHandle(ValueHandle):
     """
 
     writes = needs_flush = True
-    may_begin = False
     _ended_count = 0  # of its drafts
     earlier: Collection[str] = ()
     writing_thread = 0  # of the last write; the mount sets it
@@ -162,10 +161,11 @@ class WriterHandle(ValueHandle):
     # --- reading ---
 
     def shows_draft_to(self, caller: Caller) -> bool:
-        """Whether it has created and written the value, and a caller may be its opener or a descendant. A
-        value that was there before has readers, also among the opener's threads, and they need it whole.
+        """Whether it has created the value, and a caller may be its opener or a descendant. A value that
+        was there before has readers, also among the opener's threads, and they need it whole.
         """
-        if not (self.is_written and self.flags & os.O_CREAT) or caller.uid != self.uid:
+        is_stored = self.view.stored_count and not self.is_written
+        if is_stored or not self.flags & os.O_CREAT or caller.uid != self.uid:
             return False
         return self.shared.host.callers.descends_from(caller.pid, self.process) is not False
 

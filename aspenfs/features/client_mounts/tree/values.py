@@ -125,6 +125,10 @@ class RemoteSecret(RemoteValue):
         is_changed = self.changed_by > self.synced_by or self.late_error is not None
         return self.size if is_changed and not self._is_discarded else None
 
+    @property
+    def own_size(self) -> int:
+        return self.size
+
     def describe_privately(self) -> dict[str, Any]:
         draft = self.draft.fields() if self.draft and not (self.syncing or self.unanswered) else None
         kept = {"size": self.size, "content": self.content, "draft": draft, "home": self.home}

@@ -309,11 +309,17 @@ class KVTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        for place in ((parent, name), (new_parent, new_name)):
-            for new in provisional.at_or_below(self.space, *place):
-                await create_now(self.space, new)
+        space, source, target = self.space, (parent, name), (new_parent, new_name)
+        replaces = not flags and source != target
+        replaced = provisional.find(space, space.directory(new_parent), new_name) if replaces else None
+        for place in (source, target):
+            for new in provisional.at_or_below(space, *place):
+                if new is not replaced:
+                    await create_now(space, new)
             await self._store_kept(*place)
-        await rename(self.space, parent, name, new_parent, new_name, flags)
+        await rename(space, *source, *target, flags)
+        if replaced is not None:
+            provisional.abandon(space, replaced)
 
     async def _store_kept(self, parent: int, name: bytes) -> None:
         """Gives a marker to the directories at or below a name that only a watch keeps."""
@@ -329,13 +335,13 @@ class KVTree(Tree):
     # --- locks ---
 
     def _lockable(self, ino: int) -> tuple[KeyLocks, FileInode, int]:
-        """Returns the lock manager, the file's inode and its creation number. Raises NoLocks if the mount has
-        no locks.
+        """Returns the lock manager, the file's inode and its creation number, or its inode number if it was
+        never stored. Raises NoLocks if the mount has no locks.
         """
         if self.space.locks is None:
             raise errors.NoLocks("this mount has no locks")
         found = self.space.file(ino)
-        return self.space.locks, found, creation(self.space.content(found))
+        return self.space.locks, found, creation(self.space.content(found)) or ino
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await create_now(self.space, self.space.file(ino))

@@ -261,7 +261,7 @@ class KvSecretsView(EngineView, WrittenView):
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
             return await self._open_field(who, *field[:2])
         path, writes = self._data(secret), access != os.O_RDONLY
-        if (draft := self._writers.draft_for(self._mount, secret, who, flags)) is not None:
+        if (draft := await self._writers.draft_for(self, self._mount, secret, who, flags)) is not None:
             await who.check(SecretsOperation.READ, path)
             return VersionFile(draft, 0)
         newest = await self.newest(secret) if writes else 0

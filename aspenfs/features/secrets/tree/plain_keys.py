@@ -108,7 +108,7 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         key, access = key_of(path), flags & os.O_ACCMODE
-        if (draft := self._writers.draft_for(self.mount, key, who, flags)) is not None:
+        if (draft := await self._writers.draft_for(self, self.mount, key, who, flags)) is not None:
             await who.check(SecretsOperation.READ, self._policy_path(key))
             return FrozenFile(draft)
         value, seen = b"", await self.newest(key)

@@ -442,6 +442,8 @@ class SecretsTree(Tree):
         # Use the opener's ids, not those of the lookup: root may have come through another user's inode.
         place = self._inodes.item(ino)._replace(uid=caller.uid, gid=caller.gid)
         area, who, below = await self._at(place, caller.pid)
+        if flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_TRUNC:  # no write can follow
+            await area.truncate(who, below, 0)
         return await self._opened(await area.open(who, below, flags), area, place, caller)
 
     async def _opened(self, file: OpenFile, area: EngineView, place: UserPath, caller: Caller) -> OpenFile:
@@ -475,8 +477,13 @@ class SecretsTree(Tree):
     ) -> tuple[Attr, OpenFile]:
         place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
-        file = await self._opened(await area.create(who, below, flags), area, place, caller)
-        return self._attr(place, await area.find(who, below)), file
+        file = await self._opened(await area.create(who, below, flags | os.O_CREAT), area, place, caller)
+        found = await area.find(who, below)
+        if isinstance(file, SecretWriter) and not flags & os.O_ACCMODE:  # flock(1); no write can follow
+            with suppress(errors.AccessDenied, errors.InvalidArgument):  # a lock needs no stored secret
+                await file.release()
+            file = await self._opened(FrozenFile(b""), area, place, caller)
+        return self._attr(place, found), file  # last, or the inode could be forgotten meanwhile
 
     async def restore_draft(self, ino: int, copy: DraftCopy) -> OpenFile:
         """Opens a secret with a client's draft. It needs the rights of `create`, and reads no value."""

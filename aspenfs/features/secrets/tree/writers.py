@@ -110,10 +110,17 @@ class OpenWriters(list["SecretWriter"]):
     def is_creating(self, mount: str, name: str, who: Authorizer) -> bool:
         return any(one.writing.is_new for one in self.of(mount, name, who))
 
-    def draft_for(self, mount: str, name: str, who: Authorizer, flags: int) -> bytes | None:
-        """Returns the user's newest draft, if an open with these flags asks for it."""
-        drafts = [one for one in self.of(mount, name, who) if one.draft_size] if flags & O_DRAFT else []
-        return drafts[-1].buffer.whole() if drafts and not flags & os.O_ACCMODE else None
+    async def draft_for(
+        self, view: WrittenView, mount: str, name: str, who: Authorizer, flags: int
+    ) -> bytes | None:
+        """Returns the user's newest draft, if an open with these flags asks for it. An empty one yields to
+        any stored value.
+        """
+        if flags & (O_DRAFT | os.O_ACCMODE) != O_DRAFT:
+            return None
+        if drafts := [one for one in self.of(mount, name, who) if one.draft_size]:
+            return drafts[-1].buffer.whole()
+        return b"" if self.is_creating(mount, name, who) and not await view.exists(name) else None
 
     def new_names(self, mount: str) -> list[str]:
         return [one.writing.name for one in self if one.writing.is_new and one.writing.mount == mount]
@@ -181,6 +188,7 @@ class SecretWriter(DraftFile):
         With a copy each, `>s 2>>s` would not keep the order of its lines.
         """
         own, self.is_appender, self.version = self.writing, bool(flags & os.O_APPEND), version
+        self._is_changed &= bool(flags & (os.O_TRUNC | os.O_CREAT))  # or its creator will store a new one
         if flags & (os.O_TRUNC | os.O_EXCL):
             self.tail = b""
         else:
@@ -315,6 +323,11 @@ class SecretWriter(DraftFile):
 
     def _note_stored(self, version: int) -> None:
         """`version` is -1 if the value has bytes that this file lacks, so that its edits conflict."""
+        at = self.writing
+        for one in self._writers.at(at.mount, at.name) if at.is_new else ():
+            if one.buffer is not self.buffer and one.writing.is_new and one.writing.uid == at.uid:
+                # Both have one new file open, as after mkstemp(3), so its creator has lost no race.
+                one.writing = one.writing._replace(seen=None)
         for one in self._sharers():
             seen = None if one.writing.seen is None and not one.is_appender else max(version, 0)
             one.writing, one.version = one.writing._replace(seen=seen, emptied_at=None, is_new=False), version
