@@ -26,14 +26,14 @@ _LAST_LINES = 40
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int)
-    parser.add_argument("--seeds", type=_seeds, default="2000", metavar="N|A-B")
+    parser.add_argument("--seeds", type=parse_seeds, default="2000", metavar="N|A-B")
     parser.add_argument("--workload", choices=runs.WORKLOADS, help="skip the seeds that choose another")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--keep-going", action="store_true", help="after a failure")
     parser.add_argument("--all-checks", action="store_true", help="also those of known_faults.py")
 
 
-def _seeds(text: str) -> range:
+def parse_seeds(text: str) -> range:
     first, is_range, last = text.partition("-")
     start = int(first) if is_range else random.SystemRandom().randrange(10**9)
     return range(start, int(last) + 1 if is_range else start + int(first))

@@ -53,6 +53,7 @@ STRESS_RUNS: Final = [
     "durability --faults 20",
     "model",
     "whole-values --minutes 3",
+    "savers",
     "etcd",
     "vault",
     "posix --nodes 3 --users --mode mixed --seconds 120",

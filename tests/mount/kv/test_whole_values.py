@@ -29,6 +29,8 @@ from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.forking.confinement import CALLERS, IS_HIDDEN
 from tests.support.mount.mounting import Mount
 from tests.support.mount.releases import THIRD, upgrade
+from tests.support.mount.savers import sequences
+from tests.support.mount.savers.model import Call
 from tests.support.mount.watching import LIBC
 from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import pause, wait_for
@@ -461,6 +463,45 @@ def test_a_truncation_yields_to_a_later_value_that_has_grown_since(site):
     with opened(path, REPLACE):
         sh("echo a > $f; echo b >> $f", site.member.mountpoint / "kv" / path.name)
     assert site.history(path) == [OLD, A, AB]
+
+
+# --- generated sequences ---
+
+
+def found_sequence(*calls):
+    return [Call(0, kind, subject, tuple(rest)) for kind, subject, *rest in calls]
+
+
+def opening(name, flags, descriptor=0):
+    return "open", name, flags, 0o644, descriptor
+
+
+# Sequences that have shown faults. The file `a` exists.
+EXCLUSIVE = os.O_RDWR | os.O_CREAT | os.O_EXCL
+FOUND = [
+    found_sequence(opening("a", REPLACE), ("rename", "a", "b", 0)),
+    found_sequence(opening("b", REPLACE), ("rename", "a", "b", 0)),
+    found_sequence(opening("b", EXCLUSIVE), ("truncate", "b", 9), ("write", 0, A)),
+    found_sequence(opening("b", EXCLUSIVE), opening("b", REPLACE, 1), ("write", 1, A), ("close", 1)),
+    found_sequence(opening("b", REPLACE), opening("b", os.O_RDONLY, 1)),
+    found_sequence(opening("b", os.O_CREAT), ("link", "b", "c"), ("unlink", "b"), ("fchmod", 0, 0o600)),
+    found_sequence(opening("b", REPLACE), ("write", 0, A), opening("b", os.O_WRONLY, 1), ("close", 1)),
+    found_sequence(opening("a", os.O_TRUNC)),
+    found_sequence(opening("a", os.O_RDWR), ("unlink", "a"), ("fstat", 0)),
+    found_sequence(
+        *(opening("b", REPLACE), ("unlink", "b"), opening("c", REPLACE, 1), ("unlink", "c")),
+        *(("flock", descriptor, fcntl.LOCK_EX) for descriptor in (0, 1)),
+    ),
+]
+
+
+@pytest.mark.skipif(bool(CALLERS), reason="the model expects a daemon that sees its callers")
+@on("member", "member secret", long=["client", "client secret"])
+def test_generated_savers_get_the_results_of_a_disk_and_store_only_its_states(site):
+    place = sequences.Place(site.host, site.member, site.top, NOBODY if site.host is site.member else 0)
+    counts, faults = sequences.run(place, [*FOUND, *range(sized(40, long=500))])
+    assert not faults, "\n".join(faults)
+    assert counts["revisions"] > counts["sequences"] > len(FOUND)
 
 
 # --- attributes and links ---
