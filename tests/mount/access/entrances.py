@@ -8,11 +8,10 @@ import base64
 import errno
 import itertools
 import json
-import os
 import socket
 import subprocess
 from collections.abc import Callable
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import partial
 from http.client import HTTPSConnection, IncompleteRead
 from typing import NamedTuple
@@ -21,6 +20,7 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import choose_socket
 from tests.support.mount.bare_client import BareClient, Disconnected, top
+from tests.support.mount.users import acting_as
 
 SSH_UID = 4999
 WAIT_S = 60
@@ -35,21 +35,6 @@ class Entrance(NamedTuple):
     proof: str
     modules: str
     open: Callable
-
-
-@contextmanager
-def acting_as(uid, groups=()):
-    """The kernel takes these ids for files, and for a socket that connects."""
-    former = os.getgroups()
-    os.setgroups(groups)
-    os.setegid(uid)
-    os.seteuid(uid)
-    try:
-        yield
-    finally:
-        os.seteuid(0)
-        os.setegid(0)
-        os.setgroups(former)
 
 
 def succeeds(action, /, *arguments, **more):
