@@ -9,7 +9,7 @@ from blake3 import blake3
 
 from aspenfs import errors
 from aspenfs.limits import LEASE_TTL_MS_MAX
-from aspenfs.state_machine import commands, dedup, history, keys, leases, levels, records, rows, txn
+from aspenfs.state_machine import commands, dedup, keys, leases, levels, records, rows, spared, txn
 from aspenfs.state_machine.commands import TXN, Command
 from aspenfs.state_machine.leases import Lease
 from aspenfs.state_machine.overlay import Overlay
@@ -51,8 +51,11 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
         if kind == commands.LEASE_EXPIRE:
             return _expire(state, index, time_ns, body)
         if kind == commands.COMPACT:
-            more, effects = history.compaction(state, index, *body)
-            return Outcome(more, effects, ())
+            return Outcome(*spared.compaction(state, index, *body), ())
+        if kind == commands.SPARE:
+            return Outcome(*spared.sparing(state, index, time_ns, *body), ())
+        if kind == commands.ERASE:
+            return Outcome(*spared.erasure(state, index, *body), ())
         if kind == commands.LEVEL:
             return Outcome(None, levels.raised(state, index, *body), ())
     except errors.StorageError:

@@ -28,6 +28,7 @@ from aspenfs.state_machine.types import Compare, Operation
 FORMAT = 1
 TXN, LEASE_GRANT, LEASE_KEEPALIVE, LEASE_REVOKE, LEASE_EXPIRE, COMPACT, NOOP, CHECKPOINT, LEVEL = range(1, 10)
 EPOCH, GROUP = 10, 11  # from feature level 3 on
+SPARE, ERASE = 12, 13  # from feature level 6 on
 CLIENT_BYTES = 16
 
 _HISTORY_KEY_BYTES_MAX = KEY_BYTES_MAX + 2
@@ -45,7 +46,8 @@ class Command(NamedTuple):
 
     Bodies: TXN (compares, then, else_); LEASE_GRANT (lease, ttl_ms); LEASE_KEEPALIVE and LEASE_REVOKE
     (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and CHECKPOINT (); EPOCH, which
-    begins a writer epoch, (node, lease, position); GROUP (node, lease, after, last, fences, operations).
+    begins a writer epoch, (node, lease, position); GROUP (node, lease, after, last, fences, operations);
+    SPARE (revision, bytes_max, age_s, steps, busy keys); ERASE (start, end).
     """
 
     kind: int
@@ -163,10 +165,23 @@ def _check(command: Command, encoded_len: int) -> None:
         _check_writer(node, lease, position)
     elif kind == GROUP:
         _check_group(body, encoded_len)
-    elif kind > GROUP:
+    elif kind == SPARE:
+        revision, bytes_max, age_s, steps, busy = body
+        for number in (revision, bytes_max, age_s, steps):
+            check_natural(number)
+        _check_all_bytes(busy)
+    elif kind == ERASE:
+        start, end = body
+        _check_all_bytes((start, end))
+    elif kind > ERASE:
         raise _Newer(f"a command of kind {kind}")
     elif kind not in (NOOP, CHECKPOINT) or body:
         raise errors.InvalidArgument(f"unknown kind of command: {kind}")
+
+
+def _check_all_bytes(items: tuple[bytes, ...]) -> None:
+    if type(items) is not tuple or any(type(one) is not bytes for one in items):
+        raise errors.InvalidArgument("keys must be bytes")
 
 
 def _check_writer(node: int, lease: int, position: int) -> None:

@@ -18,7 +18,7 @@ from itertools import islice
 from aspenfs import errors
 from aspenfs.limits import HANDOVER_TTL_MS, LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
-from aspenfs.state_machine import commands, history, journal, keys, leases, levels, ranges, snapshots
+from aspenfs.state_machine import commands, history, journal, keys, leases, levels, ranges, snapshots, spared
 from aspenfs.state_machine.apply import evaluate
 from aspenfs.state_machine.commands import TXN, Command
 from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX, HistorySize
@@ -37,6 +37,7 @@ Observer = Callable[[int, Sequence[Event], object], None]
 _new = tuple.__new__
 _NS_PER_MS = 1_000_000
 _NEVER = 1 << 63
+_EXTRA_STEPS_MAX = 9  # of one SPARE; it then drops as many versions as a COMPACT
 _CONCERNED_MAX = 256  # combinations of keyspaces whose observers are cached
 
 
@@ -152,6 +153,22 @@ class Engine:
         """Builds a command that compacts a bounded part of the history. Repeat it while its result is 1."""
         commands.check_natural(revision)
         return self._command(commands.COMPACT, revision)
+
+    def spare_command(self, revision: int, bytes_max: int, busy: Sequence[bytes] = ()) -> Command:
+        """Like `compact_command`, for a compaction that spares values (`spared.sparing`). The further
+        the history is beyond its limit, the more one command does, so that many writers cannot outrun it.
+        """
+        steps = min(self._history.total_bytes // (2 * HISTORY_BYTES_MAX), _EXTRA_STEPS_MAX)
+        body = revision, bytes_max, spared.AGE_S_MAX, steps, tuple(busy)
+        return Command(commands.SPARE, self._clock.time_ns(), None, body)
+
+    def erase_command(self, start: bytes, end: bytes) -> Command:
+        """Like `compact_command`, for a command that drops the spared values of the keys in [start, end)."""
+        return Command(commands.ERASE, self._clock.time_ns(), None, (start, end))
+
+    def spares_too_much(self, bytes_max: int) -> bool:
+        """Whether `spare_command` would drop values for their age or their size."""
+        return any(spared.excess(self.overlay, self._clock.time_ns(), bytes_max, spared.AGE_S_MAX))
 
     def checkpoint_command(self) -> Command:
         """Builds a command at whose index every node digests its state. It changes nothing, and returns that
@@ -426,6 +443,12 @@ class Engine:
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         start = max(start, keys.USER_START)
         return iter(()) if end and start >= end else self.visible.items(start, end)
+
+    def last_values(self, key: bytes) -> list[spared.KeyValue]:
+        return spared.last_values(self.overlay, key)
+
+    def first_with_history(self, start: bytes, end: bytes) -> bytes | None:
+        return spared.first_with_history(self.overlay, start, end)
 
     def _is_old(self, revision: int, kept: bool) -> bool:
         """Whether a read at `revision` needs the history. `kept` is whether the keyspace has one.

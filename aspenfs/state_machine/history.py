@@ -10,7 +10,8 @@ A version whose successor has the same value, as after chmod(2), is stored witho
 Readers take the value from the next version that has one, which compaction never drops first.
 
 Compaction at C drops each version whose successor is *below* C. Everything visible at C or later stays,
-including the previous values of the events at C and its deletions.
+including the previous values of the events at C and its deletions. Automatic compaction first copies
+the last values of each key (`spared.py`).
 """
 
 import struct
@@ -85,6 +86,11 @@ def _can_share(state: State, previous: Record, record: Record) -> bool:
     )
 
 
+def has_own_value(version: Record) -> bool:
+    """Whether a stored version is neither a tombstone, nor marked as having the value of its successor."""
+    return version.version != 0 and _SHARED not in version.attributes
+
+
 def _whole(state: State, key: bytes, version: Record) -> Record:
     """Returns a stored version of `key` as it was, with its value."""
     if _SHARED not in version.attributes:
@@ -127,14 +133,21 @@ def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effec
     The compacted revision moves at once, so older reads fail alike on all nodes, and leftovers are never
     visible.
     """
+    return dropped(state, revision, marked(state, index, revision))
+
+
+def marked(state: State, index: int, revision: int) -> list[Effect]:
+    """Returns the effects that move the mark to `revision`. Raises FutureRevision or Compacted."""
     mark = compacted(state)
     if revision >= index:
         raise errors.FutureRevision(f"compaction at {revision}, the newest revision is {index - 1}")
     if revision < mark:
         raise errors.Compacted(mark)
-    effects: list[Effect] = []
-    if revision > mark:
-        effects.append((keys.COMPACTED, internal(index, keys.pack_u64(revision))))
+    return [(keys.COMPACTED, internal(index, keys.pack_u64(revision)))] if revision > mark else []
+
+
+def dropped(state: State, revision: int, effects: list[Effect]) -> tuple[int, list[Effect]]:
+    """Adds the deletions of `compaction` to `effects`, and returns its result."""
     rows = state.items(keys.CHANGED_AT, keys.changed_key(revision))
     for looked_at, (row_key, row) in enumerate(rows):
         if looked_at == COMPACT_REVISIONS_MAX or len(effects) >= COMPACT_EFFECTS_MAX:

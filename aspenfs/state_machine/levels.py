@@ -50,8 +50,9 @@ MODE_AGES: Final = 5  # a directory of kv/ records the age of its mode, which an
 LARGE_TXNS: Final = (
     5  # compares of ranges, and large deletions and results, which older releases would refuse
 )
+SPARED_VALUES: Final = 6  # automatic compaction keeps the last values of keys, by commands of its own
 
-KNOWN: Final = 5  # the highest level that this release supports
+KNOWN: Final = 6  # the highest level that this release supports
 
 # What a cluster below each level lacks. Messages for users show it after "until then".
 MISSING: Final[Mapping[int, str]] = {
@@ -59,12 +60,19 @@ MISSING: Final[Mapping[int, str]] = {
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
     SAFE_PASSES: "there are no snapshots, and sys/rotate is refused during the pass of the last rotation",
     FORMER_NAMES: "rights go by names, producers are checked less strictly, and the root key stays as it is",
+    SPARED_VALUES: "automatic compaction does not spare the last values of keys",
 }
 
 
 def in_force(state: State) -> int:
     row = state.get(keys.LEVEL)
     return int.from_bytes(row.value, "big") if row is not None else FIRST
+
+
+def was_in_force(state: State, level: int, revision: int) -> bool:
+    """Whether `level` is known to have been in force at `revision`. Only the last rise is recorded."""
+    row = state.get(keys.LEVEL)
+    return row is not None and row.mod_revision <= revision and in_force(state) >= level
 
 
 def raised(state: State, index: int, level: int) -> tuple[Effect, ...]:

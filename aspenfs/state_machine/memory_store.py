@@ -11,6 +11,8 @@ from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX
+from aspenfs.state_machine.levels import SPARED_VALUES, was_in_force
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.schema import PLAIN_ROWS
 from aspenfs.state_machine.speculative.group_queue import ProposalPort
@@ -62,6 +64,7 @@ class MemoryStore:
         self._journal = journal
         self.get = self.engine.get
         self.range, self.page = self.engine.range, self.engine.page
+        self.last_values, self.first_with_history = self.engine.last_values, self.engine.first_with_history
 
     @property
     def revision(self) -> int:
@@ -78,6 +81,9 @@ class MemoryStore:
     @property
     def level_changed(self) -> list[Callable[[], object]]:
         return self.engine.level_changed
+
+    def had_level(self, level: int, revision: int) -> bool:
+        return was_in_force(self.engine.overlay, level, revision)
 
     async def require_level(self, level: int) -> None:
         if level > self.level:
@@ -125,8 +131,13 @@ class MemoryStore:
         return self.engine.leases()
 
     async def compact(self, revision: int) -> None:
-        while self._run_for_integer(self.engine.compact_command(revision)):
-            pass
+        self._repeat(self.engine.compact_command(revision))
+
+    async def erase_history(self, start: bytes, end: bytes) -> None:
+        await self.require_level(SPARED_VALUES)
+        for _ in range(2):  # the values that the newest revision has replaced can only go after another
+            self._repeat(self.engine.spare_command(self.revision, HISTORY_BYTES_MAX))
+        self._repeat(self.engine.erase_command(start, end))
 
     @property
     def abandoned_total(self) -> int:
@@ -148,6 +159,10 @@ class MemoryStore:
     def close(self) -> None:
         """Ends watches and waits with Closed."""
         self.engine.close(errors.Closed("the store is closed"))
+
+    def _repeat(self, command: Command) -> None:
+        while self._run_for_integer(command):
+            pass
 
     def _run_for_integer(self, command: Command) -> int:
         result = self._run_command(command).result

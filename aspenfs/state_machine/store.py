@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from aspenfs.state_machine.engine import Dedup as Dedup
 from aspenfs.state_machine.engine import Observer as Observer
 from aspenfs.state_machine.ranges import RangePage
+from aspenfs.state_machine.spared import KeyValue
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.types import Compare, Operation, Record, TxnResult
 from aspenfs.state_machine.watch import Watcher
@@ -73,6 +74,9 @@ class Store(Protocol):
     @property
     def level_changed(self) -> list[Callable[[], object]]:
         """Callbacks that run synchronously when `level` has changed. They must not change the store."""
+
+    def had_level(self, level: int, revision: int) -> bool:
+        """Whether `level` is known to have been in force at `revision`."""
 
     async def require_level(self, level: int) -> None:
         """Waits until feature `level` is in force, raising the cluster's level if necessary. This is
@@ -171,7 +175,18 @@ class Store(Protocol):
         """Returns (id, ttl_ms, remaining_ms in log time) of every lease."""
 
     async def compact(self, revision: int) -> None:
-        """Drops the history below `revision`, on all nodes."""
+        """Drops the history below `revision` on all nodes, with the values that were spared of it."""
+
+    def last_values(self, key: bytes) -> list[KeyValue]:
+        """Returns the current value of a user's key and up to ten earlier ones, the newest first."""
+
+    def first_with_history(self, start: bytes, end: bytes) -> bytes | None:
+        """Returns the first of the users' keys in [start, end) that may have earlier values."""
+
+    async def erase_history(self, start: bytes, end: bytes) -> None:
+        """Drops the earlier values of the keys in [start, end). That compacts the whole history, but spares
+        the last values of other keys. Raises UpgradeNeeded.
+        """
 
     @property
     def abandoned_total(self) -> int:

@@ -56,6 +56,8 @@ ALL = [
     Command(commands.EPOCH, 1, None, (2, 7, 0)),
     Command(commands.GROUP, 1, None, (2, 7, 0, 3, *TXN_BODY[:2])),
     Command(commands.LEVEL, 1, None, (levels.KNOWN,)),
+    Command(commands.SPARE, 1, None, (1_000, 2, 3, 4, (b"k/a",))),
+    Command(commands.ERASE, 1, None, (b"k/", b"k0")),
 ]
 
 
@@ -146,7 +148,7 @@ def test_hostile_bytes_are_an_invalid_argument(data: bytes) -> None:
     "data",
     [
         _packed(commands.FORMAT + 1, {"any": "thing"}),
-        _packed(1, commands.GROUP + 1, 1, None, ()),
+        _packed(1, commands.ERASE + 1, 1, None, ()),
         _packed(1, commands.LEVEL, 1, None, (levels.KNOWN + 1,)),
         _packed(1, 99, 1, None, (b"x",)),
         _packed(1, commands.TXN, 1, None, ((), ((8, b"k/a", b"", 0, {}),), ())),

@@ -1,24 +1,52 @@
 """Decides when to compact the history of keys, and proposes the entries.
 
-The history is limited in revisions, and in bytes by the free disk space. `state_machine/history_size.py`
-measures it, and `state_machine/history.py` defines what an entry drops.
+The history is limited in revisions, and in bytes by the free disk space. Each queue of spared values has the
+same limit in bytes. `state_machine/history_size.py` measures the history, and `history.py` and `spared.py`
+beside it define what an entry drops.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import trio
 
 from aspenfs.cluster.store.disk_space import DiskSpace
 from aspenfs.cluster.store.writer import CommandWriter
-from aspenfs.limits import MIB
-from aspenfs.state_machine import history
+from aspenfs.limits import HISTORY_REVISIONS, MIB
+from aspenfs.state_machine import history, keys, spared
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX
+from aspenfs.state_machine.levels import SPARED_VALUES
+from aspenfs.state_machine.types import Event
 
 HISTORY_BYTES_MIN: Final = 1 * MIB  # kept even on a full disk, so that watchers of small keys go on
 HISTORY_SETTLE_S: Final = 30.0  # for watchers to read a revision that alone exceeds the bound
+SPARED_LOOK_S: Final = 10.0  # between two checks of the bounds of spared values, on a disk with room
 _FREE_SHARE: Final = 8  # history takes at most an eighth of what is free
+_BUSY_KEYS_MAX: Final = 900  # in one entry: below 1 MiB with the longest keys
+
+
+class BusyKeys:
+    """Finds the keys that are written so often that the history has their last values. It is a cache: a key
+    that it misses only costs the copies of values that are soon dropped.
+    """
+
+    def __init__(self) -> None:
+        self._replaced: dict[bytes, list[int]] = {}  # by key, the last revisions that have changed its value
+
+    def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        for key, record, previous in events:
+            if record and previous and previous[0] and previous[0] != record[0] and key[:2] == keys.KEYS:
+                revisions = self._replaced.setdefault(key, [])
+                revisions.append(revision)
+                del revisions[: -spared.ROWS_MAX]
+        if len(self._replaced) > HISTORY_REVISIONS:
+            self._replaced.clear()
+
+    def since(self, revision: int) -> list[bytes]:
+        """Returns keys whose last values stay in the history when it is compacted at `revision`."""
+        found = self._replaced.items()
+        return [key for key, at in found if len(at) == spared.ROWS_MAX and at[0] >= revision][:_BUSY_KEYS_MAX]
 
 
 class HistoryCompaction:
@@ -27,20 +55,50 @@ class HistoryCompaction:
     ) -> None:
         self._engine, self._writer, self._space, self._free_bytes = engine, writer, space, free_bytes
         self._excess_since_s: float | None = None
+        self._looked_s = float("-inf")
+        self._busy = BusyKeys()
+        engine.observe(self._busy.observe, (keys.KEYS,))
 
-    async def take_turn(self) -> None:
-        """Compacts the history if it exceeds its limits."""
-        engine = self._engine
-        revision = self._due()
-        if revision is not None:
-            # The newest revision cannot be forgotten, but this entry makes a newer one for the next turn.
-            await self._writer.compact(max(min(revision, engine.revision), history.compacted(engine.overlay)))
+    async def take_turn(self, *, is_alone: bool) -> None:
+        """Compacts the history if it, or what was spared of it, exceeds its limits. A node alone raises its
+        feature level for that.
+        """
+        engine, bytes_max = self._engine, self._bytes_max()
+        revision = self._due(bytes_max)
+        if revision is None and not self._spares_too_much(bytes_max):
+            return
+        # The newest revision cannot be forgotten, but this entry makes a newer one for the next turn.
+        revision = max(min(revision or 0, engine.revision), history.compacted(engine.overlay))
+        if is_alone and engine.level < SPARED_VALUES:
+            await self._writer.execute(engine.level_command(SPARED_VALUES))
+        await (self._writer.compact if engine.level < SPARED_VALUES else self._spare)(revision)
 
-    def _due(self) -> int | None:
+    async def erase(self, start: bytes, end: bytes) -> None:
+        """Implements `Store.erase_history`, at its feature level."""
+        for _ in range(2):  # the values that the newest revision has replaced can only go after another
+            await self._spare(self._engine.revision)
+        await self._writer.repeat(self._engine.erase_command(start, end))
+
+    async def _spare(self, revision: int) -> None:
+        busy = self._busy.since(revision)
+        await self._writer.repeat(self._engine.spare_command(revision, self._bytes_max(), busy))
+
+    def _bytes_max(self) -> int:
+        if self._space.is_full:
+            return HISTORY_BYTES_MIN
+        return min(max(self._free_bytes() // _FREE_SHARE, HISTORY_BYTES_MIN), HISTORY_BYTES_MAX)
+
+    def _spares_too_much(self, bytes_max: int) -> bool:
+        now_s = trio.current_time()
+        if now_s - self._looked_s < SPARED_LOOK_S and not self._space.is_full:
+            return False
+        self._looked_s = now_s
+        return self._engine.spares_too_much(bytes_max)
+
+    def _due(self, bytes_max: int) -> int | None:
         engine, now_s = self._engine, trio.current_time()
         if self._space.is_full:
-            return engine.compaction_due(HISTORY_BYTES_MIN, is_strict=True)
-        bytes_max = min(max(self._free_bytes() // _FREE_SHARE, HISTORY_BYTES_MIN), HISTORY_BYTES_MAX)
+            return engine.compaction_due(bytes_max, is_strict=True)
         gentle, strict = engine.compaction_due(bytes_max), engine.compaction_due(bytes_max, is_strict=True)
         if gentle is not None or strict is None:
             self._excess_since_s = None

@@ -46,7 +46,7 @@ class StoreMaintenance:
     ) -> None:
         self._engine, self._pipeline, self._writer, self._ahead = engine, pipeline, writer, ahead
         self._consensus, self._health, self._space = pipeline.consensus, health, space
-        self._compaction = HistoryCompaction(engine, writer, space, pipeline.applier.state.free_bytes)
+        self.compaction = HistoryCompaction(engine, writer, space, pipeline.applier.state.free_bytes)
         self._outages = OutageDetector(engine, directory)
         self._is_writing = False
 
@@ -113,7 +113,7 @@ class StoreMaintenance:
                     await self._lead()
             except errors.NoSpace as error:  # compaction may be what makes room
                 logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
-            await self._compaction.take_turn()
+            await self.compaction.take_turn(is_alone=self._consensus.replica.alone)
         except tolerated as error:
             logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
         except Exception as error:

@@ -40,8 +40,10 @@ from aspenfs.seams import Clock, Disk, Entropy
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.keys import USER_START
+from aspenfs.state_machine.levels import SPARED_VALUES, was_in_force
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.schema import PLAIN_ROWS, RowSchema
+from aspenfs.state_machine.spared import KeyValue
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.store import REVISION, Observer
 from aspenfs.state_machine.types import Record
@@ -282,6 +284,9 @@ class NodeStore:
     def level_changed(self) -> list[Callable[[], object]]:
         return self.engine.level_changed
 
+    def had_level(self, level: int, revision: int) -> bool:
+        return was_in_force(self.engine.overlay, level, revision)
+
     async def require_level(self, level: int) -> None:
         self.health.check_sound()
         if level <= self.level:
@@ -340,6 +345,18 @@ class NodeStore:
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         self.health.check_sound(start)
         return self.engine.scan(start, end)
+
+    def last_values(self, key: bytes) -> list[KeyValue]:
+        self.health.check_sound()
+        return self.engine.last_values(key)
+
+    def first_with_history(self, start: bytes, end: bytes) -> bytes | None:
+        self.health.check_sound()
+        return self.engine.first_with_history(start, end)
+
+    async def erase_history(self, start: bytes, end: bytes) -> None:
+        await self.require_level(SPARED_VALUES)
+        await self.maintenance.compaction.erase(start, end)
 
     async def committed(self, revision: int | None = None) -> int:
         if revision is None and self.ahead.lease:

@@ -108,7 +108,11 @@ class CommandWriter:
 
     async def compact(self, revision: int) -> None:
         """Drops the history below `revision`, in as many entries as that takes."""
-        while await self.execute(self._engine.compact_command(revision)):
+        await self.repeat(self._engine.compact_command(revision))
+
+    async def repeat(self, command: Command) -> None:
+        """Runs a command that does a bounded part of its work, until it reports that none is left."""
+        while await self.execute(command):
             await trio.lowlevel.checkpoint()
 
     async def probe_log_space(self) -> None:
@@ -207,7 +211,9 @@ class CommandWriter:
         while its renewal waits. On a full disk renewals would fill the overlay without a bound.
         """
         is_renewal = command.kind == commands.LEASE_KEEPALIVE
-        return command.kind == commands.COMPACT or (is_renewal and self._space.stall is None)
+        return command.kind in (commands.COMPACT, commands.SPARE) or (
+            is_renewal and self._space.stall is None
+        )
 
     async def _propose(
         self, command: Command, encoded: bytes, operations: Sequence[Operation], origin: object

@@ -30,7 +30,7 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, RandomStreams
 from aspenfs.sim.threads import SimTask
-from aspenfs.state_machine import commands, types
+from aspenfs.state_machine import commands, keys, levels, types
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.types import Compare, Operation, TxnResult
@@ -336,10 +336,14 @@ class SimClient:
         revision = engine.committed_revision - self.rng.randrange(300)
         if self.rng.random() < 0.3:
             self._send_untold(engine.checkpoint_command())
-        elif revision > 0:
-            self._send_untold(engine.compact_command(revision))
-        else:
+        elif revision <= 0:
             self._later()
+        elif engine.level < levels.SPARED_VALUES or revision % 4 == 0:
+            self._send_untold(engine.compact_command(revision))
+        elif revision % 16 == 1:
+            self._send_untold(engine.erase_command(keys.KEYS, types.prefix_end(keys.KEYS)))
+        else:
+            self._send_untold(engine.spare_command(revision, revision % 7 * 1000))
 
     # --- how a call goes ---
 

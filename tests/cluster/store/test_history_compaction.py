@@ -17,7 +17,7 @@ from aspenfs.cluster.store import history_compaction
 from aspenfs.cluster.store.disk_space import DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.limits import MIB
-from aspenfs.state_machine import history
+from aspenfs.state_machine import history, keys
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.state import internal
@@ -108,6 +108,25 @@ def test_one_large_revision_stays_for_its_watchers_and_then_goes(
             assert len((await anext(store.watch(b"k/", b"k0", from_revision=deleted))).events) == 20
             monkeypatch.setattr(history_compaction, "HISTORY_SETTLE_S", 0)
             await until(lambda: history.compacted(store.engine.overlay) > deleted)
+
+    with closing(open_store(tmp_path, segment_bytes=8 * MIB, free_bytes=lambda: 20 * MIB)) as store:
+        trio.run(main)
+
+
+def test_a_node_alone_spares_values_until_they_are_old(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with running(store):
+            for value in (b"good", b"bad"):
+                await store.txn([], [put(b"k/a", value)])
+            for _ in range(20):
+                await store.txn([], [put(b"k/large", os.urandom(len(VALUE)))])
+            await until(lambda: store.state.get(keys.SPARED_OF + b"k/a"))
+            assert [one.record.value for one in store.last_values(b"k/a")] == [b"bad", b"good"]
+            monkeypatch.setattr(history_compaction, "SPARED_LOOK_S", 0)
+            monkeypatch.setattr(store.engine._clock, "time_ns", lambda: 1 << 62)
+            await until(lambda: len(store.last_values(b"k/a")) == 1)
 
     with closing(open_store(tmp_path, segment_bytes=8 * MIB, free_bytes=lambda: 20 * MIB)) as store:
         trio.run(main)

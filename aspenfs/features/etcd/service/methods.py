@@ -131,10 +131,10 @@ class _Methods:
         if revision > await store.barrier(REVISION):
             raise errors.FutureRevision(f"revision {revision}")
         oldest = history.compacted(store.engine.overlay)
+        if revision > 0:  # also if it is refused: automatic compaction has spared values below `oldest`
+            await store.compact(revision)
         if revision < oldest or revision == oldest != 0:
             raise errors.Compacted(oldest)
-        if revision:
-            await store.compact(revision)
         return await self._committed()
 
     async def watch(self, call: Call) -> ItemSubscription:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import DIRECTORY
-from aspenfs.state_machine import keys, snapshots
+from aspenfs.state_machine import keys, snapshots, spared
 from aspenfs.state_machine.keys import KEYS, pack_u64
 from aspenfs.state_machine.state import Scannable
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record, prefix_end
@@ -131,6 +131,8 @@ def _place(key: bytes, paths: dict[int, str]) -> RowDescription:
         )
     if key.startswith(keys.VERSION_OF):
         return RowDescription("", f"an old version of the key {_text(key[2:-10])}")
+    if key.startswith(keys.SPARED):
+        return RowDescription("", f"an old version of the key {_text(spared.key_of(key))}")
     return RowDescription("", f"a row of the store's own, {key[:40].hex()}")
 
 

@@ -22,9 +22,10 @@ _BY_INODE: Final = frozenset((
     layout.INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX,
     layout.ORPHAN_PREFIX, layout.HOLD_PREFIX, layout.LOCK_PREFIX,
 ))  # fmt: skip
-_WITHOUT_KEYS: Final = frozenset(
-    (commands.LEASE_GRANT, commands.LEASE_KEEPALIVE, commands.COMPACT, commands.NOOP, commands.CHECKPOINT)
-)
+_WITHOUT_KEYS: Final = frozenset((
+    commands.LEASE_GRANT, commands.LEASE_KEEPALIVE, commands.COMPACT, commands.SPARE, commands.NOOP,
+    commands.CHECKPOINT,
+))  # fmt: skip
 
 
 def of_name(key: bytes) -> tuple[int, int]:

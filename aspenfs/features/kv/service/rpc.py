@@ -8,7 +8,7 @@ pages.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, nullcontext, suppress
 from itertools import chain, islice
 from typing import Any, TypeVar
 
@@ -409,10 +409,11 @@ class KeyMethods:
         if revision > newest:
             raise errors.FutureRevision(f"revision {revision} is not there yet; the newest is {newest}")
         try:
-            await store.compact(revision or newest)
-            if not revision:  # the values that the newest revision replaced can only go now
-                revision = min(newest + 1, store.revision)
-                await store.compact(revision)
+            if not revision:
+                with suppress(errors.Compacted):
+                    await store.compact(newest)
+                revision = min(newest + 1, store.revision)  # what `newest` has replaced can only go now
+            await store.compact(revision)
         except errors.Compacted as error:
             revision = error.oldest
         await store.committed(store.revision)

@@ -1,0 +1,270 @@
+"""The last values of users' keys, which automatic compaction *spares* so that a bad write can be undone.
+
+A spared value is copied out of the history (`history.py`), so reads at a revision and watches never meet it.
+Versions in a row with equal bytes, as after chmod(2), are one value, which has the record of the last one.
+A value has *ended* at the revision that replaced or deleted it.
+
+    00 's' queue ended time key    a spared value; `time` is when it was spared, in seconds
+    00 'o' key                     the entries (`_ENTRY`) of the key's spared values, the oldest first
+    00 'q' queue                   the bytes of all values in a queue
+
+Each queue drops its oldest values to stay within the bounds of the SPARE command. Large and leased values
+have the second queue to themselves, so that bulk data and locks cannot push out the others.
+
+All but `AGE_S_MAX` is part of the log's format. The three commands return (1 if work is left, else 0; the
+effects).
+"""
+
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, starmap, takewhile
+from typing import Final, NamedTuple
+
+import msgpack
+from blake3 import blake3
+
+from aspenfs import errors
+from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, MIB
+from aspenfs.state_machine import history, keys, levels, records
+from aspenfs.state_machine.state import Effect, Listable, State, internal
+from aspenfs.state_machine.types import Record, prefix_end
+
+VALUES_MAX: Final = 10  # earlier values of a key
+ROWS_MAX: Final = VALUES_MAX + 1  # of a key, since the newest may equal its current value
+AGE_S_MAX: Final = 30 * 86_400  # from the compaction that has spared a value
+SMALL_BYTES_MAX: Final = 16 * 1024  # of a value in the first queue
+_QUEUES: Final = (0, 1)
+_PLACE: Final = struct.Struct(">BQQ")  # queue, ended, time
+_ENTRY: Final = struct.Struct(f">{_PLACE.size}sI16s")  # place, bytes taken, digest of the value
+_ROW_OVERHEAD_BYTES: Final = 128  # its entry, checksums and the share of a page, about
+_STEP_BYTES: Final = 4 * MIB  # that one command reads, about: some 10 ms
+_ROW_WORK_BYTES: Final = 8 * 1024  # of a value, which take as long as handling one row
+
+Step = tuple[int, list[Effect]]
+_Entry = tuple[bytes, int, bytes]  # the fields of `_ENTRY`
+
+
+class KeyValue(NamedTuple):
+    """A value of a key, with the revision at which it has ended; 0 for the current one."""
+
+    record: Record
+    ended: int
+
+
+def key_of(row_key: bytes) -> bytes:
+    """Returns the key whose value a row of SPARED has."""
+    return row_key[len(keys.SPARED) + _PLACE.size :]
+
+
+def _entries(state: State, key: bytes) -> list[_Entry]:
+    row = state.get(keys.SPARED_OF + key)
+    return list(_ENTRY.iter_unpack(row.value)) if row else []
+
+
+def _queue(state: State, queue: int) -> Iterator[tuple[bytes, Record]]:
+    return state.items(keys.SPARED + bytes([queue]), keys.SPARED + bytes([queue + 1]))
+
+
+def _queue_bytes(state: State, queue: int) -> int:
+    row = state.get(keys.SPARED_BYTES + bytes([queue]))
+    return int.from_bytes(row.value, "big") if row else 0
+
+
+def _place(row_key: bytes) -> tuple[int, int, int]:
+    return _PLACE.unpack_from(row_key, len(keys.SPARED))
+
+
+def _size(key: bytes, record: Record) -> int:
+    return 2 * len(key) + len(records.pack(record)) + _ROW_OVERHEAD_BYTES
+
+
+def is_value(version: Record, *, is_deleted: bool) -> bool:
+    """Whether a version counts as a value. cp(1) and tar(1) create a key empty before they write it."""
+    return history.has_own_value(version) and (is_deleted or version.version > 1 or version.value != b"")
+
+
+class _Changes:
+    """Collects what one command changes in the three kinds of rows. A repair may have dropped any row."""
+
+    def __init__(self, state: State, index: int, step_bytes: int = _STEP_BYTES) -> None:
+        self._state, self._index, self._step_bytes = state, index, step_bytes
+        self._values: dict[bytes, Record | None] = {}
+        self._entries: dict[bytes, list[_Entry]] = {}
+        self._added_bytes = [0 for _ in _QUEUES]
+        self._work_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._work_bytes >= self._step_bytes
+
+    def _of(self, key: bytes) -> list[_Entry]:
+        if key not in self._entries:
+            self._entries[key] = _entries(self._state, key)
+        return self._entries[key]
+
+    def spare(self, key: bytes, version: Record, ended: int, time_s: int, *, is_deleted: bool) -> None:
+        self._work_bytes += _ROW_WORK_BYTES + len(version.value)
+        if not is_value(version, is_deleted=is_deleted):
+            return
+        entries, digest = self._of(key), blake3(version.value).digest(16)
+        if entries and entries[-1][2] == digest:
+            self._drop(key, *entries.pop()[:2])
+        elif len(entries) == ROWS_MAX:
+            self._drop(key, *entries.pop(0)[:2])
+        queue = int(version.lease != 0 or len(version.value) > SMALL_BYTES_MAX)
+        place, size = _PLACE.pack(queue, ended, time_s), _size(key, version)
+        entries.append((place, size, digest))
+        self._values[keys.SPARED + place + key] = version
+        self._added_bytes[queue] += size
+
+    def _drop(self, key: bytes, place: bytes, size: int) -> None:
+        self._values[keys.SPARED + place + key] = None
+        self._added_bytes[place[0]] -= size
+
+    def drop_rows(self, rows: Iterable[tuple[bytes, Record]]) -> int:
+        """Drops the first of these spared values. Returns 1 if some are left."""
+        for row_key, record in rows:
+            if self.is_full:
+                return 1
+            key, place = key_of(row_key), _PLACE.pack(*_place(row_key))
+            self._entries[key] = [entry for entry in self._of(key) if entry[0] != place]
+            self._drop(key, place, _size(key, record))
+            self._work_bytes += _ROW_WORK_BYTES + len(record.value)
+        return 0
+
+    def drop_key(self, key: bytes) -> None:
+        entries = self._of(key)
+        while entries:
+            self._drop(key, *entries.pop()[:2])
+            self._work_bytes += _ROW_WORK_BYTES
+
+    def effects(self) -> list[Effect]:
+        effects: list[Effect] = list(self._values.items())
+        for key, entries in self._entries.items():
+            listed = b"".join(starmap(_ENTRY.pack, entries))
+            effects.append((keys.SPARED_OF + key, internal(self._index, listed) if listed else None))
+        for queue, added in enumerate(self._added_bytes):
+            if added:
+                total = _queue_bytes(self._state, queue) + added
+                row = internal(self._index, keys.pack_u64(total)) if total > 0 else None
+                effects.append((keys.SPARED_BYTES + bytes([queue]), row))
+        return effects
+
+
+def excess(state: State, time_ns: int, bytes_max: int, age_s: int) -> Iterator[tuple[bytes, Record]]:
+    """Yields the rows of the spared values that exceed these bounds. A time far ahead counts as old, or one
+    wrong clock would keep a whole queue for ever.
+    """
+    for queue in _QUEUES:
+        total = _queue_bytes(state, queue)
+        for row_key, record in _queue(state, queue):
+            if total <= bytes_max and abs(time_ns // 10**9 - _place(row_key)[2]) <= age_s:
+                break
+            total -= _size(key_of(row_key), record)
+            yield row_key, record
+
+
+def sparing(
+    state: State,
+    index: int,
+    time_ns: int,
+    revision: int,
+    bytes_max: int,
+    age_s: int,
+    steps: int,
+    busy: Sequence[bytes],
+) -> Step:
+    """Evaluates SPARE: drops the `excess` if there is any, and otherwise compacts and spares. It does
+    the work of 1 + `steps` commands. The proposer knows that the `busy` keys have enough newer values, so
+    theirs are not even read.
+    """
+    revision = max(revision, history.compacted(state))
+    effects, changes = (
+        history.marked(state, index, revision),
+        _Changes(state, index, (1 + steps) * _STEP_BYTES),
+    )
+    changes.drop_rows(excess(state, time_ns, bytes_max, age_s))
+    if dropped := changes.effects():
+        return 1, effects + dropped
+    passed = frozenset(busy)
+    for looked_at, (row_key, row) in enumerate(state.items(keys.CHANGED_AT, keys.changed_key(revision))):
+        if looked_at == COMPACT_REVISIONS_MAX or len(effects) >= COMPACT_EFFECTS_MAX:
+            return 1, effects + changes.effects()
+        for key, replaced, is_deleted in msgpack.unpackb(row.value):
+            if not replaced:
+                continue
+            if changes.is_full:  # the row stays, and the next command finds its first versions gone
+                return 1, effects + changes.effects()
+            stored = keys.version_key(key, replaced)
+            if key not in passed and key.startswith(keys.KEYS) and (version := state.get(stored)):
+                changes.spare(key, version, row.mod_revision, time_ns // 10**9, is_deleted=is_deleted)
+            effects.append((stored, None))
+            if is_deleted:
+                effects.append((keys.version_key(key, row.mod_revision), None))
+        effects.append((row_key, None))
+    return 0, effects + changes.effects()
+
+
+def compaction(state: State, index: int, revision: int) -> Step:
+    """Evaluates COMPACT, which spares nothing. Below the mark it raises Compacted only when it has dropped
+    all values that ended before `revision`.
+    """
+    if levels.in_force(state) < levels.SPARED_VALUES:
+        return history.compaction(state, index, revision)
+    mark, changes = history.compacted(state), _Changes(state, index)
+    more, effects = history.dropped(state, revision, history.marked(state, index, max(revision, mark)))
+    for queue in _QUEUES:
+        more |= changes.drop_rows(takewhile(lambda row: _place(row[0])[1] < revision, _queue(state, queue)))
+    effects += changes.effects()
+    if revision < mark and not effects:
+        raise errors.Compacted(mark)
+    return more or int(revision < mark), effects
+
+
+def erasure(state: State, index: int, start: bytes, end: bytes) -> Step:
+    """Evaluates ERASE: drops the spared values of the keys in [start, end)."""
+    changes = _Changes(state, index)
+    for row_key, _ in state.items(keys.SPARED_OF + start, keys.SPARED_OF + end) if start < end else ():
+        if changes.is_full:
+            return 1, changes.effects()
+        changes.drop_key(row_key[len(keys.SPARED_OF) :])
+    return 0, changes.effects()
+
+
+def last_values(state: State, key: bytes) -> list[KeyValue]:
+    """Implements `Store.last_values`."""
+    live = state.get(key)
+    found = [KeyValue(live, 0)] if live else []
+    most = len(found) + VALUES_MAX
+    for value in chain(_in_history(state, key, live), _spared(state, key)):
+        if not found or found[-1].record.value != value.record.value:
+            found.append(value)
+            if len(found) == most:
+                break
+    return found
+
+
+def _in_history(state: State, key: bytes, successor: Record | None) -> Iterator[KeyValue]:
+    prefix = keys.versions_prefix(key)
+    for _, version in state.items(prefix, prefix_end(prefix), reverse=True):
+        if successor is not None and is_value(version, is_deleted=not successor.version):
+            yield KeyValue(version, successor.mod_revision)
+        successor = version
+
+
+def _spared(state: State, key: bytes) -> Iterator[KeyValue]:
+    for place, _, _ in reversed(_entries(state, key)):
+        if record := state.get(keys.SPARED + place + key):
+            yield KeyValue(record, _PLACE.unpack(place)[1])
+
+
+def first_with_history(state: Listable, start: bytes, end: bytes) -> bytes | None:
+    """Implements `Store.first_with_history`."""
+    if start >= end:
+        return None
+    found = []
+    if row := next(state.heads(keys.versions_prefix(start)[:-2], keys.versions_prefix(end)[:-2]), None):
+        found.append(keys.split_version_key(row[0])[0])
+    if row := next(state.heads(keys.SPARED_OF + start, keys.SPARED_OF + end), None):
+        found.append(row[0][len(keys.SPARED_OF) :])
+    return min(found, default=None)
