@@ -69,6 +69,10 @@ _FLAGS: Final = (
 )  # fmt: skip
 
 
+async def _no_history(call: Call) -> None:
+    raise errors.NotSupported("a client mount has no history of keys: run this command on a member")
+
+
 class Client:
     """All parts of one client mount. Must be constructed inside the trio loop that runs it."""
 
@@ -131,7 +135,8 @@ class Client:
                 nursery.start_soon(follow_subtree, remote, options.subtree)
             control = ControlServer(
                 self._status,
-                {"sync": Command(self._sync)},
+                {"sync": Command(self._sync)}
+                | dict.fromkeys(("kv.history", "kv.erase"), Command(_no_history)),
                 release=installed.release(),
                 late_writes=filesystem.values,
             )

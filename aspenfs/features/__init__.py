@@ -25,6 +25,7 @@ MODULES: Final = (
     "aspenfs.features.topics.feature",
     "aspenfs.features.events",
     "aspenfs.features.cluster_status.feature",
+    "aspenfs.features.kv_history",
     "aspenfs.features.hooks.feature",
     "aspenfs.features.etcd.feature",
     "aspenfs.features.setup.feature",

@@ -51,7 +51,7 @@ class RootTree(Tree):
         self.attr = self.attr._replace(nlink=2 + count, size=count)
 
     def _listed(self) -> list[bytes]:
-        return [name for name in self.trees if name != SNAPSHOTS_NAME]
+        return [name for name in self.trees if not name.startswith(b".")]
 
     async def getattr(self, ino: int) -> Attr:
         if ino != ROOT_INODE:

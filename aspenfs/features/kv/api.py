@@ -1,4 +1,4 @@
-"""What kv/ offers to other features: its stored states, its exports, and the parts of etcd's API."""
+"""What kv/ offers to other features: its stored states, exports and history, and the parts of etcd's API."""
 
 from typing import Final
 
@@ -8,6 +8,7 @@ from aspenfs.features.kv.service.rpc import kv_commands as kv_commands
 from aspenfs.features.kv.stored import restore
 from aspenfs.features.kv.stored.reader import KIND, KeyDirectory, KeysReader, OldKeys
 from aspenfs.features.kv.tree import locks
+from aspenfs.features.kv.tree.history import HistoryTree
 from aspenfs.features.kv.tree.inodes import creation
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.scope import KvScope as KvScope
@@ -44,3 +45,8 @@ def lock_number(record: Record) -> int:
 
 def scope(resources: Resources, fronts: Fronts) -> KvScope:
     return KvScope(resources.part(KVTree), fronts)
+
+
+def history_tree(resources: Resources) -> HistoryTree:
+    keys = resources.part(KVTree)
+    return HistoryTree(keys.space, keys.rights, resources.mount)

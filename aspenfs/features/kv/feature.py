@@ -41,12 +41,15 @@ def _make(resources: Resources) -> KVTree:
 def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:
     from aspenfs.control.command import Command
     from aspenfs.features.kv.service.guard import guard
+    from aspenfs.features.kv.service.history import history_commands
     from aspenfs.features.kv.service.rpc import kv_commands
     from aspenfs.features.kv.service.user_rpc import with_users
 
     commands = kv_commands(resources.store, resources.clock)
     commands["kv.guard"] = Command(partial(guard, tree.space))
-    return commands if tree.rights is None else with_users(commands, tree.rights)
+    if tree.rights is not None:
+        commands = with_users(commands, tree.rights)
+    return commands | history_commands(resources.store, tree.rights)
 
 
 def _events(resources: Resources, tree: KVTree) -> EventDecoder:

@@ -207,6 +207,17 @@ def test_errors_have_the_codes_and_texts_of_etcd(etcd):
         assert next(responses)["compact_revision"] == str(revision)
 
 
+def test_spared_values_are_compacted_for_clients_and_their_compaction_erases_them(etcd):
+    first, second, _ = (etcd.put("spared", value) for value in "123")
+    etcd.mount.aspen("kv", "history", "--erase", "another")  # which compacts, and spares
+    assert etcd("kv/range", key="spared", revision=first)["code"] == 11
+    assert len(os.listdir(values := etcd.mount.mountpoint / ".kv-history/spared")) == 3
+    assert etcd("kv/compaction", revision=second + 1)["code"] == 11
+    assert len(os.listdir(values)) == 2
+    etcd.ctl("compact", str(etcd.put("elsewhere")))
+    assert len(os.listdir(values)) == 1
+
+
 def test_the_end_of_a_lease_reaches_a_watch_with_the_previous_value(etcd):
     lease = etcd("lease/grant", TTL=600)["ID"]
     revision = etcd.put("leased", "last", lease=lease)

@@ -16,7 +16,8 @@ from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.delegations import ACCEPTED, held_directory
 from tests.support.mount.releases import Release, upgrade
 from tests.support.mount.state_transfer import WHOLE_STATE
-from tests.support.sizes import cases, long_only
+from tests.support.sizes import cases, long_only, sized
+from tests.support.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.mount
 REFUSED = "install the release there that the members run"
@@ -274,6 +275,21 @@ def check_level_5_is_shared(maker: Node, user: Node) -> None:
     assert f'writers = ["renamed-{name}"]' in user.sh(f"cat forge/{name}/policy.toml")
 
 
+def check_nothing_is_spared(new: Node, old: Node) -> None:
+    """The new release leads, and must compact by the command that the old one knows."""
+    new.insist("leader", "transfer", f"n{new.number}")
+    revision = json.loads(old.aspen("kv", "put", "--json", "undone", "good"))["revision"]
+    old.aspen("kv", "put", "undone", "bad")
+    assert new.sh(f"cat .kv-history/undone/{revision}") == "good"
+    assert "on n2, n3" in new.refused("kv", "history", "--erase", "undone")
+    if sized(0, long=1):
+        for _ in range(80):
+            new.sh("dd if=/dev/urandom of=kv/bulk bs=1M count=1 iflag=fullblock")
+        listing = partial(old.aspen, "kv", "ls", "--revision", str(revision), check=False)
+        assert wait_for(lambda: not listing(), DEADLINE_S)
+        assert new.sh("cat .kv-history/undone/*") == "bad"
+
+
 @pytest.mark.parametrize(
     ("unpack", "old_level"),
     cases(
@@ -305,6 +321,7 @@ def test_a_cluster_is_upgraded_one_host_at_a_time(own_cluster: Cluster, unpack, 
         if old_level >= levels.FORMER_NAMES:
             check_level_5_is_shared(first, last)
             check_level_5_is_shared(last, first)
+        check_nothing_is_spared(first, last)
         assert len(set(cluster.digests().values())) == 1
         outdated = ["n2", "n3"] if old_level < levels.KNOWN else []
         assert (level(first), to_upgrade(first)) == (old_level, outdated)
@@ -336,6 +353,8 @@ def test_a_cluster_is_upgraded_one_host_at_a_time(own_cluster: Cluster, unpack, 
             restart(node, cluster)
         wait_level(cluster, levels.KNOWN)
         first.sh(store)
+        last.aspen("kv", "history", "--erase", "undone")
+        assert first.sh("cat .kv-history/undone/*") == "bad"
         first.aspen("snapshot", "create", "upgraded")
         assert last.sh("rm files/by-1; cat .snapshots/upgraded/files/by-1") == "files\n"
         assert last.aspen("check").decode().endswith("clean\n")

@@ -1,7 +1,7 @@
 """`aspen kv`: the commands get, put, delete, cas, ls and compact, and the arguments that all of `aspen kv`
 shares.
 
-The other commands are in `txn.py`, `watch.py` and `lease.py`.
+The other commands are in `txn.py`, `watch.py`, `history.py` and `lease.py`.
 """
 
 import binascii
@@ -71,6 +71,7 @@ COMMANDS = {
     "delete": (_HERE, "delete", "Delete keys, or all keys with a prefix."),
     "cas": (_HERE, "cas", "Set a value only if it is still what you think."),
     "ls": (_HERE, "ls", "List keys."),
+    "history": ("aspenfs.features.kv.cli.history", "history", "List or erase the earlier values of a key."),
     "compact": (_HERE, "compact", "Forget replaced and deleted values now."),
     "txn": ("aspenfs.features.kv.cli.txn", "txn", "Several compares and changes as one, from a small text."),
     "watch": ("aspenfs.features.kv.cli.watch", "watch", "Print changes as they happen."),
@@ -190,6 +191,27 @@ def record_json(record: KeyRecord) -> dict[str, Any]:
     return body
 
 
+def last_values(client: ControlClient, start: bytes, end: bytes) -> Iterator[tuple[KeyRecord, int]]:
+    """Yields the values of the keys in [start, end), each with the revision at which it has ended, or 0."""
+    while True:
+        answer = client.call("kv.history", start=start, end=end)
+        yield from ((KeyRecord(*one["record"][:8]), one["ended"]) for one in answer.items)
+        if not (start := answer.result["next"]):
+            return
+
+
+def _record_at(client: ControlClient, key: bytes, revision: int) -> KeyRecord | None:
+    """Reads a key. Of a compacted revision it finds a value that `aspen kv history` lists under it."""
+    try:
+        return client.get(key, revision=revision)
+    except errors.Compacted:
+        with suppress(errors.AspenError):
+            for record, ended in last_values(client, key, key + b"\0"):
+                if ended and record.mod_revision == revision:
+                    return record
+        raise
+
+
 @click.command(
     epilog="""\b
 Examples:
@@ -217,7 +239,7 @@ def get(
         raise click.UsageError("--output names a file for the bare value, such as ./json; --json prints JSON")
     name = key_bytes(key, key_base64)
     with failures(), settings.client() as client:
-        record = client.get(name, revision=revision)
+        record = _record_at(client, name, revision)
         if record is None:
             at = f" at revision {revision}" if revision else ""
             raise Failure(
@@ -501,7 +523,8 @@ def compact(settings: GlobalOptions, revision: int | None, as_json: bool) -> Non
     """Forget the history of keys before REVISION, by default all of it, on every node.
 
     Current values stay. Reads and watches from an older revision fail afterwards. The cluster also does
-    this by itself, when history has grown long or large, or when a disk is short of space.
+    this by itself, when history has grown long or large, or when a disk is short of space. But then it
+    spares the values that `aspen kv history` lists, and this command does not.
     """
     with failures(), settings.client() as client:
         oldest = client.call("kv.compact", revision=revision or 0).result["revision"]

@@ -27,6 +27,7 @@ from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.mode_age import mode_since, removed_at
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.levels import MODE_AGES
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, prefix_end
 from aspenfs.vfs.values.paths import levels, place_of
 
@@ -128,13 +129,13 @@ class KeyRights:
                 return True
             if since > marker.create_revision or self.ownership(marker) != self.ownership(None):
                 return False
-        if not prefix:
+        if not prefix or self.space.store.had_level(MODE_AGES, revision):
             return True
         # Older releases record no removal. But rmdir needs an empty directory, so an older key rules it out.
         keys = self.space.store.range(base, prefix_end(base), limit=_WITNESSES_MAX, keys_only=True)
         return any(record.create_revision <= revision for _, record in keys)
 
-    def may_have_been_directory(self, prefix: bytes, revision: int) -> bool:
+    def may_have_been_directory(self, prefix: bytes, revision: int, *, if_compacted: bool = True) -> bool:
         """Whether there is a trace of a directory at a revision before the known past."""
         store, base = self.space.store, KEYS + prefix
         if self.marker_at(prefix, revision) or removed_at(prefix, store) > revision:
@@ -142,7 +143,23 @@ class KeyRights:
         try:
             return bool(store.page(base, prefix_end(base), 1, revision=revision, keys_only=True).rows)
         except errors.Compacted:
-            return True
+            return if_compacted
+
+    def directories_at(self, key: bytes, revision: int) -> dict[bytes, Ownership] | None:
+        """Returns the directories that a key was in at a revision, which may be compacted, by prefix. Returns
+        None if their modes and owners are no longer known.
+        """
+        path, own = directories_of(place_of(key)[0]), key + b"/"
+        if self.may_have_been_directory(own, revision, if_compacted=False):
+            path.append(own)
+        if not all(self.is_known(prefix, revision) for prefix in path):
+            return None
+        return {prefix: self.ownership(self.marker_at(prefix, revision)) for prefix in path}
+
+
+def directories_of(prefix: bytes) -> list[bytes]:
+    """Returns the prefixes of a directory and of those above it, from the top."""
+    return [b"", *(level.directory for level in levels(prefix))]
 
 
 class UserAccess:
@@ -213,6 +230,15 @@ class UserAccess:
         is_open = now is None or self._view.allows(self._user, os.R_OK, self.file(now.attributes))
         return is_open and self._decide(key, _READ).is_allowed and self.finds(key, revision)
 
+    def read_until(self, key: bytes, attributes: Attributes, ended: int) -> bool:
+        """Whether the user could read a value of a key just before it has `ended`, and can read the key now.
+        That revision may be compacted. What is no longer known counts as closed.
+        """
+        then = self._rights.directories_at(key, ended - 1) if self.reads(key, attributes, 0) else None
+        return then is not None and all(
+            self._view.allows(self._user, self._wanted(prefix), one) for prefix, one in then.items()
+        )
+
     def sees(self, event: Event, revision: int) -> bool:
         """Whether a watch may show an event: the version that it has made, or else the one it has deleted."""
         key, record, previous = event
@@ -237,7 +263,7 @@ class UserAccess:
             self._view.allows(self._user, wanted, rights.ownership(rights.marker_at(prefix, one)))
             for one in (revision - 1, revision)
         )
-        parents = [b"", *(level.directory for level in levels(prefix))][:-1]
+        parents = directories_of(prefix)[:-1]
         return before != after and all(self._allows(one, self._wanted(one), 0) for one in parents)
 
     def require_range(self, start: bytes) -> None:
@@ -304,7 +330,7 @@ class UserAccess:
 
     def _enters(self, prefix: bytes, revision: int) -> bool:
         if (verdict := self._verdicts.get((prefix, revision))) is None:
-            path = [b"", *(level.directory for level in levels(prefix))]
+            path = directories_of(prefix)
             verdict = self._view.allows(self._user, os.X_OK, _MOUNT_ROOT) and all(
                 self._allows(one, self._wanted(one), revision) for one in path
             )

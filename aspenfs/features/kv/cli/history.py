@@ -1,0 +1,75 @@
+"""`aspen kv history`: lists the earlier values of keys, or erases them."""
+
+from itertools import groupby
+from typing import Final
+
+import click
+
+from aspenfs.client.connection import KeyRecord
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import Failure, escape_bytes, failures, flush, local_time, print_bytes, print_json
+from aspenfs.features.kv.cli.completion import KeyParam
+from aspenfs.features.kv.cli.kv import base64_option, key_bytes, last_values, record_json
+from aspenfs.state_machine.types import prefix_end
+
+_LINE: Final = "{:>10}  {:19}  {:8}  {:>7}  {}\n"
+_SHOWN_CHARS: Final = 40
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  aspen kv history app/port
+  aspen kv get app/port --revision 1207                          print one of its values
+  cp /mnt/aspen/.kv-history/app/port/1207 /mnt/aspen/kv/app/port   bring that value back
+  aspen kv history --prefix app/                                 with the deleted keys
+  aspen kv history --erase app/token
+"""
+)
+@click.argument("key", type=KeyParam())
+@click.option("--prefix", is_flag=True, help="All keys that begin with KEY and have earlier values.")
+@click.option("--erase", is_flag=True, help="Erase the earlier values on every node. Only root may.")
+@json_option
+@base64_option
+@click.pass_obj
+def history(
+    settings: GlobalOptions, key: str, prefix: bool, erase: bool, as_json: bool, key_base64: bool
+) -> None:
+    """List the current value of KEY and up to ten earlier ones, the newest first. KEY may be deleted.
+
+    Each value is also the file .kv-history/KEY/REVISION in a member's mount. After --erase, reads and
+    watches from an older revision fail for all keys, but other keys keep their earlier values.
+    """
+    start = key_bytes(key, key_base64)
+    end, count = prefix_end(start) if prefix else start + b"\0", 0
+    with failures(), settings.client() as client:
+        if erase:
+            client.call("kv.erase", start=start, end=end)
+            if as_json:
+                print_json({"erased": True})
+            return
+        for name, values in groupby(last_values(client, start, end), lambda value: value[0].key):
+            if not (as_json or count):
+                print_bytes([_LINE.format("REVISION", "WRITTEN", "STATE", "SIZE", "VALUE").encode()])
+            if prefix and not as_json:
+                print_bytes([f"{escape_bytes(name)}:\n".encode()])
+            for number, (record, ended) in enumerate(values):
+                state = "replaced" if number else "deleted" if ended else "current"
+                if as_json:
+                    print_json(record_json(record) | {"state": state, "end_revision": ended or None})
+                else:
+                    print_bytes([_line(record, state).encode()])
+            count += 1
+        flush()
+        if not (count or prefix):
+            raise Failure(
+                f"{escape_bytes(start)}: no such key, and no earlier value of it that you may read",
+                advice="`aspen kv history --prefix PREFIX` lists the keys that have earlier values",
+                name="NotFound",
+            )
+
+
+def _line(record: KeyRecord, state: str) -> str:
+    written = "-" if record.mtime_ns is None else local_time(record.mtime_ns)
+    shown = escape_bytes(record.value or b"", limit=_SHOWN_CHARS)
+    return _LINE.format(record.mod_revision, written, state, record.size, shown)

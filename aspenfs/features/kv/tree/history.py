@@ -1,0 +1,214 @@
+"""The unlisted tree `.kv-history/`: `kv/`, with a directory in place of each key and a file for each value.
+
+    .kv-history/app/port/1207    the value that `aspen kv history app/port` lists under revision 1207
+
+Directories list the names of `kv/`; deleted keys and directories are found by name. The kernel checks all
+rights, by three kinds of modes. A directory has its mode in `kv/`. A key's directory admits those who can
+read the key now, or its last value. A value's file has the mode that the key had with it, unless the
+directories above may have been narrower then: such a file is the daemon's user's alone.
+
+An inode stands for all the modes on its path, and is stale once any of them changes. So a descriptor or a
+working directory keeps no right.
+"""
+
+import os
+import stat
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership, times
+from aspenfs.features.kv.tree.inodes import DirectoryInode
+from aspenfs.features.kv.tree.key_space import KeySpace
+from aspenfs.features.kv.tree.listing import list_names
+from aspenfs.features.kv.tree.rights import KeyRights, directories_of
+from aspenfs.host.local_user import Ownership
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.spared import KeyValue
+from aspenfs.state_machine.types import NO_ATTRIBUTES, prefix_end
+from aspenfs.vfs.bytes_file import BytesFile
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
+from aspenfs.vfs.values.paths import child, name_bytes_min
+
+_DIRECTORY, _KEY, _VALUE = range(3)
+_SEARCHABLE: Final = 0o111
+
+
+class _Node(NamedTuple):
+    """What an inode stands for. `path` is a prefix or a key, and `owners` ends with its own mode."""
+
+    kind: int
+    path: bytes
+    owners: tuple[Ownership, ...]
+    revision: int = 0
+    size: int = 0
+    mtime_ns: int = 0
+
+
+class _ValueFile(BytesFile):
+    def describe(self) -> tuple[()]:
+        return ()  # the inode names the content
+
+
+class HistoryTree(Tree):
+    """Without `rights`, the past of directories is unknown."""
+
+    name = ".kv-history"
+    keeps_numbers = True
+
+    def __init__(self, space: KeySpace, rights: KeyRights | None, mount: Mount) -> None:
+        self._space, self._store, self._rights, self._mount = space, space.store, rights, mount
+        self._nodes: dict[int, _Node] = {}
+        self._numbers: dict[_Node, int] = {}
+        self._last_ino = self.root
+
+    # --- nodes ---
+
+    def _owners(self, prefix: bytes) -> dict[bytes, Ownership]:
+        space, found = self._space, {}
+        for each in directories_of(prefix):
+            marker = space.marker(each)
+            attributes = marker.attributes if marker else NO_ATTRIBUTES
+            found[each] = directory_ownership(attributes, space.uid, space.gid)
+        return found
+
+    def _was_open(self, key: bytes, value: KeyValue) -> bool:
+        """Whether all who can pass a key's directories now could pass them before `value` has ended."""
+        if not value.ended:
+            return True
+        then = self._rights.directories_at(key, value.ended - 1) if self._rights else None
+        now = self._owners(key + b"/")
+        return then is not None and all(
+            one.mode & _SEARCHABLE == _SEARCHABLE or one == now.get(prefix) for prefix, one in then.items()
+        )
+
+    def _owner_of(self, key: bytes, value: KeyValue) -> Ownership:
+        space = self._space
+        mode, uid, gid = file_ownership(value.record.attributes, space.uid, space.gid)
+        if not self._was_open(key, value):
+            mode, uid, gid = 0o600, space.uid, space.gid
+        return Ownership(stat.S_IFREG | (0o644 if stat.S_ISLNK(mode) else stat.S_IMODE(mode)), uid, gid)
+
+    def _newest(self, key: bytes) -> KeyValue | None:
+        if (record := self._space.head(KEYS + key)) is not None:
+            return KeyValue(record, 0)
+        return next(iter(self._store.last_values(KEYS + key)), None)
+
+    def _directory(self, prefix: bytes) -> _Node:
+        return _Node(_DIRECTORY, prefix, tuple(self._owners(prefix).values()))
+
+    def _key(self, key: bytes, newest: KeyValue) -> _Node:
+        mode, uid, gid = self._owner_of(key, newest)
+        own = Ownership(stat.S_IFDIR | mode & 0o444 | (mode & 0o444) >> 2, uid, gid)
+        return _Node(_KEY, key, (*self._owners(key + b"/").values(), own))
+
+    def _values(self, above: _Node) -> dict[bytes, tuple[_Node, bytes]]:
+        """Returns the files in a key's directory by name, each with its content."""
+        key, found = above.path, {}
+        for value in reversed(self._store.last_values(KEYS + key)):
+            record, owners = value.record, (*above.owners, self._owner_of(key, value))
+            node = _Node(_VALUE, key, owners, record.mod_revision, len(record.value), times(record)[1])
+            found[b"%d" % node.revision] = node, record.value
+        return found
+
+    def _child(self, parent: bytes, name: bytes, caller: Caller | None) -> _Node:
+        """Finds a directory of kv/, or else a key, or else a directory that only deleted keys were in. A
+        deleted name that may have been private is shown to nobody but root and the daemon's user.
+        """
+        key, prefix = child(parent, name) or (None, None)
+        if prefix is not None and self._space.is_directory(prefix):
+            return self._directory(prefix)
+        is_trusted = caller is not None and caller.uid in (0, self._space.uid)
+        if key and (newest := self._newest(key)) and (is_trusted or self._was_open(key, newest)):
+            return self._key(key, newest)
+        if prefix and (below := self._store.first_with_history(KEYS + prefix, prefix_end(KEYS + prefix))):
+            key = below[len(KEYS) :]
+            if is_trusted or ((newest := self._newest(key)) and self._was_open(key, newest)):
+                return self._directory(prefix)
+        raise errors.NotFound(name)
+
+    def _node(self, ino: int) -> _Node:
+        if ino == self.root:
+            return self._directory(b"")
+        if (node := self._nodes.get(ino)) is None:
+            raise errors.Stale(ino)
+        return node
+
+    def _checked(self, node: _Node) -> _Node:
+        """Returns a directory's node if the kernel has checked the modes that it has now. Raises Stale."""
+        if node.kind == _DIRECTORY:
+            now: _Node | None = self._directory(node.path)
+        else:
+            now = (newest := self._newest(node.path)) and self._key(node.path, newest)
+        if now != node:
+            raise errors.Stale("a mode on this path has changed")
+        return node
+
+    def _attr(self, node: _Node, ino: int = 0) -> Attr:
+        if not (ino := ino or self._numbers.get(node, 0)):
+            ino = self._last_ino = self._last_ino + 1
+            self._nodes[ino], self._numbers[node] = node, ino
+        (mode, uid, gid), time_ns = node.owners[-1], node.mtime_ns or self._space.started_ns
+        return Attr(ino, mode, 1, uid, gid, 0, node.size, (node.size + 511) >> 9, time_ns, time_ns, time_ns)
+
+    # --- the kernel's requests ---
+
+    def timeouts_of(self, ino: int) -> tuple[float, float]:
+        return 0.0, 0.0
+
+    async def top_of(self, ino: int) -> Attr:
+        await self._mount.barrier()
+        return await self.getattr(self.root)
+
+    async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
+        above = self._checked(self._node(parent))
+        if above.kind == _DIRECTORY:
+            return self._attr(self._child(above.path, name, caller))
+        found = self._values(above).get(name)
+        return self._attr(found[0] if found else self._child(above.path + b"/", name, caller))
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        return await self.lookup_by(parent, name, None)
+
+    async def getattr(self, ino: int) -> Attr:
+        return self._attr(self._node(ino), ino)
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        node = self._checked(self._node(ino))
+        if node.kind == _KEY:
+            return list(self._values(node)), None
+        directory = DirectoryInode(0, node.path, name_bytes_min(node.path))
+        return list_names(self._space, directory, behind, limit)
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        if flags & (os.O_ACCMODE | os.O_TRUNC):
+            raise errors.ReadOnly("a value of the history never changes")
+        node = self._node(ino)
+        above = self._checked(_Node(_KEY, node.path, node.owners[:-1]))
+        now, content = self._values(above).get(b"%d" % node.revision, (None, b""))
+        if now != node:
+            raise errors.Stale("this value is no longer kept as it was")
+        return _ValueFile(content)
+
+    def forgotten(self, ino: int) -> None:
+        if (node := self._nodes.pop(ino, None)) is not None:
+            self._numbers.pop(node, None)
+
+    # --- takeover ---
+
+    def describe(self, ino: int) -> _Node | None:
+        return self._nodes.get(ino)
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        self._last_ino = max(self._last_ino, last_ino)
+        for ino, (kind, path, owners, *rest) in described.items():
+            node = _Node(kind, path, tuple(map(Ownership._make, owners)), *rest)
+            self._nodes[ino], self._numbers[node] = node, ino
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        node = self._node(ino)
+        for record, _ in self._store.last_values(KEYS + node.path):
+            if record.mod_revision == node.revision:
+                return _ValueFile(record.value)
+        raise errors.Stale("this value is no longer kept")
