@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from tests.support.mount.networks import without_mounts
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import print_table
-from tools.stress_runs import kernel
+from tools.stress_runs import kernel, programs
 
 STEP_S: Final = 3 * 3600  # then a step hangs
 GRACE_S: Final = 90  # for an interrupted step to remove its mounts
@@ -39,6 +39,7 @@ PACKAGES: Final = [
     "openssh-server test -x /usr/sbin/sshd",
     "libnss-wrapper ls /usr/lib/*/libnss_wrapper.so",
     "npm command -v npm",
+    *(f"{name} dpkg -s {name}" for name in programs.PACKAGES.split()),
 ]
 BY_FILE: Final = ("tests/mount/clients", "tests/mount/coherence")  # each is too long to repeat as one step
 # The longest come first, so that none of them is left to run alone at the end.
@@ -54,6 +55,7 @@ STRESS_RUNS: Final = [
     "model",
     "whole-values --minutes 3",
     "savers",
+    "programs",
     "etcd",
     "vault",
     "posix --nodes 3 --users --mode mixed --seconds 120",
