@@ -259,6 +259,8 @@ class WriterHandle(ValueHandle):
         async with self:
             if self._error is not None:
                 raise self._error.with_traceback(None)
+            if appends and self.is_editing:  # fcntl(2) has set O_APPEND, and only the store knows the end
+                await self._store()
             begins, self.may_begin = self.may_begin and not (offset or appends or mapped), False
             is_edit = self.is_key and self.draft_size is None and not begins
             if not (is_edit and (mapped or self._changes_in_place)):
