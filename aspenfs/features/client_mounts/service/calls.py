@@ -399,14 +399,17 @@ class ClientCall:
         await self._coherence.barrier()
         if (source := known.scope.tree.inotify) is None:
             raise errors.NotFound("a snapshot never changes")
-        source.count_watch(known.ino, 1)  # a directory of keys may have lost its last one by now
+        # A directory of keys lasts while it is watched, and may have lost its last one by now. An exported
+        # one is always shown to the client, and must stay absent here between the two renames of a deploy.
+        weight = int(known.path.tree == KV and await known.scope.root(known.path) != known.ino)
+        source.count_watch(known.ino, weight)
         try:
             attr = await self._attr(known)
             if has_names := with_names and stat.S_ISDIR(attr.mode):
                 await self._check(known, attr, READ | SEARCH)
-            await self._watched.add(key, known, source, age_ms / 1000, has_names=has_names)
+            await self._watched.add(key, known, source, age_ms / 1000, weight, has_names=has_names)
         finally:
-            source.count_watch(known.ino, -1)
+            source.count_watch(known.ino, -weight)
 
     async def unwatch(self, keys: Sequence[int]) -> None:
         await self._watched.remove(keys)

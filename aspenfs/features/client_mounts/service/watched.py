@@ -30,7 +30,8 @@ WATCHED_NAMES_MAX: Final = 65_536  # in all of them
 @dataclass(slots=True, eq=False)
 class _Watch:
     """`path` is that of a directory or secret, and `since` the position of the first revision to send.
-    `is_behind` means that `shown` includes changes which are yet to be sent.
+    `is_behind` means that `shown` includes changes which are yet to be sent. `weight` is what it adds in
+    `count_watch`.
     """
 
     key: int
@@ -41,6 +42,7 @@ class _Watch:
     since: int
     shown: dict[bytes, Entry]
     is_behind: bool
+    weight: int
 
     @property
     def tree(self) -> Tree:
@@ -82,7 +84,7 @@ class WatchedInodes:
                 self._forget(key)
 
     async def add(
-        self, key: int, known: Known, source: ChangeSource, age_s: float, *, has_names: bool
+        self, key: int, known: Known, source: ChangeSource, age_s: float, weight: int, *, has_names: bool
     ) -> None:
         """Sends what an inode shows, and later its changes from `age_s` ago on. Raises NotFound."""
         self._feed.follow(self)
@@ -96,12 +98,12 @@ class WatchedInodes:
             since = feed.position(age_s) and feed.position(min(age_s, time.monotonic() - known.given_s))
             now = feed.position(0) or 0
             is_behind = since is not None and since < now and not is_secret
-            watch = _Watch(key, known, source, has_names, path, since or now, {}, is_behind)
+            watch = _Watch(key, known, source, has_names, path, since or now, {}, is_behind, weight)
             shown = await watch.read(WATCHED_NAMES_MAX - self._name_count)
             if not shown or not known.is_inside():
                 raise errors.NotFound("this inode is gone")
             self._watches[key], self._position = watch, min(self._position or now, watch.since)
-            source.count_watch(known.ino, 1)
+            source.count_watch(known.ino, weight)
             for name, entry in shown.items():
                 self._keep(watch, name, entry)
             pairs = list(shown.items())
@@ -233,7 +235,7 @@ class WatchedInodes:
 
     def _forget(self, key: int) -> None:
         if (watch := self._watches.pop(key, None)) is not None:
-            watch.source.count_watch(watch.known.ino, -1)
+            watch.source.count_watch(watch.known.ino, -watch.weight)
             for name in list(watch.shown):
                 self._keep(watch, name, None)
 
