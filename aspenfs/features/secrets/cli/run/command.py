@@ -1,10 +1,9 @@
 """The command `aspen run`: its options, the mount that it reads, and the wait before the first start."""
 
-import math
 import os
 import re
 import signal
-import threading
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NoReturn
@@ -21,6 +20,7 @@ from aspenfs.features.secrets.cli.run.program import EXIT_FAILED, Program, React
 from aspenfs.host.mount_table import aspen_mounts
 
 _NAMED: Final = re.compile(r"(?:([^=/]+)=)?(.+)", re.DOTALL)
+_TIMER_S_MAX: Final = 2**31 - 1
 _ABSOLUTE: Final = "give the secret's file, as in --env /mnt/aspen/secrets/secret/app"
 
 
@@ -161,19 +161,17 @@ def _mountpoint(settings: GlobalOptions) -> str:
 def _first_state(inputs: Inputs, timeout_ms: int | None, answer_s: float) -> InputState:
     """Waits until the inputs can be read. With a timeout of 0 it makes one attempt, for up to `answer_s`."""
 
-    def give_up() -> NoReturn:
-        try:
-            Failure(f"the program was not started: {inputs.obstacle or 'the mount does not answer'}").show()
-        finally:
-            os._exit(EXIT_TIMEOUT)  # no signal handler would run while a call waits on the mount
+    def give_up(*_: object) -> NoReturn:
+        Failure(f"the program was not started: {inputs.obstacle or 'the mount does not answer'}").show()
+        sys.exit(EXIT_TIMEOUT)
 
-    limit_s = math.inf if timeout_ms is None else timeout_ms / 1000 or answer_s
-    timer = threading.Timer(min(limit_s, threading.TIMEOUT_MAX), give_up)
-    timer.start()
+    former = signal.signal(signal.SIGALRM, give_up)
+    if timeout_ms is not None:
+        signal.setitimer(signal.ITIMER_REAL, min(timeout_ms / 1000 or answer_s, _TIMER_S_MAX))
     try:
         return inputs.first(waits=timeout_ms != 0)
     except TimeoutError:
         give_up()
     finally:
-        timer.cancel()
-        timer.join()
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, former)

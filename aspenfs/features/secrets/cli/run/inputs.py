@@ -8,8 +8,10 @@ only when its attributes have changed.
 import errno
 import hashlib
 import os
+import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -18,6 +20,7 @@ import click
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.secrets.core.kv.environment import VARIABLE_BYTES_MAX, variable_text
 from aspenfs.features.secrets.core.kv.rows import SecretValue
+from aspenfs.host import descendants
 
 POLL_S: Final = 1.0
 _REFUSED_POLL_S_MAX: Final = 60.0  # each look at a secret that the policies hide leaves an audit record
@@ -76,7 +79,7 @@ class Inputs:
         """
         while True:
             try:
-                return self._read(self._stamps(), InputState())
+                return _in_child(lambda: self._read(self._stamps(), InputState()))
             except OSError as error:
                 if error.errno in _REFUSALS:
                     raise
@@ -141,6 +144,33 @@ class Inputs:
 
 
 _Stamps = tuple[Mapping[str, tuple[int, ...]], ...]  # of the secrets and of the files
+
+
+def _in_child(read: Callable[[], InputState]) -> InputState:
+    """Leaves the calls on the mount to a child, so that this process can always end. A call that waits behind
+    another process's lookup cannot even be killed, so the child keeps none of the caller's pipes open.
+    """
+    parent, (reading, writing) = os.getpid(), os.pipe()
+    if not (child := os.fork()):
+        try:
+            descendants.die_with_parent(parent)
+            os.closerange(0, writing)
+            os.closerange(writing + 1, os.sysconf("SC_OPEN_MAX"))
+            with open(writing, "wb") as file:
+                try:
+                    pickle.dump(read(), file)
+                except Exception as error:
+                    pickle.dump(error, file)
+        finally:
+            os._exit(0)
+    os.close(writing)
+    with open(reading, "rb") as answer:
+        data = answer.read()
+    with suppress(ChildProcessError):  # the caller ignores SIGCHLD
+        os.waitpid(child, 0)
+    if isinstance(result := pickle.loads(data) if data else OSError(errno.EINTR, "killed"), Exception):
+        raise result
+    return InputState(*result)
 
 
 def _stamps_of(state: InputState) -> _Stamps:

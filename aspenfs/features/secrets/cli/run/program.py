@@ -22,7 +22,7 @@ import click
 from aspenfs.console.output import Failure
 from aspenfs.console.user_command import STOPPING, BlockedSignals, as_in_a_shell, cannot_run, is_from_keyboard
 from aspenfs.features.secrets.cli.run.inputs import Inputs, InputState
-from aspenfs.host import descendants
+from aspenfs.host import descendants, linux
 
 EXIT_FAILED: Final = 125  # as env(1)
 _SLEEP_S_MAX: Final = 3_600.0  # sigtimedwait(2) needs a finite time
@@ -95,7 +95,7 @@ class Program:
     def _next_state(self) -> InputState | None:
         """Waits for a change. Returns None as soon as the program has ended, or is asked to."""
         while self._is_running():  # a watcher that fails is replaced
-            with open(os.memfd_create("inputs"), "w+b", buffering=0) as result:
+            with open(linux.memfd_create("inputs"), "w+b", buffering=0) as result:
                 watcher = _fork(partial(self._watch, result.fileno()))
                 while (code := self._wait().get(watcher)) is None and self._is_running():
                     pass
