@@ -210,7 +210,7 @@ def test_a_bound_directory_is_listed_only_for_those_who_may_list_it_while_others
     script = " & ".join(
         f"{as_user(uid)} sh -c '{listing}' > {member.base}/{uid}" for uid in (0, ANN, BOB, EVE)
     )
-    member.sh(f"{script} || true; wait")
+    member.sh(f"{as_user(ANN)} ls {directory}; {script} || true; wait")  # her first call has no rival
     seen = {uid: (member.base / str(uid)).read_text() for uid in (0, ANN, BOB, EVE)}
     assert [text.count("other") for text in seen.values()] == [40, 40, 0, 0]
 
