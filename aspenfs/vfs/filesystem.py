@@ -760,9 +760,9 @@ class FileSystem:
         handle = self.handles.get(fh)
         if handle is None:
             return
-        if isinstance(handle.target, ValueHandle):
-            await self.values.release(handle.target)
-        if self.values.storing_late and self.may_have_locks(handle.inode):  # they may guard those values
+        had_turn = isinstance(handle.target, ValueHandle) and await self.values.release(handle.target)
+        # Its locks may guard the values of earlier RELEASEs. A second turn would come after later requests.
+        if self.values.storing_late and not had_turn and self.may_have_locks(handle.inode):
             await self.values.run_late(partial(self._release, fh, handle))
         else:
             await self._release(fh, handle)

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.features.files.core.trash.restore import Restoration
@@ -40,6 +41,31 @@ def test_forget_reaches_the_tree_only_when_no_handle_is_open() -> None:
         assert forgotten == []
         await fs.release(fh)
         assert forgotten == [attr.ino]
+
+    run(test)
+
+
+def test_a_request_after_a_release_that_stores_finds_its_locks_free_while_later_releases_store() -> None:
+    async def test(setup: Setup) -> None:
+        tree = KVTree(setup.store, setup.clock)
+        tree.may_have_locks = lambda ino: True
+        fs = file_system([shown(tree)], 1)
+        kv, _, _ = await fs.lookup(ROOT_INODE, b"kv")
+        fh = (await fs.create(kv, b"k", 0o644, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, CALLER))[0]
+        earlier, later, seen = trio.Event(), trio.Event(), []
+
+        async def request() -> None:
+            await fs.values.wait_for_late()
+            seen.append(fh in fs.handles)
+            later.set()
+
+        storing = (partial(fs.values.run_late, one.wait) for one in (earlier, later))
+        async with trio.open_nursery() as nursery:
+            for work in (next(storing), partial(fs.release, fh), request, next(storing)):
+                nursery.start_soon(work)
+                await wait_all_tasks_blocked()
+            earlier.set()
+        assert seen == [False]
 
     run(test)
 

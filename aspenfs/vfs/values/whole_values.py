@@ -176,16 +176,17 @@ class WholeValues:
         elif flags & (O_DRAFT | os.O_TRUNC) == O_DRAFT:
             await handle.begin_creation()
 
-    async def release(self, handle: ValueHandle) -> None:
-        """Stores what is left. Call it while the ledger has the open file, and before its locks are freed."""
+    async def release(self, handle: ValueHandle) -> bool:
+        """Stores what is left. Call it while the ledger has the open file, and before its locks are freed.
+        Returns whether it has had a turn in `run_late`.
+        """
+        is_late = handle.draft_size is not None
         if isinstance(handle, WriterHandle):
-            if handle.draft_size is None:
-                await handle.finish()
-            else:
-                await self.run_late(handle.finish)
+            await (self.run_late(handle.finish) if is_late else handle.finish())
         if handle.lock_owner is not None:
             await handle.before_unlock()
         self._remove(handle)
+        return is_late
 
     def _remove(self, handle: ValueHandle) -> None:
         view = handle.view
