@@ -1,9 +1,9 @@
 """flock(2) and fcntl(2) locks on the files of `kv/`, which all hosts see.
 `file_locks/manager.py` stores them.
 
-A lock belongs to the key's creation number, which is the same on all hosts. So replacing a key by a rename
-leaves the locks on the old key, as in any file system. A key that is itself renamed while locked keeps its
-locks on this host, but is a new file for other hosts.
+A lock belongs to the key's creation number, which is the same on all hosts and in all releases. A key that a
+rename replaces keeps that number, and so its locks. A key that is itself renamed while locked keeps its locks
+on this host, but is a new file for other hosts.
 """
 
 from collections.abc import Awaitable, Callable

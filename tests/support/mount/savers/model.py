@@ -16,8 +16,8 @@ NAMES = "a", "b", "c"
 PROCESSES, DESCRIPTORS = 3, 4  # the first process is the parent of the others
 # The first column of that table.
 DRAFT, WRITERS, READER, LINK = "a draft", "two writers", "an open reader", "link(2)"
+REPLACED = "a replaced key"
 MODE, NAME, UNNAMED = "a secret's mode", "a secret's name", "O_TMPFILE"
-EXEMPTIONS = DRAFT, WRITERS, READER, LINK, UNNAMED, MODE, NAME
 
 LOOKS = {"cat", "stat", "list", "read", "fstat"}
 _WRITES = {"write", "pwrite", "ftruncate"}
@@ -99,6 +99,7 @@ class File:
 
     links: list["File"] = field(default_factory=list)
     lockers: set = field(default_factory=set)
+    keys: set = field(default_factory=lambda: {object()})  # its own, and those that it has replaced
     is_unstored: bool = False  # it may be only a draft
 
 
@@ -233,6 +234,8 @@ class Model:
             return LINK
         if (changes or kind in _LOCKS or "chmod" in kind) and any(map(self._lives, file.links)):
             return LINK
+        if self.has_keys and kind in _LOCKS and any(one.has_locked for one in self._namesakes(file)):
+            return REPLACED
         if not self.has_keys and self._goes_by_name(call, own, file):
             return NAME
         if changes and self._meets_writer(call, own, drafts):
@@ -244,11 +247,17 @@ class Model:
             return DRAFT
         if kind in ("read", "fstat", "seek_end") and own.is_outdated:
             return READER
-        if kind in ("stat", "fstat") and any(one.is_outdated for one in others):
+        if kind in ("stat", "fstat", "seek_end") and any(one.is_outdated for one in others):
             return READER
+        if kind == "fstat" and own.has_draft and own.opener != call.process:
+            return DRAFT
         if kind == "cat" and len(drafts) == 1 and drafts[0].is_written:
             return None if self.has_keys or drafts[0].is_shown_to(call.process) else DRAFT
         return DRAFT if drafts and (kind in LOOKS or kind == "seek_end") else None
+
+    def _namesakes(self, file):
+        """Returns the open files that a rename has replaced by this one, or the reverse."""
+        return [one for one in self.opens() if one.file is not file and one.file.keys & file.keys]
 
     def _goes_by_name(self, call, own, file):
         """Whether a call on a secret meets an open file that has lost the name by which it was opened."""
@@ -263,7 +272,8 @@ class Model:
 
     def _meets_writer(self, call, own, drafts):
         if own and own.flags & os.O_APPEND and call.kind != "ftruncate":
-            return not self.has_keys and (own.is_overtaken or any(one.may_be_written for one in drafts))
+            is_at_once = self.has_keys and not own.has_draft
+            return not is_at_once and (own.is_overtaken or any(one.may_be_written for one in drafts))
         only_cuts = call.kind == "truncate" or (call.kind == "open" and not call.flags & os.O_ACCMODE)
         if only_cuts and not self.has_keys:
             return any(one.writes for one in self.opens(self.names[call.subject]))
@@ -303,6 +313,9 @@ class Model:
             return {file}
         elif "sync" in kind:
             own.note_stored()
+            return {file}
+        elif kind == "cat" and any(one.has_locked for one in self.opens(file)):  # its close(2) may unlock
+            file.lockers.clear()
             return {file}
         elif kind in ("unlink", "link", "rename"):
             return self._name(call, file)
@@ -401,6 +414,7 @@ class Model:
             one.note_stored()
             one.has_draft = may_stay
         if call.kind == "rename":
+            file.keys |= self.names.get(target, file).keys
             self.names[target] = self.names.pop(call.subject)
             return {file}
         self.names[target] = copy = File([file, *file.links])
