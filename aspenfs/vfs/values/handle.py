@@ -249,8 +249,13 @@ class ValueHandle(OpenFile):
         self.target.check_locks()
 
     async def before_lock(self) -> None:
+        """A lock would create a new key empty, so it waits for another file's draft of the first value."""
         if not self.is_written:
             self.end_claim()
+        if self.is_key and any(one.is_written for one in self.view.handles):
+            tree, ino = self.shared.inodes.locate(self.view.inode)
+            if not (await tree.getattr(ino)).size:
+                await self._wait_for_writers()
 
     def locked(self, lock: Lock) -> None:
         self.locks_file = lock.is_exclusive and (lock.start, lock.end) == (0, END_MAX)

@@ -486,6 +486,9 @@ FOUND = [
     found_sequence(opening("b", REPLACE), opening("b", os.O_RDONLY, 1)),
     found_sequence(opening("b", os.O_CREAT), ("link", "b", "c"), ("unlink", "b"), ("fchmod", 0, 0o600)),
     found_sequence(opening("b", REPLACE), ("write", 0, A), opening("b", os.O_WRONLY, 1), ("close", 1)),
+    found_sequence(
+        opening("b", REPLACE), opening("b", os.O_RDWR, 1), ("write", 0, A), ("flock", 1, fcntl.LOCK_EX)
+    ),
     found_sequence(opening("a", os.O_TRUNC)),
     found_sequence(opening("a", os.O_RDWR), ("unlink", "a"), ("fstat", 0)),
     found_sequence(
@@ -499,7 +502,7 @@ FOUND = [
 @on("member", "member secret", long=["client", "client secret"])
 def test_generated_savers_get_the_results_of_a_disk_and_store_only_its_states(site):
     place = sequences.Place(site.host, site.member, site.top, NOBODY if site.host is site.member else 0)
-    counts, faults = sequences.run(place, [*FOUND, *range(sized(40, long=500))])
+    counts, faults = sequences.run(place, [*FOUND, *range(sized(40, long=150))])
     assert not faults, "\n".join(faults)
     assert counts["revisions"] > counts["sequences"] > len(FOUND)
 

@@ -315,7 +315,7 @@ class Model:
             own.note_stored()
             return {file}
         elif kind == "cat" and any(one.has_locked for one in self.opens(file)):  # its close(2) may unlock
-            file.lockers.clear()
+            self._note_unlock(file)
             return {file}
         elif kind in ("unlink", "link", "rename"):
             return self._name(call, file)
@@ -383,6 +383,12 @@ class Model:
         elif own.is_written:
             own.note_stored()
 
+    def _note_unlock(self, file):
+        """A close may have ended a lock and stored its drafts, so that edits in place follow."""
+        file.lockers.clear()
+        for one in self.opens(file):
+            one.is_emptied &= not one.has_locked
+
     def _close(self, call):
         process = call.subject if call.kind == "exit" else call.process
         table, files = self.tables[process], set()
@@ -397,7 +403,7 @@ class Model:
             )
             if (own.writes and not is_held) or any(one.has_locked for one in (own, *self.opens(own.file))):
                 files.add(own.file)
-                own.file.lockers.clear()
+                self._note_unlock(own.file)
         if call.kind == "exit":
             del self.tables[process]
         return files
