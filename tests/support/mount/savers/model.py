@@ -100,6 +100,7 @@ class File:
     links: list["File"] = field(default_factory=list)
     lockers: set = field(default_factory=set)
     keys: set = field(default_factory=lambda: {object()})  # its own, and those that it has replaced
+    has_namesake: bool = False  # another file was open under its name when it was made
     is_unstored: bool = False  # it may be only a draft
 
 
@@ -133,7 +134,7 @@ class Open:
 
     def is_shown_to(self, process):
         """Whether a process can read its draft of a secret."""
-        return self.is_creator and self.opener in (0, process)
+        return self.is_creator and self.opener in (0, process) and not self.file.has_namesake
 
     def note_stored(self):
         self.file.is_unstored &= not self.has_draft
@@ -238,6 +239,8 @@ class Model:
             return REPLACED
         if not self.has_keys and self._goes_by_name(call, own, file):
             return NAME
+        if kind == "rename" and not self.has_keys and len(drafts) > 1:
+            return WRITERS
         if changes and self._meets_writer(call, own, drafts):
             return WRITERS
         if any(one.has_mode for one in drafts) and kind in ("open", "truncate", "chmod", "fchmod"):
@@ -266,6 +269,8 @@ class Model:
         strangers = [one for one in self.opens() if one.name == name and one.file is not file]
         if call.kind in _LOCKS:
             return moved or strangers or self.names.get(name) is not file
+        if "sync" in call.kind:
+            return any(one.has_draft for one in strangers)
         if call.kind in ("fstat", "seek_end"):
             return moved or strangers or self.names.get(name, file) is not file
         return own is None and any(one.has_draft for one in moved + strangers)
@@ -279,7 +284,8 @@ class Model:
             return any(one.writes for one in self.opens(self.names[call.subject]))
         if own and (own.is_overtaken or (own.is_outdated and not self.has_keys)):
             return True
-        return any(one.may_be_written or not call.flags & os.O_TRUNC for one in drafts)
+        edits = [one for one in drafts if not (self.has_keys or one.is_creator or one.flags & os.O_TRUNC)]
+        return edits or any(one.may_be_written or not call.flags & os.O_TRUNC for one in drafts)
 
     # --- the rule for revisions ---
 
@@ -314,12 +320,19 @@ class Model:
         elif "sync" in kind:
             own.note_stored()
             return {file}
-        elif kind == "cat" and any(one.has_locked for one in self.opens(file)):  # its close(2) may unlock
-            self._note_unlock(file)
-            return {file}
+        elif kind == "cat":
+            return self._unlock_by_close(file, call.subject)
         elif kind in ("unlink", "link", "rename"):
             return self._name(call, file)
         return set()
+
+    def refused(self, call) -> set[File]:
+        """Like `apply`, for a call that has failed. A draft is stored before its file asks for a lock."""
+        if call.kind not in _LOCKS:
+            return set()
+        own, file = self._subject(call)
+        own.is_emptied, own.may_begin = False, True
+        return {file}
 
     def timed(self, now_s):
         """Returns the keys whose timer may have run out."""
@@ -328,6 +341,8 @@ class Model:
     def _open(self, call, file):
         flags, is_new = call.flags, file is None
         file = self.names.setdefault(call.subject, File(is_unstored=True))
+        if is_new:
+            file.has_namesake = any(one.name == call.subject for one in self.opens())
         own = self.tables[call.process][call.rest[-1]] = Open(
             file, call.subject, flags, {call.process}, call.process, is_new
         )
@@ -383,11 +398,14 @@ class Model:
         elif own.is_written:
             own.note_stored()
 
-    def _note_unlock(self, file):
-        """A close may have ended a lock and stored its drafts, so that edits in place follow."""
-        file.lockers.clear()
-        for one in self.opens(file):
-            one.is_emptied &= not one.has_locked
+    def _unlock_by_close(self, file, name):
+        """Returns the files whose lock a close(2) may have ended. Edits in place may follow."""
+        same = (one for one in self.opens() if one.file is file or (one.name == name and not self.has_keys))
+        locked = [one for one in same if one.has_locked]
+        for one in locked:
+            one.file.lockers.clear()
+            one.is_emptied = False
+        return {one.file for one in locked}
 
     def _close(self, call):
         process = call.subject if call.kind == "exit" else call.process
@@ -401,9 +419,10 @@ class Model:
                 for holder, theirs in self.tables.items()
                 for at, other in theirs.items()
             )
-            if (own.writes and not is_held) or any(one.has_locked for one in (own, *self.opens(own.file))):
+            files |= self._unlock_by_close(own.file, own.name)
+            if (own.writes and not is_held) or own.has_locked:
                 files.add(own.file)
-                self._note_unlock(own.file)
+                own.file.lockers.clear()
         if call.kind == "exit":
             del self.tables[process]
         return files

@@ -160,8 +160,8 @@ class Saver:
         before, files, began_s = self._on_disk, dict(model.names), time.monotonic()
         right, tried = self._make(call)
         stored = model.timed(time.monotonic())
-        if not isinstance(right, str):
-            stored |= model.apply(call, began_s) | model.timed(time.monotonic())
+        stored |= model.refused(call) if isinstance(right, str) else model.apply(call, began_s)
+        stored |= model.timed(time.monotonic())
         if not model.has_keys and isinstance(right, tuple) and isinstance(tried, tuple):
             self.counts[f"exempt: {MODE}"] += 1
             right, tried = right[0], tried[0]
