@@ -239,7 +239,7 @@ class Model:
             return REPLACED
         if not self.has_keys and self._goes_by_name(call, own, file):
             return NAME
-        if kind == "rename" and not self.has_keys and len(drafts) > 1:
+        if kind in ("rename", "link") and not self.has_keys and len(drafts) > 1:
             return WRITERS
         if changes and self._meets_writer(call, own, drafts):
             return WRITERS
