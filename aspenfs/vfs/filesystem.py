@@ -439,7 +439,10 @@ class FileSystem:
             else:
                 attr = await retry_refusal(self.coherence, change)
             return self.for_kernel(tree, inode, self.inodes.timeouts(tree, ino), attr)
-        except errors.AspenError:
+        except errors.AspenError as error:
+            is_gone = isinstance(error, errors.NotFound) and wanted.size is None
+            if is_gone and (left := self.values.of_removed(inode)):  # a secret keeps no attributes anyway
+                return UNCACHED, left
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
         finally:

@@ -3,7 +3,6 @@
 import os
 import stat
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import reduce
 from itertools import chain
 from typing import Final, TypeVar
@@ -323,11 +322,7 @@ class WholeValues:
             await view.store_drafts()
             await view.wait_for_readers()
             return wanted
-        if not tree.has_keys:  # it keeps none, and may have lost this name
-            with suppress(errors.NotFound):
-                if not self._writers_of(inode):
-                    await tree.getattr(ino)
-                    return wanted
+        if not tree.has_keys and self._writers_of(inode):  # it keeps none, and may have lost this name
             return None
         drafts = [one for one in self._writers_of(inode) if one.draft_size is not None]
         if not drafts:

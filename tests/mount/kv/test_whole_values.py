@@ -489,6 +489,7 @@ FOUND = [
     found_sequence(
         opening("b", REPLACE), opening("b", os.O_RDWR, 1), ("write", 0, A), ("flock", 1, fcntl.LOCK_EX)
     ),
+    found_sequence(opening("b", os.O_CREAT), ("unlink", "b"), ("futimens", 0, (1, 1))),
     found_sequence(opening("a", os.O_TRUNC)),
     found_sequence(opening("a", os.O_RDWR), ("unlink", "a"), ("fstat", 0)),
     found_sequence(

@@ -278,7 +278,8 @@ class Model:
     def _meets_writer(self, call, own, drafts):
         if own and own.flags & os.O_APPEND and call.kind != "ftruncate":
             is_at_once = self.has_keys and not own.has_draft
-            return not is_at_once and (own.is_overtaken or any(one.may_be_written for one in drafts))
+            is_second = any(one.may_be_written or own.is_outdated for one in drafts)
+            return not is_at_once and (own.is_overtaken or is_second)
         only_cuts = call.kind == "truncate" or (call.kind == "open" and not call.flags & os.O_ACCMODE)
         if only_cuts and not self.has_keys:
             return any(one.writes for one in self.opens(self.names[call.subject]))
