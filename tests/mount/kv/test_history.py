@@ -163,6 +163,7 @@ def test_a_held_directory_keeps_no_right_and_a_range_hides_temporary_names(pair)
         os.close(held)
     assert by_command(node, NOBODY, b"held/", prefix_end(b"held/")) == []
     assert b"2\n" in by_command(node, OWNER, b"held/", prefix_end(b"held/"))
+    assert "no key with this prefix" in node.refused("kv", "history", "--erase", "--prefix", "kv/held/")
     node.aspen("kv", "history", "--erase", "--prefix", "held/")
     assert by_command(pair[2], 0, b"held/", prefix_end(b"held/")) == []
 

@@ -44,6 +44,8 @@ def history(
     end, count = prefix_end(start) if prefix else start + b"\0", 0
     with failures(), settings.client() as client:
         if erase:
+            if not any(last_values(client, start, end)):  # a typo must not look like success
+                raise _not_found(start, prefix=prefix)
             client.call("kv.erase", start=start, end=end)
             if as_json:
                 print_json({"erased": True})
@@ -62,11 +64,16 @@ def history(
             count += 1
         flush()
         if not (count or prefix):
-            raise Failure(
-                f"{escape_bytes(start)}: no such key, and no earlier value of it that you may read",
-                advice="`aspen kv history --prefix PREFIX` lists the keys that have earlier values",
-                name="NotFound",
-            )
+            raise _not_found(start, prefix=False)
+
+
+def _not_found(start: bytes, *, prefix: bool) -> Failure:
+    cause = "no key with this prefix has an" if prefix else "no such key, and no"
+    return Failure(
+        f"{escape_bytes(start)}: {cause} earlier value that you may read",
+        advice="a key's name has no leading kv/; `aspen kv history --prefix ''` lists all earlier values",
+        name="NotFound",
+    )
 
 
 def _line(record: KeyRecord, state: str) -> str:
