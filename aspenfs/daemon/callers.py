@@ -16,7 +16,7 @@ _UNKNOWN: Final = (
     "their keys and secrets are stored just after close(2), which reports no error, and a killed writer may "
     "leave a part of its value"
 )
-_SYNC: Final = "or let them end with `sync FILE`"
+_SYNC: Final = "or let them end with `sync FILE`, or use `aspen kv put` and `aspen secrets put`"
 
 
 class DaemonCallers(Callers):

@@ -61,6 +61,5 @@ class Failures:
             f"storing a file of {tree}/ for uid {uid} failed after its last write, {ago_s} s ago: "
             f"{why} ({self._facts.get('count', 1)} in all)"
         )
-        return [
-            (cause, "check it and write it again; daemon.log lists each; this warning clears after an hour")
-        ]
+        how = "store it with `aspen secrets put`" if self._facts.get("is empty") else "write it again"
+        return [(cause, f"check it and {how}; daemon.log has the times; this warning clears after an hour")]

@@ -188,7 +188,11 @@ def _unchanged(readings: Mapping[str, Reading], path: str, stamp: tuple[int, ...
 
 def _value_file(path: str) -> Path:
     """Returns the file of a secret, which lies in its directory if other secrets are below it."""
-    return Path(path, "%value") if os.path.isdir(path) else Path(path)
+    if not os.path.isdir(path):
+        return Path(path)
+    if not (value := Path(path, "%value")).exists():
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+    return value
 
 
 def _files_at(path: str) -> Iterator[str]:
