@@ -6,6 +6,7 @@ from typing import Final
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core import units as units
 from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.service import maintenance
 from aspenfs.features.files.stored.diff import FilesDiff
 from aspenfs.features.files.stored.reader import KIND, FilesReader, OldFiles
 from aspenfs.features.files.stored.restore import FilesRestore
@@ -74,6 +75,11 @@ def inode_number(resources: Resources, ino: int) -> int:
 def runs_maintenance(resources: Resources) -> bool:
     """Returns whether this is the one mounted node that does the cluster's periodic work."""
     return resources.part(FilesTree).orphans.runs_maintenance
+
+
+async def wait_reaped(resources: Resources) -> None:
+    """Waits until a single node has deleted its removed files, so that no snapshot keeps or counts them."""
+    await maintenance.wait_reaped(resources.part(FilesTree))
 
 
 async def settle(resources: Resources) -> None:

@@ -145,7 +145,8 @@ def test_a_node_alone_gives_damaged_rows_up_and_keeps_all_else(own_mount: Mount)
     assert own_mount.aspen("kv", "ls").split() == [b"app/port"]
     (files / "docs/bytes").unlink()
     (files / "docs/inode").write_bytes(b"new")
-    assert b"clean" in own_mount.aspen("check")
+    # The removed file is deleted once the kernel has forgotten it.
+    assert wait_for(lambda: json.loads(own_mount.aspen("check", "--json", check=False))["clean"])
 
 
 def test_a_repair_keeps_snapshots_and_names_one_that_has_lost_a_row(own_mount: Mount) -> None:

@@ -98,6 +98,13 @@ async def _reap(tree: FilesTree) -> float | None:
     return None
 
 
+async def wait_reaped(tree: FilesTree) -> None:
+    """Gives a single node time to delete the files that were removed and that nothing uses."""
+    with trio.move_on_after(STEP_MAX_S):
+        while tree.store.alone and tree.orphans.to_delete:  # noqa: ASYNC110 – the core has no events
+            await trio.sleep(REAP_AGAIN_S)
+
+
 async def _on_maintenance_node(tree: FilesTree, work: Callable[[], Awaitable[None]]) -> None:
     if tree.orphans.runs_maintenance:
         await work()

@@ -30,6 +30,7 @@ from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
+from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule, space
 from aspenfs.features.snapshots.service.parts import supported
@@ -105,6 +106,7 @@ class SnapshotControl:
         return tree, names
 
     async def _create(self, call: Call) -> Any:
+        await files.wait_reaped(self._resources)
         return _described(await self._catalog.create(_param(call, "name", str)))
 
     async def _list(self, call: Call) -> Any:
@@ -112,6 +114,7 @@ class SnapshotControl:
         snapshots = self._catalog.all()
         if not _param(call, "space", bool):
             return {"snapshots": list(map(_described, snapshots))}
+        await files.wait_reaped(self._resources)
         used = await self._measure(snapshots, Report(call))
         described = [{**_described(one), "own_bytes": used.own[one.revision]} for one in snapshots]
         return {"snapshots": described, "total_bytes": used.total}
