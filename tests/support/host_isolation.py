@@ -71,6 +71,7 @@ def isolate(scratch: Path) -> None:
     _use_plain_environment(scratch / "home")
     # Until the mounts are private, every change would reach the host.
     if _libc.unshare(_CLONE_NEWNS) == 0 and _libc.mount(None, b"/", None, _MS_REC | _MS_PRIVATE, None) == 0:
+        _open_way_to(Path(__file__).resolve())
         _hide_nodes(scratch)
     else:  # a user who names no state directory would get root's node
         os.environ[paths.STATE_DIR_VARIABLE] = str(scratch / "no-node")
@@ -90,6 +91,25 @@ def _use_plain_environment(home: Path) -> None:
             del os.environ[name]
     os.environ.update(HOME=str(home), LANG="C.UTF-8", TZ="UTC", GIT_CONFIG_NOSYSTEM="1")
     time.tzset()
+
+
+def _open_way_to(path: Path) -> None:
+    """Lets the tests' other users run a checkout below a private directory, such as /root. Only this
+    namespace sees that directory with another mode.
+    """
+    for directory in reversed(path.parents):
+        if directory.stat().st_mode & stat.S_IXOTH:
+            continue
+        covered = os.open(directory, os.O_PATH)
+        _mount("none", directory, "tmpfs", options="mode=711")
+        for entry in Path(f"/proc/self/fd/{covered}").iterdir():
+            shown = directory / entry.name
+            if entry.is_symlink():
+                shown.symlink_to(entry.readlink())
+            else:
+                shown.mkdir() if entry.is_dir() else shown.touch()
+                _mount(entry, shown, flags=_MS_BIND | _MS_REC)
+        os.close(covered)
 
 
 def _hide_nodes(scratch: Path) -> None:

@@ -23,9 +23,11 @@ DEBIAN_QUICK=( # for the quick tier of the tests
     "git            command -v git"
     "iproute2       command -v ip"
     "nftables       test -x /usr/sbin/nft"
+    "openssh-client command -v ssh-keygen"
     "procps         command -v pgrep"
     "rsync          command -v rsync"
     "sqlite3        command -v sqlite3"
+    "vim            command -v vim"
     "xz-utils       command -v xz"
 )
 DEBIAN_REST=( # for the other tests
@@ -37,7 +39,6 @@ DEBIAN_REST=( # for the other tests
     "libsystemd-shared ls /usr/lib/*/systemd/libsystemd-shared-*.so"
     "make           command -v make"
     "nodejs         command -v node"
-    "openssh-client command -v ssh-keygen"
     "zstd           command -v zstd"
 )
 DEBIAN_LARGE=( # only for the test files that name them
@@ -45,7 +46,6 @@ DEBIAN_LARGE=( # only for the test files that name them
     "chromium-driver command -v chromedriver"
     "darcs          command -v darcs"
     "npm            command -v npm"
-    "vim            command -v vim"
 )
 # Object stores for the tests. Debian 12 has no SeaweedFS, and its rclone has no `serve s3`.
 # SeaweedFS 4.18 would hold uploads for 15 s after each start.

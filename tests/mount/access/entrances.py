@@ -346,6 +346,7 @@ ENTRANCES = [
             "kv/service/user_rpc kv/tree/rights",
             lambda person: partial(succeeds, users_socket(person).txn, [], [_PUT]),
         ),
+        ("earlier values", "uid", "kv/service/history", call("kv.history", start=b"open/", end=b"open0")),
         ("a watch by socket", "uid", "", watch("kv.watch", start=b"changes/", end=b"changes0")),
         (
             "events by socket",

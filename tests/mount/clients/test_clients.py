@@ -208,4 +208,6 @@ def test_fstab_mounts_clients_that_the_commands_find_without_a_state_directory(
     finally:
         for directory in host.base.glob("run/aspenfs/*"):
             kill_with_keeper(directory)
-    assert [*done.stdout.split(), done.stderr] == ["0", "33", "hunter2", "2", "1", '"takeovers":1', "1", ""]
+    assert done.stdout.split() == ["0", "33", "hunter2", "2", "1", '"takeovers":1', "1"], done.stderr
+    # In a container, a mount says what it cannot see of its callers.
+    assert [line for line in done.stderr.splitlines() if "sync FILE" not in line] == []
