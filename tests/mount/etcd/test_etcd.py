@@ -209,6 +209,7 @@ def test_errors_have_the_codes_and_texts_of_etcd(etcd):
 
 def test_spared_values_are_compacted_for_clients_and_their_compaction_erases_them(etcd):
     first, second, _ = (etcd.put("spared", value) for value in "123")
+    etcd.put("another", "1")
     etcd.mount.aspen("kv", "history", "--erase", "another")  # which compacts, and spares
     assert etcd("kv/range", key="spared", revision=first)["code"] == 11
     assert len(os.listdir(values := etcd.mount.mountpoint / ".kv-history/spared")) == 3
