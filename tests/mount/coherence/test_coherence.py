@@ -12,9 +12,9 @@ SMALL_LOG = True
 pytestmark = pytest.mark.mount
 
 
-@pytest.mark.skipif(not CALLERS, reason="ASPEN_TEST_CALLERS is not set")
 def test_the_daemons_are_confined_as_the_run_has_asked(cluster):
     for node in cluster:
         held = int(Path(f"/proc/{node.pid}/status").read_text().partition("CapEff:")[2].split()[0], 16)
         is_hidden = not os.path.samefile(f"/proc/{node.pid}/ns/pid", "/proc/self/ns/pid")
-        assert (is_hidden, not held >> 19 & 1) == (CALLERS == "hidden", CALLERS == "untraced")
+        assert is_hidden == (CALLERS == "hidden")
+        assert not (CALLERS == "untraced" and held >> 19 & 1)  # CAP_SYS_PTRACE

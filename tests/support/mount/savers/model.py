@@ -398,6 +398,8 @@ class Model:
             own.is_emptied = False
         elif own.is_written:
             own.note_stored()
+        elif own.has_mode:  # the lock stores these attributes, and with them a mere truncation
+            own.is_emptied = False
 
     def _unlock_by_close(self, file, name):
         """Returns the files whose lock a close(2) may have ended. Edits in place may follow."""
