@@ -47,13 +47,18 @@ _NOT_FATAL: Final = sum(
 )
 # By architecture: the numbers of stat(2), access(2), readlink(2), chdir(2), execve(2) and their variants, and
 # those of open(2) with the place of its flags. None of them makes a name in a 32-bit process. The last are
-# the variants of stat(2) and fstat(2).
-_GENERIC_CALLS: Final = {48, 49, 78, 79, 221, 291, 439}, {56: 3}, {79, 80, 291}
-_LOOKING_CALLS, _OPEN_CALLS, _STAT_CALLS = {
-    "x86_64": ({4, 6, 21, 59, 80, 89, 262, 267, 269, 332, 439}, {2: 2, 257: 3}, {4, 5, 6, 262, 332}),
+# the variants of stat(2) and fstat(2), and those of rename(2).
+_GENERIC_CALLS: Final = {48, 49, 78, 79, 221, 291, 439}, {56: 3}, {79, 80, 291}, {38, 276}
+_LOOKING_CALLS, _OPEN_CALLS, _STAT_CALLS, _RENAME_CALLS = {
+    "x86_64": (
+        {4, 6, 21, 59, 80, 89, 262, 267, 269, 332, 439},
+        {2: 2, 257: 3},
+        {4, 5, 6, 262, 332},
+        {82, 264, 316},
+    ),
     "aarch64": _GENERIC_CALLS,
     "riscv64": _GENERIC_CALLS,
-}.get(os.uname().machine, (set[int](), dict[int, int](), set[int]()))
+}.get(os.uname().machine, (set[int](), dict[int, int](), set[int](), set[int]()))
 _AT_FDCWD, _AT_STATX_DONT_SYNC, _STATX_INO = -100, 0x4000, 0x100
 _STATX: Final = struct.Struct("=32xQ96xII112x")  # the inode, and the device's major and minor number
 _PR_SET_PDEATHSIG: Final = 1
@@ -190,6 +195,10 @@ class Callers:
         if number in _OPEN_CALLS:
             return os.R_OK | (os.W_OK if flags & (os.O_ACCMODE | os.O_CREAT | os.O_TRUNC) else 0)
         return 0 if number in _STAT_CALLS else None
+
+    def is_renaming(self, thread: int) -> bool | None:
+        """Whether a waiting thread is in rename(2)."""
+        return None if (call := self._system_call(thread)) is None else call[0] in _RENAME_CALLS
 
     def _system_call(self, thread: int) -> tuple[int, int] | None:
         """Returns the number of a waiting thread's system call, and its flags if it is open(2)."""

@@ -57,6 +57,7 @@ class _Call(Record):
     removed: frozenset[Name] = frozenset()  # by that request; its repetition looks these names up last
     gone: int = 0  # the inode for which `check_gone` has refused the call
     is_certain: bool = True  # that it is repeated
+    request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
 
     def renew(self, name: Name, inode: int) -> bool:
         """Records a LOOKUP. Returns True if the repeated walk sends it for the first time."""
@@ -243,7 +244,12 @@ class PathTracker:
             self._ageing.drop(call)
             if call.target and call.target.isdisjoint(self._target(inode, names)):
                 call.refused_at = None
-        symlinks = call.symlinks if call else ()
+        symlinks, request = (
+            call.symlinks if call else (),
+            frozenset[int | Name](filter(None, (inode, *names))),
+        )
+        # A repeated walk looks up all that it uses, which is nothing above a working directory.
+        is_walked = call and call.request & request and call.renewed and call.repeats(names)
         moved = [entry for entry in map(self._names.get, names) if entry and entry.inode] if moves else []
         checks_permissions = caller.uid and not self._coherence.is_uncached
         notices = self.permission_notices if checks_permissions else None
@@ -256,7 +262,7 @@ class PathTracker:
                     await self._check_permissions(caller, call, inode, access, names, removes=removes)
                     if tree.is_remote:  # a name that has become outdated meanwhile is not sent as cached
                         outdated += await self._outdated(reached, symlinks, None, moved, only_reads=True)
-                if outdated and not (call and call.repeats(names, outdated)):
+                if outdated and not (is_walked or (call and call.repeats(names, outdated))):
                     raise await self._refusal(caller, repr(outdated[0].name[1]))
                 if not tree.is_remote:
                     return await operation()
@@ -265,7 +271,7 @@ class PathTracker:
                 notices = None  # the changes from before this call are recorded now, also those of names
             except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
                 if caller.pid not in self.calls:
-                    self.note_refused(caller)
+                    self.note_refused(caller).request = request
                 if inode is not None:
                     await self.expect_open(inode, caller.pid, is_last=True)
                 raise
@@ -353,7 +359,12 @@ class PathTracker:
         """
         names, call = self._names, self.calls.get(caller.pid)
         former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
-        if former and stat.S_ISDIR(attr.mode):
+        is_unknown = self._unknown.state == OUTDATED and self._inodes.knows(inode) and not names.of(inode)
+        if is_unknown and stat.S_ISREG(attr.mode) and not self._was_refused(caller.pid):
+            if self._host.callers.is_renaming(caller.pid):  # a crashed daemon may have given its source
+                self.note_refused(caller)
+                raise await self._refusal(caller, repr(name[1]))
+        elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller)
         elif former and attr.nlink == 1 and not (call and (call.renewed or self.is_repeated(caller.pid, 0))):
             for one in former:
@@ -362,6 +373,8 @@ class PathTracker:
                     names.invalidate(one.name)
             if not await self._changed.wait_queued():
                 self.suspect_refusal(caller)
+                if caller.pid:
+                    self.calls[caller.pid].request = frozenset((name, inode))
                 raise await self._refusal(caller, repr(former[0].name[1]))
             return True
         return False

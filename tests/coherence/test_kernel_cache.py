@@ -170,6 +170,23 @@ def test_a_repeated_call_is_not_refused_for_names_that_only_may_have_changed() -
     with_mounts(test)
 
 
+def test_a_repeated_call_is_not_refused_for_a_later_change_above_its_working_directory() -> None:
+    """Its walk begins below those names, so it never looks them up."""
+
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        outer, _, _ = await b.fs.mkdir(b.files, b"outer", 0o755, CALLER)
+        inner, _, _ = await b.fs.mkdir(outer, b"inner", 0o755, CALLER)
+        await b.fs.mkdir(inner, b"old", 0o755, CALLER)
+        b.fs.names.changed((outer, b"inner"))
+        with pytest.raises(errors.Stale):
+            await b.fs.rmdir(inner, b"old", CALLER)
+        await b.fs.lookup(inner, b"old", CALLER)
+        b.fs.names.changed((b.files, b"outer"))
+        await b.fs.rmdir(inner, b"old", CALLER)
+
+    with_mounts(test)
+
+
 def test_many_names_age_in_steps_and_leave_only_those_of_known_directories() -> None:
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         names = b.fs.names

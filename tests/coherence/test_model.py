@@ -26,6 +26,10 @@ def test_all_promises_are_kept_while_the_runs_reach_each_part() -> None:
         assert part in counts
 
 
+def test_a_job_is_claimed_once_although_the_daemon_of_the_second_rename_has_crashed() -> None:
+    model("--seeds", "493041419-493041419")
+
+
 def test_the_same_seed_gives_the_same_run() -> None:
     assert model("--seed", "56") == model("--seed", "56")
 

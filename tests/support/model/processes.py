@@ -244,6 +244,10 @@ class ModelCallers(callers.Callers):
         name, arguments = found.call
         return name in _LOOKING_CALLS and not (arguments[1:] and arguments[1] & os.O_EXCL)
 
+    def is_renaming(self, thread: int) -> bool | None:
+        found = self._find(thread)
+        return None if found is None or found.visibility != VISIBLE else found.call[0] == "rename"
+
     def wanted_access(self, thread: int) -> int | None:
         if (found := self._find(thread)) is None or found.visibility != VISIBLE:
             return None
