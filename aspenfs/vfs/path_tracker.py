@@ -359,6 +359,7 @@ class PathTracker:
         """
         names, call = self._names, self.calls.get(caller.pid)
         former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
+        is_repeated = call and (call.renewed or call.request or self.is_repeated(caller.pid, 0))
         is_unknown = self._unknown.state == OUTDATED and self._inodes.knows(inode) and not names.of(inode)
         if is_unknown and stat.S_ISREG(attr.mode) and not self._was_refused(caller.pid):
             if self._host.callers.is_renaming(caller.pid):  # a crashed daemon may have given its source
@@ -366,7 +367,7 @@ class PathTracker:
                 raise await self._refusal(caller, repr(name[1]))
         elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller)
-        elif former and attr.nlink == 1 and not (call and (call.renewed or self.is_repeated(caller.pid, 0))):
+        elif former and attr.nlink == 1 and not is_repeated:
             for one in former:
                 if not one.change and names.get(one.name) is one:  # now it is certain
                     names.outdate(one, self._ageing.next_change())

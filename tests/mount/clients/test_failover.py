@@ -558,8 +558,10 @@ def test_finding_a_moved_directory_spares_the_one_that_has_taken_its_name(scene:
     assert host.sh(script).endswith("/files/current\n")
 
 
+@long_only
 @pytest.mark.parametrize("tree", ["files", "kv"])
 def test_lookups_during_renames_of_a_directory_leave_the_mount_inside(scene: Scene, tree: str) -> None:
+    """It needs an idle host: see "Limits of the guarantees" in docs/dev/design/coherence.md."""
     host, source = scene.host, f"inside-{os.getpid()}"
     host.sh(f"cd {tree}; mkdir -p x/d y/d/m")
     scene.other.sh(f"cd {tree}; mv -T y/d x/d")  # so neither name is cached for some seconds
