@@ -182,9 +182,15 @@ class Values(Workload):
         if not is_open:
             await process.close(number)
         async with self.process(process.host) as other:
-            await other.fsync(own := await other.open(self.path))
-            if not process.host.is_disrupted(change.begun_s):
-                change.ended_s = self.world.now()
+            own = await other.open(self.path)
+            try:
+                await other.fsync(own)
+            except OSError as error:  # it also reports another writer's edit that has met a newer secret
+                if error.errno != errno.EIO or self.writer_count == 1 or not self.path.startswith("secrets"):
+                    raise
+            else:
+                if not process.host.is_disrupted(change.begun_s):
+                    change.ended_s = self.world.now()
             await other.close(own)
         if is_open:
             await self._read()
