@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from aspenfs import errors
 from aspenfs.file_locks.delegations import holders_to_recall
-from aspenfs.file_locks.parking import GRACE_NS, includes, parked, tag_of, with_tag
+from aspenfs.file_locks.parking import includes, parked, tag_of, with_tag
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
@@ -80,19 +80,19 @@ class Departure(DelegationEnd):
 
 class Reclaim(DelegationEnd):
     """Replaces all locks and requests with a tag by the first of `choices` that those locks include, whose
-    index is then `chosen`. A lapsed lock counts only if the file has not changed since it lapsed. A lock
-    without a tag counts if the choices name its own handle.
+    index is then `chosen`. Lapsed locks count too, and so does a lock without a tag if the choices name its
+    own handle.
     """
 
-    def __init__(self, tag: int, choices: Sequence[Table], changed_ns: int) -> None:
+    def __init__(self, tag: int, choices: Sequence[Table]) -> None:
         super().__init__()
-        self._tag, self._choices, self._changed_ns = tag, choices, changed_ns
-        self._lapsed: list[Lock] = []
+        self._tag, self._choices = tag, choices
+        self._lapsed: Table = ()
         self.chosen: int | None = None
         self.error: errors.AspenError | None = None
 
     def take_lapsed(self, lapsed: Table) -> Table:
-        self._lapsed = [lock for lock in lapsed if self._changed_ns <= lock.since + GRACE_NS]
+        self._lapsed = lapsed
         return tuple(lock for lock in lapsed if tag_of(lock) != self._tag)
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:

@@ -67,12 +67,14 @@ class DelegationHolder:
             return ()
         taken = tuple(with_tag(one, *tags) for one in delegation_of(own, is_exclusive, self.volume.now()))
         others = tuple(lock for lock in table if lock.host != own)
-        is_possible = (
-            self.store.level >= LOCK_DELEGATIONS and not self.store.alone and self.tables.kept is None
-        )
+        is_possible = self.may_delegate(taken[0]) and (self.store.alone or self.tables.kept is None)
         if is_possible and mine and covers(taken[0], mine) and set(before) == set(self.tables.recorded(ino)):
             return taken if delegations.may_take(ino, others, is_exclusive=is_exclusive) else ()
         return ()
+
+    def may_delegate(self, lock: Lock) -> bool:
+        """Whether a delegation may stand for such a lock. A node alone has rows only for its clients."""
+        return bool(tag_of(lock)) if self.store.alone else self.store.level >= LOCK_DELEGATIONS
 
     def has_delegation_row(self, ino: int) -> bool:
         row = self.store.get(lock_key(ino, self.store.node_id))

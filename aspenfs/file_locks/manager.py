@@ -11,7 +11,7 @@ from aspenfs.file_locks import rows as lock_rows
 from aspenfs.file_locks.changes import DelegationEnd, Departure, LockChange, LockRequest, Reclaim
 from aspenfs.file_locks.delegations import LockDelegations, is_delegation
 from aspenfs.file_locks.holder import DelegationHolder
-from aspenfs.file_locks.keys import LOCK_PREFIX, SESSION_PREFIX
+from aspenfs.file_locks.keys import LOCK_PREFIX, SESSION_PREFIX, lock_key
 from aspenfs.file_locks.losses import LostLocks
 from aspenfs.file_locks.parking import GRACE_NS, shown, tag_of, with_tag
 from aspenfs.file_locks.ports import TRANSIENT, LockHost, LockSession
@@ -19,7 +19,6 @@ from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.file_locks.waits import LockWaits
 from aspenfs.limits import LOCK_RECALL_MS_MAX
-from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, without_range
@@ -72,6 +71,8 @@ class Locks:
                 await self.queues.do(ino, request)
                 if request.error is None and not request.needs_recall:
                     if not request.wanted.ticket or await self.waits.granted(ino, request, session):
+                        if tag_of(wanted) and (row := self.store.get(lock_key(ino, wanted.host))):
+                            await self.store.committed(row.mod_revision)  # a node alone has not waited
                         await readable()
                         if self.session.created == session:
                             self._note_granted(ino, wanted)
@@ -197,13 +198,13 @@ class Locks:
             assert over is not None  # it has just been made
             await over.wait()
 
-    async def reclaim(self, ino: int, tag: int, choices: Sequence[Table], changed_ns: int) -> int | None:
+    async def reclaim(self, ino: int, tag: int, choices: Sequence[Table]) -> int | None:
         """Moves a client's locks on a file to this node, from wherever they are, as `Reclaim` describes.
         Returns the index of the choice that it has now, or None.
         """
         await self.waits.ready(waits=False)
         await self.store.barrier()
-        change = Reclaim(tag, [tuple(map(self._own, wanted)) for wanted in choices], changed_ns)
+        change = Reclaim(tag, [tuple(map(self._own, wanted)) for wanted in choices])
         await self.queues.do(ino, change)
         if change.error is not None:
             raise change.error
@@ -215,7 +216,7 @@ class Locks:
         for ino in sorted(lock_rows.files_with_tag(self.volume, tag)):
             hosts = {lock.host for lock in lock_rows.read(self.volume, ino).table if tag_of(lock) == tag}
             if hosts and self.store.node_id not in hosts:
-                await self.reclaim(ino, tag, (), 0)
+                await self.reclaim(ino, tag, ())
             await pause()
 
     # --- changes of the store ---
@@ -260,7 +261,7 @@ class Locks:
     def _note_granted(self, ino: int, wanted: Lock) -> None:
         """Records a granted lock. Its owner no longer relies on the locks that it had lost."""
         self.tables.note_held(ino, self.tables.rows(ino).table)  # another node may have granted it
-        if self.store.level >= LOCK_DELEGATIONS and not self.store.alone:
+        if self.holder.may_delegate(wanted):
             self.delegations.note_grant(ino)
         owner = wanted.owner, wanted.is_flock
         self.losses.update_forfeited(
@@ -307,6 +308,8 @@ class Locks:
             locks = *self.tables.recorded(ino), *self.tables.rows(ino).table
             if gone := {one.handle for one in locks if one.host == own and tag_of(one)}.difference(handles):
                 self.queues.enter(ino, Departure(own, gone, self.volume.now()))
+            elif any(map(tag_of, self.tables.table(ino))):  # release 0.4.0 has kept them in memory
+                self.queues.enter(ino, LockChange())
         for ino, lost in list(self.losses.forfeited.items()):
             self.losses.set_forfeited(ino, tuple(lock for lock in lost if lock.handle in handles))
 

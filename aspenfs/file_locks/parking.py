@@ -9,13 +9,15 @@ identity. The tag is in the process id, whose bit 30 is set, and in the low 20 b
 has a tag too, and covers only locks with the same one. So the rows always show what a client may hold.
 
 A reclaim also takes locks out of the row of a member that is silent, so it never waits for a session to
-expire. It never makes a lock: one that was released, as by an eviction, stays lost. So does a lapsed one
-whose file has changed.
+expire. It never makes a lock: one that was released, as by an eviction, stays lost. A change of the
+file costs no lock: locks are advisory, so it could as well have come while the lock was held.
+
+A node alone keeps a file's locks in rows while a client has one, and answers a grant when its row is on disk.
+So they outlast a power loss. A delegation saves these syncs, at any feature level.
 
 No feature level is needed. An older release takes the row of node 0 for one that does not count, and deletes
-it when it changes that file's locks; the reclaim then fails. A node alone keeps a file's locks in rows while
-it has parked ones. A lock from release 0.3.0 has no tag. It gets one by a reclaim in its own session, once
-client and member are upgraded.
+it when it changes that file's locks; the reclaim then fails. A lock from release 0.3.0 has no tag. It gets
+one by a reclaim in its own session, once client and member are upgraded.
 """
 
 from collections.abc import Iterable

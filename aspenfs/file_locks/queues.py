@@ -18,7 +18,7 @@ from aspenfs import errors
 from aspenfs.file_locks import rows as lock_rows
 from aspenfs.file_locks.changes import LockChange, LockRequest
 from aspenfs.file_locks.delegations import LockDelegations
-from aspenfs.file_locks.parking import PARKED, unopposed
+from aspenfs.file_locks.parking import tag_of, unopposed
 from aspenfs.file_locks.ports import TRANSIENT
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import TXN_OPS_MAX
@@ -143,7 +143,7 @@ class LockQueues:
             operations = rows.operations(stored, own, session)
             if self.tables.kept is None or not self.store.alone:
                 self.tables.all_kept = False
-            elif rows.records or any(lock.host == PARKED for lock in table):
+            elif rows.records or any(map(tag_of, table)):
                 self.tables.in_rows.add(ino)
             else:
                 self.tables.in_rows.discard(ino)

@@ -24,7 +24,7 @@ class LockTables:
         # The locks of each file, while this node has been alone since the mount. None: they are in rows.
         self.kept: dict[int, Table] | None = None
         self.all_kept = False  # nothing is in rows, apart from the files `in_rows`
-        self.in_rows: set[int] = set()  # parked locks must outlast a reboot
+        self.in_rows: set[int] = set()  # the locks of clients must outlast a power loss
         self.facts = volume.table("files.locks")
         # For a successor, by file: its fence, whether its locks are kept in memory, and this node's locks.
         # Under a delegation these are the only copy.
@@ -146,10 +146,9 @@ class LockTables:
             self.note(ino, table, fence)
         for ino, table in list(self.losses.forfeited.items()):
             self.losses.set_forfeited(ino, still_held(table))
-        in_rows = [ino for ino in stored if own in lock_rows.read(self.volume, ino).parts]
-        self.all_kept = self.kept is not None and self.store.alone and not in_rows
+        self.all_kept = self.kept is not None and self.store.alone
         self.in_rows = set(stored)
-        return in_rows
+        return [ino for ino in stored if own in lock_rows.read(self.volume, ino).parts]
 
     def must_move_to_rows(self) -> bool:
         """Whether other nodes have joined, and `use_rows` has not succeeded since."""

@@ -34,8 +34,8 @@ def with_holder(test, held=MINE, *, is_delegated=False):
     run(main)
 
 
-async def reclaims(host, wanted=MINE, tag=TAG, changed_ns=0):
-    return await host.tree.locks.reclaim(INO, tag, [(with_tag(wanted, tag),)], changed_ns) == 0
+async def reclaims(host, wanted=MINE, tag=TAG):
+    return await host.tree.locks.reclaim(INO, tag, [(with_tag(wanted, tag),)]) == 0
 
 
 async def depart(host, *, parks=True, has_grace=True):
@@ -76,14 +76,13 @@ def test_a_waiting_host_gets_the_lock_after_the_grace_period_and_the_client_then
     with_holder(test)
 
 
-@pytest.mark.parametrize("is_changed", [False, True])
-def test_a_lapsed_lock_outlasts_other_ranges_but_no_change_of_its_file(is_changed):
+def test_a_lapsed_lock_outlasts_the_locks_of_other_ranges():
     async def test(hosts, a, b, c):
         await depart(a, has_grace=False)
         for _ in range(2 * limits.LOCKS_IN_A_ROW):
             assert await tries(c, INO, lock(start=10))
         await trio.sleep(2 * GRACE_S)
-        assert await reclaims(b, changed_ns=is_changed * hosts.clock.time_ns()) != is_changed
+        assert await reclaims(b)
 
     with_holder(test)
 
@@ -102,7 +101,7 @@ def test_a_reclaim_gives_no_more_than_the_client_had(more):
     shared = MINE._replace(is_exclusive=False)
 
     async def test(hosts, a, b, c):
-        assert await b.tree.locks.reclaim(INO, TAG, [(shared._replace(**more),), (shared,)], 0) == 1
+        assert await b.tree.locks.reclaim(INO, TAG, [(shared._replace(**more),), (shared,)]) == 1
 
     with_holder(test, shared)
 
@@ -153,3 +152,28 @@ def test_a_lock_from_an_older_release_gets_its_tag_only_through_its_own_handle(i
         assert await reclaims(b)
 
     with_holder(test, lock(7, end=9), is_delegated=is_delegated)
+
+
+@pytest.mark.parametrize("earlier", [0, 2 * limits.LOCKS_IN_A_ROW])
+def test_the_only_member_has_a_clients_lock_on_disk_before_the_grant_and_does_not_sync_each(earlier):
+    async def main(hosts):
+        hosts.alone = True
+        a = await hosts.host(1)
+        a.store.committed = committed = AsyncMock()
+        for _ in range(earlier):
+            assert await tries(a, INO, MINE)
+            await a.tree.unlock(INO, MINE)
+        length = len(hosts.log)
+        assert await tries(a, INO, MINE)
+        assert len(hosts.log) == length + (not earlier)
+        committed.assert_awaited_with(a.store.revision)
+        assert not a.tree.lock_now(INO, lock(), waits=False)
+        a.kill()
+        again = await hosts.host(1)
+        assert not await tries(again, INO, lock())
+        assert await reclaims(again)
+        await again.tree.unlock(INO, MINE)
+        assert await tries(again, INO, lock())
+        assert not list(hosts.rows(layout.LOCK_PREFIX))
+
+    run(main)

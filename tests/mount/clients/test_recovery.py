@@ -255,6 +255,23 @@ def test_a_lock_and_a_write_outlast_a_sleep_and_a_reboot_of_the_only_member() ->
 
 
 @long_only
+def test_a_lock_outlasts_the_power_loss_of_the_only_member_and_a_change_of_its_file() -> None:
+    with contextlib.ExitStack() as stack:
+        world = World(stack, 1)
+        member, caller = world.cluster[1], world.caller("files")
+        caller.prepare("f = new('a')", "fsync(f)", "flock(f, LOCK_EX)")
+        member.kill()
+        world.host.pause()
+        member.start()
+        open_secrets(world.cluster)
+        assert wait_for(lambda: "flock" not in member.sh("cat cluster/locks"), WAIT_S)
+        member.sh("touch files/a")
+        world.host.resume()
+        assert caller("put(f)", "fsync(f)") == "ok ok"
+        assert member.sh("flock -n files/a true || echo locked") == "locked\n"
+
+
+@long_only
 def test_the_removal_of_a_member_costs_no_lock_and_no_write() -> None:
     with contextlib.ExitStack() as stack:
         world = World(stack, 3)

@@ -975,16 +975,14 @@ class ClientCall:
 
         tables = [tuple(checked(*one) for one in choice) for choice in choices]
         session.check_lock_room()
+        number = file.ino
         if isinstance(tree, SecretsTree):
-            handles = {lock.handle for table in tables for lock in table}
-            number, changed_ns = await tree.reclaim_locks(file.ino, handles)
-        else:
-            number, changed_ns = file.ino, (await tree.getattr(file.ino)).ctime_ns
-        if file.path.tree == KV:
+            number = await tree.reclaim_locks(file.ino, {lock.handle for table in tables for lock in table})
+        elif file.path.tree == KV:
             number = self._member.kv.tree.identify(file.ino)[1].locked_as
         elif file.path.tree == SNAPSHOTS:
             return 0  # a snapshot never changes
-        chosen = await self._member.files.tree.locks.reclaim(number, session.tag, tables, changed_ns)
+        chosen = await self._member.files.tree.locks.reclaim(number, session.tag, tables)
         session.note_locks(file, lambda _: () if chosen is None else tables[chosen])
         return chosen
 

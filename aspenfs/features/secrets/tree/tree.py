@@ -635,15 +635,13 @@ class SecretsTree(Tree):
             raise errors.AccessDenied(place.path)
         return InheritedReader(ReaderRecord(place.uid, place.gid, 0, 0, b""), _read_nothing)
 
-    async def reclaim_locks(self, ino: int, handles: Iterable[int]) -> tuple[int, int]:
-        """Records that a client's open files get their locks back. Returns their number for the lock manager,
-        and the time of the secret's last change.
+    async def reclaim_locks(self, ino: int, handles: Iterable[int]) -> int:
+        """Records that a client's open files get their locks back. Returns their number for the lock
+        manager.
         """
         locks, file = self._lock_table(), await self._locked_file(ino, 0)
         locks.files.update(dict.fromkeys(handles, file._replace(times_lost=locks.manager.times_lost)))
-        with suppress(errors.NotFound):
-            return file.number, (await self.getattr(ino)).ctime_ns
-        return file.number, self.core.clock.time_ns()
+        return file.number
 
     # --- takeover ---
 
