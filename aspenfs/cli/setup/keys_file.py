@@ -4,7 +4,6 @@ All but that key are comments, so it is also an identity file for age(1) and `as
 """
 
 import os
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from aspenfs.console.output import Failure
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
+from aspenfs.features.secrets.cli.shares import shares_in
 from aspenfs.host import identity, user_files
 
 
@@ -43,8 +43,7 @@ def write(file: Path, cluster: str, made: Mapping[str, Any]) -> None:
 
 
 def shares(file: Path) -> list[str]:
-    text = user_files.read_text(file, KEYS_BYTES_MAX) if file.exists() else ""
-    return re.findall(r"^[# ]*share \d+: (\S+)", text, re.MULTILINE)
+    return shares_in(user_files.read_text(file, KEYS_BYTES_MAX)) if file.exists() else []
 
 
 def describe(file: Path) -> str:

@@ -18,6 +18,7 @@ from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.features.secrets.cli.access import read_recipient, write_key_file
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.cli.secrets import read_shares
+from aspenfs.features.secrets.cli.shares import shares_in
 from aspenfs.host import user_files
 
 _FILE_BYTES_MAX: Final = 64 * 1024  # 255 shares take a quarter of it
@@ -47,7 +48,7 @@ def replace_root(
     """Replace the root key, and write its shares to the new file FILE.
 
     Former shares, openers and disks open nothing that is sealed afterwards. Older backups still need the
-    former shares. Batch tokens and the sessions of browsers are revoked.
+    former shares. Batch tokens, the sessions of browsers and unused tickets of `aspen setup` are revoked.
 
     First run `aspen member remove` for a lost host, and `aspen ca rotate`: every unsealed member gets the new
     key. The current shares are read as `aspen secrets unseal` reads them. After any failure, keep FILE and
@@ -150,7 +151,7 @@ def _read_shares(file: Path, shares: int | None, threshold: int | None) -> tuple
     count, needed = bytes.fromhex(check[1])[:2]
     if shares not in (None, count) or threshold not in (None, needed):
         raise Failure(f"{file} has {count} shares with a threshold of {needed}", advice="name a new file")
-    return re.findall(r"^share \d+: (\S+)", text, re.MULTILINE), check[1]
+    return shares_in(text), check[1]
 
 
 @click.command("exposed")

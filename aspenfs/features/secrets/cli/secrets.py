@@ -17,6 +17,7 @@ from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json, to_json
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
+from aspenfs.features.secrets.cli.shares import shares_in
 
 _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.kv",
@@ -117,8 +118,8 @@ def init(settings: GlobalOptions, shares: int, threshold: int, again: bool, as_j
 def unseal(settings: GlobalOptions, cluster: bool, reset: bool, as_json: bool) -> None:
     """Open the secrets on this host. Asks for shares until there are enough.
 
-    Shares that are not typed are read from standard input, one a line. They are never taken from the
-    command line, which every user of the host can see.
+    Shares that are not typed are read from standard input: one a line, or the file that `aspen setup` has
+    written. They are never taken from the command line, which every user of the host can see.
     """
     status = ask(settings, "read", "sys/seal-status")["data"]
     if reset:
@@ -172,8 +173,8 @@ def _next_share(given: int, needed: int) -> str | None:
     while line := sys.stdin.buffer.readline(_LINE_BYTES_MAX):  # the writer may keep the pipe open
         if len(line) == _LINE_BYTES_MAX:
             raise Failure(f"standard input: a line of {_LINE_BYTES_MAX} bytes is no share", name="TooLarge")
-        if text := line.replace(b"\0", b"").decode("ascii", "ignore").strip():  # also from UTF-16
-            return text.rpartition(" ")[2]  # as `init` prints it: "share 1: …"
+        if found := shares_in(line.replace(b"\0", b"").decode("ascii", "ignore")):  # also from UTF-16
+            return found[0]
     return None
 
 

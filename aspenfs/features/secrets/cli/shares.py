@@ -1,0 +1,19 @@
+"""Finds the shares in what people give to a command: lines with a share each, or any file that
+`aspen setup`, `aspen secrets init`, `rekey` or `replace-root` has written.
+"""
+
+import re
+from typing import Final
+
+_LABELLED: Final = re.compile(r"[# ]*share \d+: (\S+)")
+_OTHER: Final = ("#", "check:", "root token:", "AGE-SECRET-KEY-")
+_LAST_WORD: Final = re.compile(r"(\S+)|.*\s([A-Za-z0-9+/=]{40,})")  # as in Vault's "Unseal Key 1: …"
+
+
+def shares_in(text: str) -> list[str]:
+    """Returns the shares of a text. A word that stands alone counts, so that a mistyped share is refused."""
+    found = (
+        _LABELLED.match(line) or (None if line.startswith(_OTHER) else _LAST_WORD.fullmatch(line))
+        for line in map(str.strip, text.splitlines())
+    )
+    return [match[1] or match[2] for match in found if match]
