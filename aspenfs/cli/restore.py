@@ -192,6 +192,9 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hoo
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; each begins with an empty directory")
     click.echo("  old nodes belong to the old cluster: do not mount them any more under this name")
+    click.echo(
+        "  WARNING: all that was revoked since the backup is valid again: people, tokens, keys, grants"
+    )
     if made.is_pruning_paused:
         click.echo("  it deletes no old snapshots and no expired trash until you run: aspen pruning resume")
     if (hooks := ", ".join(made.hooks)) and pause_hooks:

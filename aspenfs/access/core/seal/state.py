@@ -95,6 +95,8 @@ class Seal:
         self._inherited = {} if inherited is None else inherited
         self.sets = ShareSets(store, self._inherited)
         self.takeover: Signal | None = None  # requests wait for it, while a successor opens the secrets
+        # Each returns operations that void a feature's credentials in the commit of `replace_root`.
+        self.voiding: list[Callable[[], Awaitable[Sequence[Operation]]]] = []
         self._keyring_at = 0
         self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
         self._is_initializing = False
@@ -447,6 +449,7 @@ class Seal:
         (_, root, keyring), wraps, for_members = await self.keys.ask(
             "replaced", new, check, config.root, openers, members
         )
+        also = [*also, *[one for void in self.voiding for one in await void()]]
         config = config.opened_by(ShareSet(check[0], check[1], root))._replace(wraps=wraps)
         record = put_replacement(Replacement(self._clock.time_ns(), check, root, for_members))
         result = await store.txn(

@@ -9,19 +9,24 @@ secret, of which the cluster has only a hash:
     setup/grants    {hash of the ticket in hex: [expiry in ns, the recipient that is being added or ""]}
 """
 
+import json
 from typing import Final
 
-from aspenfs import errors
+from aspenfs import errors, limits
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.storage import ENTRIES
+from aspenfs.access.core.unsealed import SYSTEM
 from aspenfs.cluster.peers import tickets
 from aspenfs.crypto.age.keys import recipient as parse_recipient
 from aspenfs.features.setup.service.openers import opener_path
 from aspenfs.features.setup.service.requests import as_root, change_row
+from aspenfs.state_machine.types import Operation, delete
 
 KIND: Final = "secrets.unseal.ticket"
 CATCH_UP_NS: Final = 6 * 3600 * 10**9  # after the ticket's expiry, for a node that joined before it
 _ROW: Final = "setup/grants"
+_WITHDRAWN_MAX: Final = limits.TXN_OPS_MAX // 2  # by `void_all`; further tickets can join, and open nothing
 _REFUSED: Final = "this ticket does not open the secrets, or it is used, revoked or expired"
 
 
@@ -57,3 +62,12 @@ async def redeem(core: AccessCore, ticket_hash: bytes, node: int, host: str, rec
     await change_row(core, _ROW, reserve)
     await as_root(core, "update", opener_path(host, node, recipient), recipient=recipient)
     await change_row(core, _ROW, lambda grants: {key: one for key, one in grants.items() if key != name})
+
+
+async def void_all(core: AccessCore) -> list[Operation]:
+    """Returns the operations that delete all grants, and withdraw those of their tickets that are unused."""
+    value, _ = await core.opened().storage_of(SYSTEM).get(_ROW) or (b"{}", 0)
+    hashes = map(bytes.fromhex, json.loads(value))
+    unused = [one for one in hashes if (found := tickets.find(core.store, one)) and not found[0].node]
+    row = ENTRIES + bytes.fromhex(SYSTEM.storage) + _ROW.encode()
+    return [delete(row), *map(tickets.withdraw, unused[:_WITHDRAWN_MAX])]

@@ -32,6 +32,7 @@ class SetupMethods:
         self._resources, self._core = resources, resources.part(AccessCore)
         self._cluster, _, self._cluster_id = resources.cluster.rpartition("/")
         self.certificate = HostCertificate(self._core, resources.directory, self._advertised)
+        self._core.seal.voiding.append(lambda: grants.void_all(self._core))
         if resources.peers is not None:
             resources.peers.handle(grants.KIND, self._answer)
 

@@ -95,3 +95,17 @@ async def test_a_host_that_is_set_up_revokes_only_the_opener_of_a_removed_member
         await openers.revoke_removed(secrets.core, tmp_path)
         assert {*map(openers.node_of, secrets.core.seal.needed().wraps)} == left
         choices.write(tmp_path, choices.Choices())
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+@in_trio
+async def test_a_ticket_from_before_a_new_root_key_is_void(has_joined):
+    secrets = await joined()
+    secrets.core.seal.voiding.append(lambda: grants.void_all(secrets.core))
+    await write_ticket(secrets, NODE * has_joined)
+    made = (await secrets("update", "sys/root-key/shares")).data
+    new = {"keys": secrets.shares, "new_keys": made["keys"], "check": made["check"]}
+    await secrets("update", "sys/root-key/replace", new)
+    assert (tickets.find(secrets.store, HASH) is not None) == has_joined
+    await write_ticket(secrets, NODE)
+    await assert_refused(secrets)
