@@ -27,7 +27,7 @@ LENGTH_BYTES: Final = 4  # before each answer of the child process
 _READS_MAX: Final = 4096  # descriptors and threads of one search, which then takes some 15 ms
 _SHORT_READS_MAX: Final = 64  # in the daemon's own process
 _GENERATIONS_MAX: Final = 32  # between a process and its descendant
-_NAMES_KEPT: Final = 64  # open `comm` files
+_FILES_KEPT: Final = 128  # open `comm` and `loginuid` files
 _BLOCK_BYTES: Final = 1 << 14
 _RUNNING_READS_MAX: Final = 20  # a thread shows no system call until it has left its CPU
 _NO_LOGIN: Final = 0xFFFF_FFFF
@@ -105,7 +105,7 @@ class Callers:
     """
 
     def __init__(self) -> None:
-        self._names: OrderedDict[int, int] = OrderedDict()
+        self._kept: OrderedDict[tuple[int, str], int] = OrderedDict()
 
     def _status(self, thread: int) -> bytes:
         with suppress(OSError):
@@ -228,30 +228,32 @@ class Callers:
     # --- for the audit trail ---
 
     def command_name(self, pid: int) -> str:
-        """Returns the command name of a process, with invalid UTF-8 escaped; "" if it is unknown.
+        """Returns the command name of a process, with invalid UTF-8 escaped; "" if it is unknown."""
+        return self._read_kept(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
+
+    def login_uid(self, pid: int) -> int | None:
+        """Returns the user who has logged in, which sudo and su leave as it is."""
+        text = self._read_kept(pid, "loginuid") if pid else b""
+        return int(text) if text.isdigit() and int(text) != _NO_LOGIN else None
+
+    def _read_kept(self, pid: int, name: str) -> bytes:
+        """Returns a short file of a process, or b"".
 
         The file stays open: it never refers to a later process with that pid, and is read ten times faster.
         """
         for _ in range(2 if abilities().has_proc else 0):
-            descriptor = self._names.get(pid)
+            descriptor = self._kept.get((pid, name))
             try:
                 if descriptor is None:
-                    descriptor = self._names[pid] = os.open(f"/proc/{pid}/comm", os.O_RDONLY)
-                    if len(self._names) > _NAMES_KEPT:
-                        os.close(self._names.popitem(last=False)[1])
-                return os.pread(descriptor, 64, 0).removesuffix(b"\n").decode(errors="backslashreplace")
+                    descriptor = self._kept[pid, name] = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)
+                    if len(self._kept) > _FILES_KEPT:
+                        os.close(self._kept.popitem(last=False)[1])
+                return os.pread(descriptor, 64, 0)
             except OSError:  # it has ended; another one may have its number by now
                 if descriptor is None:
                     break
-                os.close(self._names.pop(pid))
-        return ""
-
-    def login_uid(self, pid: int) -> int | None:
-        """Returns the user who has logged in, which sudo and su leave as it is."""
-        with suppress(OSError, ValueError):
-            if pid and abilities().has_proc and (uid := int(_read(f"{pid}/loginuid"))) != _NO_LOGIN:
-                return uid
-        return None
+                os.close(self._kept.pop((pid, name)))
+        return b""
 
 
 CALLERS: Final = Callers()

@@ -250,6 +250,8 @@ def search(settings: GlobalOptions, name: str, count: int, since: str, until: st
 def _row(record: Mapping[str, Any]) -> Sequence[str]:
     names = (record.get(field) for field in ("entity", "holder", "client", "token"))
     who = next(filter(None, names), "anonymous" if record["uid"] is None else f"uid {record['uid']}")
+    if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
+        who += f" (login uid {record['login_uid']})"
     cells = (
         record["time"][:19] + "Z",
         record["member"] or "-",  # a node that has always been alone has no name in the log

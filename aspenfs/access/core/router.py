@@ -217,7 +217,8 @@ class AccessCore:
             else:
                 response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
             entry.answered(response)
-            if details := rights_in(path, data):  # not for a refusal, whose size a stranger would choose
+            # Not for a refusal, whose size a stranger would choose.
+            if details := rights_in(path, data, lambda one: self.opened().path_hashes.conceal(one)):
                 entry.add(details=details)
             return response
 

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import sys
 from contextlib import ExitStack
 from functools import partial
 
@@ -116,6 +117,19 @@ def test_acts_of_administration_are_recorded_without_their_credentials(site, tmp
     [path] = (site.cluster[1].state / "audit/admin").iterdir()
     path.write_text(path.read_text().replace("anonymous", "colleague"))
     assert f"{path}:" in aspen("audit verify", REFUSED)
+
+
+def test_the_trail_says_who_has_granted_what_behind_sudo(site):
+    aspen = f"{sys.executable.rpartition('/')[0]}/aspen --state-dir {site.node.state} secrets"
+    site.node.sh(f"""echo 5290 > /proc/self/loginuid; cat secrets/secret/app
+        {aspen} allow 5291 secret/prod/ --write; {aspen} disallow 5291 secret/prod/""")
+    records = searched(site, "5290")
+    assert ("read", "secret/data/app", "ok") in acts(records)
+    allowed, taken = (one["details"] for one in records if one["path"] == "auth/unix/users/user-5291")
+    assert allowed["allow"] == taken["disallow"] == ["secret/data/prod/*", "secret/metadata/prod/*"]
+    assert (allowed["uid"], allowed["write"]) == (5291, True)
+    assert "uid 0 (login uid 5290)" in Aspen(site.node.state)("audit search 5290")
+    assert "prod/" not in Aspen(site.node.state)("audit tail -n 1000")
 
 
 def test_an_auditor_needs_a_policy_and_reads_only_the_paths_that_it_allows(site):

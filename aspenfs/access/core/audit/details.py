@@ -5,9 +5,11 @@ Only the values of listed parameters are shown, so a new parameter cannot bring 
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, Final
+
+from aspenfs.access.core import fields
 
 HIDDEN: Final = "..."
 # People paste these where a name or an id belongs: tokens, tickets, lines of credentials, keys and JWTs.
@@ -20,13 +22,16 @@ _TEXT_CHARS_MAX: Final = 2000
 _NAME_CHARS_MAX: Final = 64
 _ITEMS_MAX: Final = 200
 _DEPTH_MAX: Final = 4
+_GRANTS_MAX: Final = 32  # so many of the longest concealed paths fit into a record
 # Not aliases, whose name can be a role ID, nor logins and tokens, whose fields their callers choose.
 _GIVES_RIGHTS: Final = re.compile(
     r"identity/(entity|group)(/.+)?|auth/.+/(roles?|users|certs)/[^/]+(/policies)?"
 )
 _OF_RIGHTS: Final = re.compile(
     r"name|disabled|[ug]id|hosts|(token_)?policies|(member_entity|member_group|add|remove)_ids"
+    r"|account|write"
 )
+_GRANTS: Final = ("allow", "disallow")  # fields with paths of secrets
 _OF_ACTS: Final = re.compile(
     r"id|names?|new_name|paths?|to|act|member|client|user|of|topic|group|schedule|advertise|listen|addresses"
     r"|readers|contributors|writers|reporters|admins|rules|refs|who|reviewers|checks|branch|policy"
@@ -44,12 +49,24 @@ def details_of(
     return text if len(text) <= bytes_max else '{"too_long":true}'
 
 
-def rights_in(path: str, data: Mapping[str, Any]) -> str:
-    """Returns, like `details_of`, the fields by which a request of Vault's API gives or takes rights."""
+def rights_in(path: str, data: Mapping[str, Any], conceal: Callable[[str], str]) -> str:
+    """Returns, like `details_of`, the fields by which a request of Vault's API has given or taken rights.
+
+    `conceal` returns what stands for a path, since the trail does not reveal the names of secrets.
+    """
     if not data or not _GIVES_RIGHTS.fullmatch(path):
         return ""
     found = {name: value for name, value in data.items() if _OF_RIGHTS.fullmatch(str(name))}
-    return details_of(found, _OF_RIGHTS, SHORT_BYTES_MAX)
+    if not path.startswith("auth/unix/") or not (verb := next(filter(data.__contains__, _GRANTS), "")):
+        return details_of(found, _OF_RIGHTS, SHORT_BYTES_MAX)
+    paths = [conceal(one) for one in fields.texts(data, verb)[:_GRANTS_MAX]]
+    paths += [HIDDEN] * (len(paths) < len(fields.texts(data, verb)))
+    return details_of({verb: paths, **found}, re.compile(f"{verb}|{_OF_RIGHTS.pattern}"))
+
+
+def revealed(details: Mapping[str, Any], reveal: Callable[[str], str]) -> dict[str, Any]:
+    """Returns the parsed result of `rights_in`, with `reveal` applied to each concealed path."""
+    return {name: [*map(reveal, value)] if name in _GRANTS else value for name, value in details.items()}
 
 
 def _shown(value: Any, depth: int, listed: re.Pattern[str]) -> Any:

@@ -160,7 +160,7 @@ class PathHashes:
 
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
         self._storage, self._entropy = storage, entropy
-        self._made: Callable[[str], str] | None = None
+        self._made: Callable[[str], HashedPath] | None = None
         self._content_key = self._paths_key = b""
 
     async def load(self) -> Callable[[str], str]:
@@ -184,6 +184,11 @@ class PathHashes:
         except (InvalidTag, ValueError):
             return ""
         return padded.rstrip(b"\0").decode(errors="replace")
+
+    def conceal(self, path: str) -> str:
+        """Returns a path's hash and, after a space, its encrypted copy. Call `load` first."""
+        assert self._made is not None
+        return f"{(hashed := self._made(path))} {hashed.encrypted()}"
 
     async def digest(self, path: str, content: bytes) -> bytes:
         """Returns a digest of a file's content, with which nobody can test a guess without the key."""

@@ -18,8 +18,8 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, TRAILS, by_process, recorded
-from aspenfs.access.core.audit.details import HIDDEN, TOKEN
-from aspenfs.access.core.decision import Act, decide
+from aspenfs.access.core.audit.details import HIDDEN, TOKEN, revealed
+from aspenfs.access.core.decision import Act, Subject, decide
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.request import SecretsOperation
@@ -198,15 +198,24 @@ class AuditSearch:
             subject = await self._core.user_subject(call.uid, call.gid)
             hashes = self._core.opened().path_hashes
 
+        def reveal(concealed: str) -> str:
+            hashed, _, encrypted = concealed.partition(" ")
+            path = hashes.decrypt(hashed, encrypted) if hashes else ""
+            return path if subject and path and _may_see(subject, path) else hashed
+
         def readable(record: dict[str, Any]) -> dict[str, Any]:
-            encrypted = record.pop("encrypted_path")
-            if subject and hashes and (path := hashes.decrypt(record["path"], encrypted)):
-                asked = [(SecretsOperation.LIST, RECORDS_PATH), *((one, path) for one in SecretsOperation)]
-                if any(decide(subject, *one, data=None).is_allowed for one in asked):
-                    record["path"] = path
+            if encrypted := record.pop("encrypted_path"):
+                record["path"] = reveal(f"{record['path']} {encrypted}")
+            if "details" in record and "act" not in record:
+                record["details"] = revealed(record["details"], reveal)
             return record
 
         return readable
+
+
+def _may_see(subject: Subject, path: str) -> bool:
+    asked = [(SecretsOperation.LIST, RECORDS_PATH), *((one, path) for one in SecretsOperation)]
+    return any(decide(subject, *one, data=None).is_allowed for one in asked)
 
 
 async def require_auditor(core: AccessCore, call: Call, path: str) -> None:

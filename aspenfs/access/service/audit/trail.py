@@ -169,7 +169,8 @@ class AuditTrail:
                 else ""
             )
             + (f',"holder":{quoted(access.holder)}' if access.holder else "")
-            + (self._label and self._label + _login_field(pid))
+            + self._label
+            + _login_field(pid)
             + (f',"act":{quoted(access.act)}' if access.act else "")
             + (f',"details":{access.details}' if access.details else "")
             + (f',"left_out":{self._left_out}' if self._left_out else "")

@@ -133,9 +133,9 @@ def test_details_show_no_credential_and_no_name_of_a_secret():
     }
     shown = {"login": "...", "url": "...", "paths": [["secrets/...", True], ["kv/\\xff", False]]}
     assert json.loads(details_of(given)) == shown
-    assert rights_in("auth/userpass/users/a", {"password": 1234, "policies": "p"}) == '{"policies":"p"}'
+    assert rights_in("auth/userpass/users/a", {"password": 1234, "policies": "p"}, str) == '{"policies":"p"}'
     for path in ("old/db", "identity/entity-alias", "auth/token/create"):
-        assert rights_in(path, {"name": "secret"}) == ""
+        assert rights_in(path, {"name": "secret"}, str) == ""
 
 
 @pytest.mark.parametrize("place", ["forge", "forge-account", "identity"])
