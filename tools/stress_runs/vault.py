@@ -1,8 +1,8 @@
 """The same requests and commands for a real Vault and for aspenfs, both on loopback.
 
 It compares the status and shape of several hundred answers, and our declared fields with Vault's OpenAPI
-document. Then it runs the `vault` command and Vault Agent against both. Any difference that the table in
-docs/reference/vault.md does not list is a finding. It needs FUSE, and `vault` or `micromamba` on the PATH.
+document. Then it runs the `vault` command, Vault Agent and Terraform against both. Any difference that the
+table in docs/reference/vault.md does not list is a finding. It needs FUSE, and `micromamba` on the PATH.
 """
 
 import argparse
@@ -18,6 +18,7 @@ from tools.stress_runs.vault_comparison import (
     openapi,
     recorded,
     servers,
+    terraform,
 )
 
 
@@ -53,6 +54,10 @@ def _findings(program: str, *, record: bool) -> Iterator[str]:
         yield from commands.failures(program, ours, ours.open())
         print(f"{len(commands.USES)} commands and {len(commands.LOGINS)} agents run", flush=True)
         yield from (f"with Vault itself: {text}" for text in jwt_logins.failures(program, vault, root))
+    with servers.vault(program) as vault, servers.aspenfs() as ours:
+        yield from (f"with Vault itself: {text}" for text in terraform.failures(vault, vault.open()))
+        yield from terraform.failures(ours, ours.open())
+        print(f"{terraform.RESOURCES} resources of Terraform applied, changed and destroyed", flush=True)
     with jwt_logins.balanced_cluster() as (balancer, root):
         yield from jwt_logins.failures(program, balancer, root)
         print("logins by JWT and OIDC run", flush=True)

@@ -51,7 +51,7 @@ def _findings() -> Iterator[str]:
         yield from (
             f"--dry-run counts other {kind}: {dry[kind]}" for kind in kinds if dry[kind] != first[kind]
         )
-        if "listing_visibility" not in str(first["left_behind"]):
+        if "passthrough_request_headers" not in str(first["left_behind"]):
             yield "a setting that is not imported is not named"
         if any(second[kind].keys() - {"unchanged", "left out"} for kind in kinds):
             yield f"the second import changes something: {second}"
@@ -94,7 +94,11 @@ def _fill(vault: servers.Server, root: str) -> None:
 
     write("sys/auth/ci", type="jwt", config={"default_lease_ttl": "10m", "max_lease_ttl": "1h"})
     write("sys/auth/people", type="userpass")
-    write("sys/auth/people/tune", user_lockout_config={"lockout_threshold": "3"}, listing_visibility="unauth")
+    write(
+        "sys/auth/people/tune",
+        user_lockout_config={"lockout_threshold": "3"},
+        passthrough_request_headers="X-Team",
+    )
     ci, people = (vault.ask("GET", f"sys/auth/{name}", root)["data"]["accessor"] for name in ("ci", "people"))
     key = ISSUER.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     write("auth/ci/config", jwt_validation_pubkeys=[key], jwt_supported_algs=["EdDSA"])

@@ -39,7 +39,7 @@ _REKEY: Final = _SHARES | Fields("require_verification", backup=False, Backup=Fa
 _SHARE: Final = Fields("key nonce")
 
 _MOUNT_CONFIG: Final = Fields(
-    "default_lease_ttl max_lease_ttl token_type",
+    "default_lease_ttl listing_visibility max_lease_ttl token_type",
     allowed_managed_keys=[],
     allowed_response_headers=[],
     audit_non_hmac_request_keys=[],
@@ -47,7 +47,6 @@ _MOUNT_CONFIG: Final = Fields(
     delegated_auth_accessors=[],
     force_no_cache=False,
     identity_token_key="",
-    listing_visibility="hidden",
     options=None,
     override_pinned_version=False,
     passthrough_request_headers=[],

@@ -115,7 +115,7 @@ def _is_default(value: Any, default: Any) -> bool:
         if isinstance(default, int):
             return bool(value == default) or fields.duration_s(given, "") == default
         if isinstance(default, list):
-            return fields.texts(given, "") == default
+            return [*filter(None, fields.texts(given, ""))] == default  # Terraform sends [""] for none
         return fields.text(given, "") == str(default) and default is not None
     except errors.InvalidArgument:
         return False

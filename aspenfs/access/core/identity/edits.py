@@ -295,9 +295,12 @@ def check_fields(data: JSON) -> None:
 
 def _checked_name(kind: str, name: str) -> str:
     """Returns `name` unless a path, a template or the forge would take it for something else."""
-    is_plain = name.isprintable() and name == name.strip() and not set(name) & set("/*:")
+    barred = "*:" if kind == GROUP else "/*:"  # providers name their groups like /engineering/ops
+    is_plain = name.isprintable() and name == name.strip() and not set(name) & set(barred)
     if not is_plain or len(name.encode()) > NAME_BYTES_MAX or name in ("+", ".", ".."):
-        raise errors.InvalidArgument(f"name: may have {NAME_BYTES_MAX} printable bytes, without / * and :")
+        raise errors.InvalidArgument(
+            f"name: may have {NAME_BYTES_MAX} printable bytes, without any of {barred}"
+        )
     if name.isdigit() or name[0] == "@" or (kind == ENTITY and name.lower() in ("root", "anonymous")):
         raise errors.InvalidArgument(f"name: {name!r} has another meaning in the forge")
     return name

@@ -27,6 +27,7 @@ from aspenfs.state_machine.store import Store
 
 AUTH: Final = "auth/"
 _TTLS: Final = ("default_lease_ttl", "max_lease_ttl")
+_VISIBILITY: Final = "listing_visibility"  # only stored and shown: it concerns Vault's own login page
 
 
 async def list_mounts(opened: UnsealedCore, prefix: str) -> dict[str, JSON]:
@@ -134,6 +135,10 @@ def _config(data: JSON) -> JSON:
     }
     if token_type := fields.text(data, "token_type", ""):
         given["token_type"] = "" if token_type == "default" else token_type
+    if visibility := fields.text(data, _VISIBILITY, ""):
+        if visibility not in ("hidden", "unauth"):
+            raise errors.InvalidArgument(f"{_VISIBILITY}: is not hidden or unauth")
+        given[_VISIBILITY] = visibility
     return given
 
 
@@ -218,5 +223,6 @@ def _show(mount: EngineMount) -> dict[str, Any]:
             "force_no_cache": False,
             **({"token_type": tuning.token_type} if mount.path.startswith(AUTH) else {}),
             **({lockout.SETTING: locks} if locks else {}),
+            **({_VISIBILITY: mount.config[_VISIBILITY]} if _VISIBILITY in mount.config else {}),
         },
     }

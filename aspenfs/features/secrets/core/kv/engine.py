@@ -71,7 +71,8 @@ class KvEngine:
             if request.path.rstrip("/") == "data" and not is_list:
                 raise errors.InvalidArgument("the path of a secret is missing behind data/")
             raise errors.NotFound(
-                "no handler for this path: KV version 2 has secrets at data/PATH and lists at metadata/PATH"
+                "no handler for this path: KV version 2 has secrets at data/PATH and lists at metadata/PATH; "
+                "for version 1, which Vault's type kv means, mount the type kv-v1"
             )
         return await found.answer(request, self._handle)
 

@@ -33,7 +33,7 @@ from aspenfs.features.secrets.core.pki import (
     tidy,
 )
 from aspenfs.features.secrets.core.pki.mount import PkiMount
-from aspenfs.features.secrets.core.pki.schemas import DEFAULT_ISSUER
+from aspenfs.features.secrets.core.pki.schemas import DEFAULT_ISSUER, ROLES_ISSUER
 from aspenfs.seams import Clock, Entropy
 
 # Gets the mount, the request, and the parameters of the path in their order.
@@ -112,8 +112,8 @@ ROUTES: Final = RouteTable(
         patch=(role_requests.patch_role, schemas.ROLE),
         delete=role_requests.delete_role,
     ),
-    _Path("issue/{role}", update=(issue.issue, schemas.ISSUE | DEFAULT_ISSUER)),
-    _Path("sign/{role}", update=(issue.sign, schemas.SIGN | DEFAULT_ISSUER)),
+    _Path("issue/{role}", update=(issue.issue, schemas.ISSUE | ROLES_ISSUER)),
+    _Path("sign/{role}", update=(issue.sign, schemas.SIGN | ROLES_ISSUER)),
     _Path("sign-verbatim", update=(issue.sign_verbatim, schemas.SIGN_VERBATIM | DEFAULT_ISSUER)),
     _Path("sign-verbatim/{role}", update=(issue.sign_verbatim, schemas.SIGN_VERBATIM | DEFAULT_ISSUER)),
     _Path("issuer/{issuer_ref}/issue/{role}", update=(issue.issue, schemas.ISSUE)),

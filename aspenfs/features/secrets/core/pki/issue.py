@@ -15,7 +15,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.request import CallerIdentity, SecretLease, SecretsRequest, SecretsResponse
+from aspenfs.access.core.request import (
+    JSON,
+    NO_DATA,
+    CallerIdentity,
+    SecretLease,
+    SecretsRequest,
+    SecretsResponse,
+)
 from aspenfs.access.core.schema import unused
 from aspenfs.crypto import pem
 from aspenfs.features.secrets.core.pki import (
@@ -64,20 +71,24 @@ class IssuanceContext(NamedTuple):
         )
 
 
-async def _resolve_context(mount: PkiMount, where: Sequence[str]) -> IssuanceContext:
+async def _resolve_context(mount: PkiMount, where: Sequence[str], data: JSON = NO_DATA) -> IssuanceContext:
     """Resolves role and issuer from the path parameters `where`: (role) or (issuer, role). The path's issuer
-    wins.
+    wins. Raises InvalidArgument if `data` names another.
     """
     role, authority = await mount.role(where[-1]), await mount.authority()
     if role is None:
         raise errors.InvalidArgument(f"unknown role: {where[-1]}")
-    return IssuanceContext(
-        role, authority, authority.signing(where[0] if len(where) > 1 else role.issuer_ref)
-    )
+    issuer = authority.signing(where[0] if len(where) > 1 else role.issuer_ref)
+    wanted = fields.text(data, "issuer_ref", "")
+    if wanted not in ("", "default") and authority.signing(wanted).id != issuer.id:
+        raise errors.InvalidArgument(
+            "issuer_ref: the role has another issuer; change the role, or use the path issuer/REF/…"
+        )
+    return IssuanceContext(role, authority, issuer)
 
 
 async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
-    place = await _resolve_context(mount, where)
+    place = await _resolve_context(mount, where, request.data)
     data = request.data
     output_formats.chosen_format(data)
     names = sans.from_request(data)
@@ -95,7 +106,7 @@ async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> Secret
 
 
 async def sign(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
-    place = await _resolve_context(mount, where)
+    place = await _resolve_context(mount, where, request.data)
     role, data = place.role, request.data
     output_formats.chosen_format(data)
     csr = pem.request(fields.text(data, "csr"))

@@ -21,6 +21,7 @@ ROLE: Final = _of(PkiRole) | Fields("backend", **FIXED)
 
 # Only the path chooses an issuer, so that policies can tell issuers apart.
 DEFAULT_ISSUER: Final = Fields(issuer_ref="default")
+ROLES_ISSUER: Final = Fields("issuer_ref")  # which may only repeat the choice of the role
 _CERTIFICATE: Final = Fields(f"{NAME_FIELDS} ttl not_after format private_key_format")
 _LEAF: Final = _CERTIFICATE | Fields("remove_roots_from_chain", cert_metadata="")
 ISSUE: Final = _LEAF | Fields("key_type key_bits")

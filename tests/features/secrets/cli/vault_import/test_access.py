@@ -111,7 +111,7 @@ def test_an_existing_user_does_not_become_the_sources_person_of_that_name():
 
 
 def test_the_comparison_names_other_fields_and_whatever_differs_afterwards():
-    tuned = {"sys/mounts/auth/ci/tune": {"listing_visibility": "unauth"}}
+    tuned = {"sys/mounts/auth/ci/tune": {"passthrough_request_headers": ["X-Team"]}}
     there, here = Source(**tuned), other_node()
     there.node("update", "transit/keys/k", {"exportable": True})
     there.node("update", "transit/keys/k/rotate")
@@ -119,7 +119,7 @@ def test_the_comparison_names_other_fields_and_whatever_differs_afterwards():
     (run := here.take(there)).compare([])
     assert (run.is_complete, run.compared["only_here"]) == (True, []), run.notes
     left = {one["path"]: one["reason"] for one in run.left_behind}
-    assert left["auth/ci"] == "these fields of the auth method: listing_visibility"
+    assert left["auth/ci"] == "these fields of the auth method: passthrough_request_headers"
     assert "versions below 2" in left["transit/k"]
     assert str(left).count("these fields") == 1, left
 

@@ -143,6 +143,9 @@ def test_several_issuers_have_names_one_default_and_roles_that_choose() -> None:
         for path, issuer in (("issue/web", first), ("issue/next", second), ("issuer/next/issue/web", second)):
             made = await place.write(path, common_name="www.example.com")
             assert made["issuing_ca"] == issuer["certificate"], path
+        await place.write("issue/web", common_name="a.example.com", issuer_ref=first["issuer_id"])
+        with pytest.raises(errors.InvalidArgument, match="the role has another issuer"):
+            await place.write("issue/web", common_name="a.example.com", issuer_ref="next")
         await place.write("root/replace")
         assert (await place.write("issue/web", common_name="a.example.com"))["issuing_ca"] == second[
             "certificate"
