@@ -26,10 +26,10 @@ from aspenfs.seams import PeerRequests
 from aspenfs.state_machine.levels import CLUSTER_ACL
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import absent, put
+from aspenfs.vfs.acl import ENFORCED_KEY
 
 log = logging.getLogger(__name__)
 
-KEY: Final = b"c/acl"
 KIND: Final = "mount.acl"
 _ASK_AGAIN_S: Final = 0.02
 _RECORD_AGAIN_S: Final = 1.0
@@ -59,7 +59,7 @@ class ClusterAcl:
     @property
     def is_recorded(self) -> bool:
         with suppress(errors.Corrupt, errors.Diverged):
-            return self._store.get(KEY) is not None
+            return self._store.get(ENFORCED_KEY) is not None
         return False
 
     async def decide(self, others: Collection[int], *, may_raise_level: bool) -> None:
@@ -99,7 +99,7 @@ class ClusterAcl:
     async def _record(self) -> bool:
         try:
             await self._store.require_level(CLUSTER_ACL)
-            result = await self._store.txn([absent(KEY)], [put(KEY, b"")])
+            result = await self._store.txn([absent(ENFORCED_KEY)], [put(ENFORCED_KEY, b"")])
             await self._store.committed(result.revision)
         except errors.AspenError as error:
             log.debug("acl is not recorded for the cluster yet: %s", error)

@@ -154,7 +154,8 @@ class Client:
             operations = Operations(filesystem, self._overrides, acl=has_acls)
             name_callers(operations, remote)
             calls = {**ExtraRequests(operations).handlers(), **lock_calls(filesystem)}
-            initialised = handshake.Handshake(_FLAGS, unwanted=handshake.ASYNC_DIO).initialised
+            flags = _FLAGS | (handshake.DONT_MASK if has_acls else 0)
+            initialised = handshake.Handshake(flags, unwanted=handshake.ASYNC_DIO).initialised
             echo = Echo(operations, options.mountpoint)
             try:
                 stays = await serve(

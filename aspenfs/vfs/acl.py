@@ -14,6 +14,8 @@ from aspenfs.host.local_user import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OB
 
 ACCESS: Final = b"system.posix_acl_access"
 DEFAULT: Final = b"system.posix_acl_default"
+NAMES: Final = (ACCESS, DEFAULT)
+ENFORCED_KEY: Final = b"c/acl"  # the row of a cluster whose mounts enforce ACLs
 
 _VERSION: Final = struct.pack("<I", 2)
 _ENTRY: Final = struct.Struct("<HHI")
@@ -66,6 +68,18 @@ def mode_bits(acl: Acl) -> int:
     """Returns the nine permission bits that correspond to the ACL."""
     permissions = {entry.tag: entry.permissions for entry in acl}
     return permissions[USER_OBJ] << 6 | permissions[_group_class(acl)] << 3 | permissions[OTHER]
+
+
+def narrow_mode(acl: Acl, mode: int) -> int:
+    """Returns `mode` with group and other bits that, without the ACL, grant nobody more than it does."""
+    mask = mode >> 3 & 7
+    group, other = mask, mode & 7
+    for tag, permissions, _ in acl:
+        if tag in (USER, GROUP_OBJ):  # a named user may be in the group
+            group &= permissions
+        if tag in (USER, GROUP):
+            other &= permissions & mask
+    return mode & ~0o77 | group << 3 | other
 
 
 def with_mode(acl: Acl, mode: int) -> Acl:

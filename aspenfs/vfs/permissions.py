@@ -16,7 +16,7 @@ from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree, TreeXattrs
 
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 _NOW_NS: Final = 2_000_000_000  # between the kernel's request for "now" and our clock
-_O_EXEC: Final = 0o40  # __FMODE_EXEC, in the flags of the OPEN for execve(2)
+O_EXEC: Final = 0o40  # __FMODE_EXEC, in the flags of the OPEN for execve(2)
 _OPEN_ACCESS: Final = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
 
 
@@ -36,7 +36,7 @@ def access_of(flags: int) -> int:
 
 def kernel_access_of(flags: int) -> int:
     """Returns the permission bits that the kernel has checked before an OPEN with these flags."""
-    return os.X_OK if flags & _O_EXEC else access_of(flags)
+    return os.X_OK if flags & O_EXEC else access_of(flags)
 
 
 async def access_acl(tree: TreeXattrs, ino: int) -> acl.Acl:
@@ -62,6 +62,13 @@ async def seems_denied(tree: Tree, ino: int, wanted: int, caller: Caller) -> boo
 def maker_of(caller: Caller) -> bytes:
     """Returns the record of a client's user for a new inode. The kernel's callers have no such field."""
     return getattr(caller, "maker", b"")
+
+
+def set_ids_cleared_by(caller: Caller | None) -> int:
+    """Returns the set-ID bits that a client's user clears with an ACL. The kernel's callers have no such
+    field.
+    """
+    return getattr(caller, "clears", 0)
 
 
 def check_create_race(attr: Attr, flags: int, caller: Caller, *, owners_shown: bool) -> None:

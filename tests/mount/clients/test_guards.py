@@ -30,6 +30,7 @@ from aspenfs.features.secrets.tree.empty_directories import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.lock_table import END_MAX
+from aspenfs.vfs.permissions import O_EXEC
 from tests.support.mount import forking
 from tests.support.mount.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
 from tests.support.mount.clients import open_secrets
@@ -559,13 +560,39 @@ def test_a_named_user_counts_only_as_far_as_the_export_trusts(world: World) -> N
         world.export("unsquashed", trust="users", user=0)
 
 
+def test_an_acl_is_its_owners_and_makes_no_program_privileged(world: World) -> None:
+    entries = (acl.USER_OBJ, 7), (acl.GROUP_OBJ, 5), (acl.OTHER, 5)
+    runnable = acl.pack([acl.AclEntry(tag, bits, 0) for tag, bits in entries])
+    client = trusting(world, "users")
+    for mode in (0o2644, 0o4700):
+        world.put("files", f"rw/{mode}", True, mode, OTHER, OTHER)
+        file = client.find(world.path("files"), str(mode))
+        for uid in (0, 7):
+            assert client.act_as(uid, uid).verdict("setxattr", file, acl.ACCESS, runnable) == "NotPermitted"
+        assert client.act_as(OTHER, OTHER).verdict("setxattr", file, b"trusted.a", b"") == "NotPermitted"
+        assert client.verdict("setxattr", file, acl.ACCESS, b"") == "InvalidArgument"
+        client.call("setxattr", file, acl.ACCESS, runnable)
+        assert client.call("getattr", file).attr.mode == stat.S_IFREG | 0o755
+
+
+def test_only_a_trusted_user_opens_a_program_that_it_cannot_read(world: World) -> None:
+    world.put("files", "rw/program", True, 0o711, 0, 0)
+    flags = O_EXEC, 0, O_EXEC | os.O_WRONLY, O_EXEC | os.O_TRUNC
+    for trust, expected in [("users", "ok"), ("none", "AccessDenied")]:
+        client = trusting(world, trust).act_as(7, 7)
+        file = client.find(world.path("files"), "program")
+        found = client.verdicts(("open", file, next(_numbers), one, False) for one in flags)
+        assert found == [expected, *["AccessDenied"] * 3]
+
+
 def test_a_trusted_root_stays_inside_the_export_and_is_nobody_special_in_secrets(world: World) -> None:
     world.put("files", "rw/program", True, 0o4755)
     client = trusting(world, "root").act_as(0, 0)
     rw, program = client.find(world.path("files")), client.find(world.path("files"), "program")
     assert client.call("setattr", program, change(uid=0)).attr.mode == stat.S_IFREG | 0o755
     assert client.verdict("setattr", program, change(mode=0o4755)) == "NotPermitted"
-    assert client.verdict("setxattr", program, acl.ACCESS, b"") == "NotPermitted"
+    for name in (b"security.capability", b"security.selinux", b"trusted.aspen.maker"):
+        assert client.verdict("setxattr", program, name, b"") == "NotPermitted"
     for tree in TREES:
         assert set(client.verdicts(all_calls(top(world.path(tree, "rwx")), rw))) == {"Stale"}
         assert set(client.verdicts(directory_changes(top(world.path(tree, "ro"))))) == {"ReadOnly"}

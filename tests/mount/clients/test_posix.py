@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 SMALL_LOG = True
 
 POSIX, KV = "tests/mount/posix", "tests/mount/kv/test_kv.py"
-USUAL: Final = [(1, "owned", [f"{POSIX}/test_locks.py"])]
-LONG: Final = [(1, "owned", [POSIX]), (1, "root", [KV]), (3, "root", [POSIX, KV])]
+USUAL: Final = [(1, "trusted", [f"{POSIX}/test_locks.py", f"{POSIX}/test_attributes.py"])]
+LONG: Final = [(1, "owned", [POSIX]), (1, "trusted", [POSIX]), (1, "root", [KV]), (3, "root", [POSIX, KV])]
 
 
 @pytest.mark.parametrize(("nodes", "user", "cases"), [USUAL, LONG][sized(0, long=1)])

@@ -11,6 +11,7 @@ import pytest
 from aspenfs.vfs import acl
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.places import ext4_directory
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -85,3 +86,48 @@ def test_trusted_users_have_their_own_rights_and_root_has_none(member: Node, hos
     os.setxattr(member.mountpoint / "files/home/acl", acl.ACCESS, b"\2\0\0\0" + packed)
     assert run(host, EVE, "cat files/home/acl/f") == "a"
     assert DENIED in run(host, BOB, "cat files/home/acl/f")
+
+
+TEAMWORK = f"""
+umask 022; echo 100 > pay; chgrp {TEAM} pay; chmod 600 pay; setfacl -m u:{EVE}:rw pay
+sed -i s/100/120/ pay; cp -a pay copy; cp pay plain; setfacl -b copy; rsync -A pay synced
+mkdir team; chgrp {TEAM} team; setfacl -m d:g::rwx team; chmod -R g+ws team plain
+echo a > team/f; mkdir team/d; mkfifo team/fifo; setfacl -k team; echo a > team/masked
+chmod g+s team/f; echo b >> team/f; ../../tool; getfacl -n pay copy plain synced team team/*
+"""
+
+
+def test_trusted_users_have_the_permissions_of_a_local_disk(member: Node, host: ClientHost) -> None:
+    with ext4_directory() as disk:
+        disk.chmod(0o755)
+        for top in (disk, "files/work"):
+            member.sh(f"install -d -o {ANN} {top}/a/b; install -m 711 /bin/true {top}/tool")
+        host.attach(make_export(member, "work", "files/work", "--trust", "users"))
+        expected = run(member, ANN, f"set -e; cd {disk}/a/b; {TEAMWORK}")
+    assert "# file: team/masked" in expected
+    assert run(host, ANN, f"set -e; cd files/work/a/b; {TEAMWORK}") == expected
+    for reader in (member, host):
+        assert run(reader, EVE, "cat files/work/a/b/pay") == "120"
+        assert DENIED in run(reader, BOB, "cat files/work/a/b/pay")
+    assert run(host, ANN, "cd files/work/a/b; chmod +x plain; stat -c %a plain") == "771"
+    assert "not permitted" in run(host, ANN, "chmod g+s files/work/a/b/plain")
+
+
+def test_a_copy_without_its_acl_is_open_to_nobody_new(member: Node, host: ClientHost) -> None:
+    acls = {
+        "named": f"u:{EVE}:rw,g::-,o::-",
+        "denied": f"u:{BOB}:-,g::r,o::r",
+        "wider": f"u:{EVE}:rw,g::r,o::r",
+    }
+    member.sh(f"install -d -o {ANN} -g {TEAM} files/plain")
+    for name, entries in acls.items():
+        member.sh(f"cd files/plain; echo 1 > {name}; chown {ANN}:{TEAM} {name}; setfacl -m {entries} {name}")
+    host.attach(make_export(member, "plain", "files/plain", "--user", f"{ANN}:{TEAM}", "--older-snapshots"))
+    member.aspen("snapshot", "create", "acls")
+    host.sh("cp -p .snapshots/acls/files/plain/named files/plain/restored; cd files/plain; sed -i s/1/2/ *")
+    assert member.sh("cd files/plain; stat -c %a named restored denied wider").split() == [
+        "600",
+        "600",
+        "600",
+        "644",
+    ]

@@ -26,8 +26,9 @@ from tests.support.mount.calls import (
 )
 from tests.support.mount.copying import copy_file_range
 from tests.support.mount.mounting import Mount
-from tests.support.mount.on_client import NEW_OWNER
+from tests.support.mount.on_client import NEW_OWNER, ON_CLIENT
 from tests.support.mount.places import Place
+from tests.support.mount.scripts import SOON_S
 from tests.support.waiting import wait_for
 
 SUID, SGID, STICKY = 0o4000, 0o2000, 0o1000
@@ -247,6 +248,16 @@ class Times:
             moved += letter * (new > old)
         return moved
 
+    def moved_by_read(self, read: Callable[[], object]) -> str:
+        """A client shows the access time of its member a moment later."""
+        before = os.lstat(self.path).st_atime_ns
+
+        def read_and_wait() -> None:
+            read()
+            assert not ON_CLIENT or wait_for(lambda: os.lstat(self.path).st_atime_ns > before, SOON_S)
+
+        return self.moved_by(read_and_wait)
+
 
 def test_which_times_move_of_a_file(here: Path) -> None:
     path = here / "file"
@@ -332,19 +343,19 @@ def test_atime_moves_as_relatime_says(here: Path) -> None:
 
     os.fsync(fd := os.open(path, os.O_RDONLY))
     os.close(fd)
-    assert Times(path).moved_by(read) == "a", "as old as mtime"
+    assert Times(path).moved_by_read(read) == "a", "as old as mtime"
     assert Times(path).moved_by(read) == "", "newer than mtime"
     day_ago = time.time_ns() - 25 * 3600 * 10**9
     os.utime(path, ns=(day_ago, day_ago - 10**9))
-    assert Times(path).moved_by(read) == "a"
+    assert Times(path).moved_by_read(read) == "a"
 
 
 def test_atime_of_a_directory_and_of_a_symbolic_link(here: Path) -> None:
     (here / "directory").mkdir()
     touch(here / "directory" / "file")
     (here / "link").symlink_to("directory")
-    assert Times(here / "directory").moved_by(lambda: os.listdir(here / "directory")) == "a"
-    assert Times(here / "link").moved_by(lambda: os.readlink(here / "link")) == "a"
+    assert Times(here / "directory").moved_by_read(lambda: os.listdir(here / "directory")) == "a"
+    assert Times(here / "link").moved_by_read(lambda: os.readlink(here / "link")) == "a"
 
 
 # --- stat ---

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from tests.support.mount.calls import USER, as_user, error, libc, touch
-from tests.support.mount.on_client import ON_CLIENT
+from tests.support.mount.on_client import IS_SQUASHED
 from tests.support.mount.places import Place
 
 
@@ -114,7 +114,7 @@ def test_directories_have_them_and_symbolic_links_do_not(here: Path) -> None:
     assert error(os.setxattr, here / "link", "user.x", b"y", follow_symlinks=False) == "EPERM"
     assert error(os.getxattr, here / "link", "user.x", follow_symlinks=False) in ("EPERM", "ENODATA")
     assert os.listxattr(here / "link", follow_symlinks=False) == []
-    if not ON_CLIENT:
+    if not IS_SQUASHED:
         os.setxattr(here / "link", "trusted.x", b"z", follow_symlinks=False)
         assert os.getxattr(here / "link", "trusted.x", follow_symlinks=False) == b"z"
     os.mkfifo(here / "fifo")

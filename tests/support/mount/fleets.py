@@ -70,7 +70,8 @@ class Fleet:
 
     `layout` has a word for each host: `m2` is the member 2, and `c2` a new client of it. The word `strict`
     gives the clients that consistency. With `subtree` they mount only SUBTREE, and the members' paths begin
-    there too. With `owned` they act as OWNER, who gets files/ and kv/.
+    there too. With `owned` they act as OWNER, who gets files/ and kv/. With `trusted` they act as their
+    users, also as root.
     """
 
     def __init__(self, cluster: Cluster, layout: str) -> None:
@@ -94,6 +95,9 @@ class Fleet:
         if "owned" in self._words:
             member.sh(f"chown {OWNER}:{OWNER} files kv")
             make_export(member, name, "files", "kv")
+            return name
+        if "trusted" in self._words:
+            make_export(member, name, "files", "kv", "--trust", "root")
             return name
         return "all"
 

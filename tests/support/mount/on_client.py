@@ -1,7 +1,8 @@
 """What the POSIX cases and those of kv/ leave out on a client, and why (docs/clients.md).
 
 They run there with `ASPEN_TEST_NODES=1 ASPEN_TEST_CLIENT=root`, or with three nodes. With `owned` in place of
-`root` the export acts as another user, who may not write the keys that `aspen kv` puts.
+`root` the export acts as another user, who may not write the keys that `aspen kv` puts. With `trusted` it has
+`--trust root`, and runs more cases.
 """
 
 import os
@@ -12,9 +13,10 @@ import pytest
 from tests.support.mount.calls import USER
 
 ON_CLIENT: Final = "ASPEN_TEST_CLIENT" in os.environ
-NEW_OWNER: Final = 0 if ON_CLIENT else USER  # for a case in which chown(2) is one call among others
+IS_SQUASHED: Final = os.environ.get("ASPEN_TEST_CLIENT", "trusted") != "trusted"
+NEW_OWNER: Final = 0 if IS_SQUASHED else USER  # for a case in which chown(2) is one call among others
 LEFT_OUT: Final = {
-    "an export refuses set-user-ID and set-group-ID files": (
+    "an export refuses set-user-ID and set-group-ID programs": (
         "test_chmod_sets_all_twelve_bits",
         "test_set_group_id_is_dropped_by_a_chmod_of_an_owner_outside_the_group",
         "test_chown_clears_the_set_id_bits",
@@ -32,6 +34,14 @@ LEFT_OUT: Final = {
             for mode in (0o4755, 0o2755)
         ),
     ),
+    "an export refuses devices": (
+        "test_devices_keep_their_numbers",
+        "test_a_mount_is_nodev_unless_asked",
+        "test_a_whiteout_stays_where_the_name_was",
+    ),
+    "a client has only the exported trees": ("test_the_root_holds_the_trees_and_nothing_else",),
+}
+LEFT_OUT_IF_SQUASHED: Final = {
     "an export refuses chown(2), and all that a client makes belongs to one user": (
         "test_only_the_owner_and_root_change_modes",
         "test_sticky_may_be_set_on_files_by_their_owner",
@@ -49,19 +59,9 @@ LEFT_OUT: Final = {
         "test_who_may_make_a_file_without_a_name",
         "test_chmod_chown_and_touch",
     ),
-    "an export refuses devices": (
-        "test_devices_keep_their_numbers",
-        "test_a_mount_is_nodev_unless_asked",
-        "test_a_whiteout_stays_where_the_name_was",
-    ),
     "an export refuses extended attributes outside user.": ("test_namespaces_and_permissions",),
-    "atime moves when the member reads, and a client shows that up to a second later": (
-        "test_atime_moves_as_relatime_says",
-        "test_atime_of_a_directory_and_of_a_symbolic_link",
-    ),
-    "a client has only the exported trees": ("test_the_root_holds_the_trees_and_nothing_else",),
 }
-_NAMES: Final = frozenset().union(*LEFT_OUT.values())
+_NAMES: Final = frozenset().union(*LEFT_OUT.values(), *(LEFT_OUT_IF_SQUASHED.values() if IS_SQUASHED else ()))
 
 
 def is_left_out(item: pytest.Item) -> bool:

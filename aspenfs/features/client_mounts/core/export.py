@@ -7,7 +7,9 @@ from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.features.client_mounts.core.protocol import XATTR_PREFIX
 from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.vfs import acl
 
 TREES: Final = ("files", "kv", "secrets", ".snapshots")  # an index is a part of inode numbers on the wire
 FILES, KV, SECRETS, SNAPSHOTS = range(len(TREES))
@@ -16,6 +18,8 @@ TRUSTS: Final = ("none", "users", "root")  # which users of its clients an expor
 TRUST_NONE, TRUST_USERS, TRUST_ROOT = range(len(TRUSTS))
 PATHS_MAX: Final = 64  # of one export
 PATH_BYTES_MAX: Final = 1024
+# Extended attributes that give a program privileges, that belong to one host, or that the members keep.
+_UNSHARED: Final = (b"security.capability", b"security.selinux", b"trusted.aspen.")
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
@@ -98,6 +102,12 @@ class Export(NamedTuple):
                 if path == old
             )
         )
+
+    def carries(self, xattr: bytes) -> bool:
+        """Whether its clients read and set an extended attribute."""
+        if xattr.startswith((b"trusted.", b"security.")):
+            return self.trust == TRUST_ROOT and not xattr.startswith(_UNSHARED)
+        return xattr.startswith(XATTR_PREFIX) or (self.trust != TRUST_NONE and xattr in acl.NAMES)
 
     @property
     def is_writable(self) -> bool:

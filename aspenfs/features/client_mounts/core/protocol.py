@@ -57,11 +57,13 @@ ABILITIES: Final = (
     "directories",  # the notice DIRECTORY and the call restore_directories
     "edits",  # the calls store and check_attributes
     "pins",  # the notice REMOVED and the call keep
+    "acls",  # with trust, ACLs are set and listed, and a user may have the bits that its umask has cleared
     "secret locks",  # secrets take locks, and can be reopened for that; the call renew
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
 WireUser = tuple[int, int, tuple[int, ...]]  # uid, gid and supplementary groups on the client
+WireMaker = tuple[int, int, tuple[int, ...], int]  # and the bits that its umask has taken from a new mode
 WireStep = tuple[int, bytes, int]  # a negative directory stands for the path whose id is its complement
 
 
@@ -255,6 +257,7 @@ _DRAFT: Final = _fields(_bytes(DATA_BYTES_MAX), _is_flag, *[_optional(_U63)] * 3
 _SPANS: Final = _array(_fields(_U63, _bytes(DATA_BYTES_MAX)), ITEMS_MAX)
 _HANDLE: Final = _U63
 _USER: Final = _optional(_fields(_ID, _ID, _array(_ID, ITEMS_MAX)))
+_MAKER: Final = _fields(_ID, _ID, _array(_ID, ITEMS_MAX), _integer(0, 0o1000))
 _PING: Final = _fields(_U63, _array(_HANDLE, CLOSED_MAX))
 _is_chain: Final = _array(_bytes(FRAME_BYTES_MAX), _CHAIN_MAX)
 
@@ -335,7 +338,7 @@ class WireCall(NamedTuple):
     name: str
     arguments: tuple[Any, ...]
     path: tuple[WireStep, ...]
-    user: WireUser | None = None
+    user: WireUser | WireMaker | None = None
     notices: int | None = None
 
 
@@ -346,7 +349,11 @@ def check_call(value: Any) -> WireCall:
     call = WireCall(*value)
     if not _U63(call.number) or type(call.name) is not str or call.name not in _CALLS:
         raise errors.ProtocolError("a call that this member does not know")
-    if not _CALLS[call.name](call.arguments) or not _PATH(call.path) or not _USER(call.user):
+    if (
+        not _CALLS[call.name](call.arguments)
+        or not _PATH(call.path)
+        or not (_USER(call.user) or _MAKER(call.user))
+    ):
         raise errors.ProtocolError(f"the call {call.name} has invalid arguments")
     if not (call.notices is None or _U63(call.notices)):
         raise errors.ProtocolError(f"the call {call.name} has an invalid count of notices")

@@ -38,6 +38,7 @@ from aspenfs.limits import FILE_BYTES_MAX, MIB, VALUE_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.filesystem import retry_refusal
 from aspenfs.vfs.lock_table import END_MAX, Lock, with_lock, without_range
+from aspenfs.vfs.permissions import O_EXEC, check_owner
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
 from aspenfs.vfs.tree import (
     FALLOC_KEEP_SIZE,
@@ -132,11 +133,21 @@ class ClientCall:
             (
                 known.number,
                 known.ticket,
-                makers.shown(self._session, known.path.tree, attr)[1:],
+                makers.shown(self._session, known.path.tree, self._within_acl(known, attr))[1:],
                 known.scope.tree.birth_time_ns(known.ino),
             )
             for known, _, attr in self.entries
         ]
+
+    def _within_acl(self, known: Known, attr: Attr) -> Attr:
+        """Returns the attributes for a client. One that is not shown ACLs copies a file with its mode alone,
+        so that must not grant what the ACL withholds.
+        """
+        if self._export.trust or known.path.tree not in (FILES, SNAPSHOTS) or not attr.mode & 0o77:
+            return attr
+        tree = self._member.files if known.path.tree == FILES else self._member.snapshots
+        value = tree.xattr_of(known.ino, acl.ACCESS)
+        return attr._replace(mode=acl.narrow_mode(acl.parse(value), attr.mode)) if value else attr
 
     def end(self) -> list[Opened]:
         """Returns the files that were released during the call and that no other call uses, to be closed."""
@@ -202,6 +213,14 @@ class ClientCall:
             record = makers.record_for(self._session, self._call.user, parent.path.tree, attr)
             self._user = self._user._replace(maker=record)
         return parent, parent.scope.tree, attr
+
+    def _new_mode(self, parent: Known, mode: int) -> int:
+        """Returns the mode for a new inode. A default ACL takes the place of the umask (acl(5))."""
+        user = self._call.user
+        if self._user.is_trusted and user and len(user) > 3 and parent.scope.tree.has_default_acl(parent.ino):
+            mode |= user[3] if self._member.files.enforces_acls else 0
+        check_mode(mode & self._user.refused_set_ids(mode))
+        return mode
 
     async def _child(self, parent: Known, name: bytes) -> Attr | None:
         """Returns the attributes of an entry for a check of permissions, or None if it is absent."""
@@ -457,45 +476,60 @@ class ClientCall:
             for opened in self._session.handles.values()
         )
 
-    async def _attributed(self, reference: Reference, name: bytes, access: int) -> Known:
+    async def _attributed(self, reference: Reference, name: bytes, access: int) -> tuple[Known, Attr]:
         """Returns the inode of a call on an extended attribute, with the checks of xattr(7)."""
         known = await self._find(reference, changes=access == WRITE)
         await self._coherence.before_read(known.scope.tree, known.ino)
         attr = await self._existing(known)
-        if access == READ and self._export.trust and name in (acl.ACCESS, acl.DEFAULT):
-            return known
-        if not name.startswith(XATTR_PREFIX) or not (stat.S_ISREG(attr.mode) or stat.S_ISDIR(attr.mode)):
+        is_users, takes_users = (
+            name.startswith(XATTR_PREFIX),
+            stat.S_ISREG(attr.mode) or stat.S_ISDIR(attr.mode),
+        )
+        if not self._export.carries(name) or (is_users and not takes_users):
             if access == WRITE:
-                raise errors.NotPermitted("a client sets only user.* attributes, of files and directories")
-            raise errors.NoAttribute("a client reads only user.* attributes")
-        if access == WRITE and stat.S_ISDIR(attr.mode):
-            self._user.check_removal(attr, attr)
-        await self._check(known, attr, access)
-        return known
+                raise errors.NotPermitted("a client of this export cannot set this attribute")
+            raise errors.NoAttribute("a client of this export cannot read this attribute")
+        if is_users:
+            if access == WRITE and stat.S_ISDIR(attr.mode):
+                self._user.check_removal(attr, attr)
+            await self._check(known, attr, access)
+        elif access == WRITE:  # the other namespaces are root's, and so are left to the client's kernel
+            check_owner(attr, self._user)
+            if name in acl.NAMES and (stat.S_ISLNK(attr.mode) or not self._member.files.enforces_acls):
+                raise errors.NotSupported("ACLs need a cluster with -o acl, and no symbolic link has one")
+        return known, attr
 
     async def getxattr(self, reference: Reference, name: bytes) -> bytes:
-        known = await self._attributed(reference, name, READ)
+        known, _ = await self._attributed(reference, name, READ)
         return await known.scope.tree.getxattr(known.ino, name)
 
     async def listxattr(self, reference: Reference) -> Sequence[bytes]:
         known = await self._find(reference)
         await self._coherence.before_read(known.scope.tree, known.ino)
         await self._existing(known)
-        return [name for name in await known.scope.tree.listxattr(known.ino) if name.startswith(XATTR_PREFIX)]
+        names = filter(self._export.carries, await known.scope.tree.listxattr(known.ino))
+        return [name for name in names if self._session.sets_acls or name.startswith(XATTR_PREFIX)]
 
     async def setxattr(self, reference: Reference, name: bytes, value: bytes) -> None:
-        known = await self._attributed(reference, name, WRITE)
-        await self._change_inode(
-            known, partial(known.scope.tree.setxattr, known.ino, name, value, self._user)
+        known, attr = await self._attributed(reference, name, WRITE)
+        user = self._user
+        if name == acl.ACCESS and not stat.S_ISDIR(attr.mode):  # it changes the mode
+            user = user._replace(clears=user.refused_set_ids(acl.mode_bits(acl.parse(value))))
+        await self._change_xattr(
+            known, name, partial(known.scope.tree.setxattr, known.ino, name, value, user)
         )
 
     async def removexattr(self, reference: Reference, name: bytes) -> None:
-        known = await self._attributed(reference, name, WRITE)
-        await self._change_inode(known, partial(known.scope.tree.removexattr, known.ino, name, self._user))
+        known, _ = await self._attributed(reference, name, WRITE)
+        await self._change_xattr(
+            known, name, partial(known.scope.tree.removexattr, known.ino, name, self._user)
+        )
 
-    async def _change_inode(self, known: Known, operation: Callable[[], Awaitable[None]]) -> None:
+    async def _change_xattr(
+        self, known: Known, name: bytes, operation: Callable[[], Awaitable[None]]
+    ) -> None:
         await retry_refusal(self._coherence, operation)
-        self._announce(known.path.tree, known.ino, data=False)
+        self._announce(known.path.tree, known.ino, data=False, permissions=name == acl.ACCESS)
         await self._commit()
 
     # --- names ---
@@ -503,14 +537,13 @@ class ClientCall:
     async def mknod(self, reference: Reference, name: bytes, mode: int) -> None:
         if stat.S_IFMT(mode) not in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
             raise errors.NotPermitted("a client cannot make devices")
-        check_mode(mode)
         parent, tree, _ = await self._changing(reference)
-        make = partial(tree.mknod, parent.ino, name, mode, 0, self._user)
+        make = partial(tree.mknod, parent.ino, name, self._new_mode(parent, mode), 0, self._user)
         await self._made(parent, await self._change(make, (parent, name)))
 
     async def mkdir(self, reference: Reference, name: bytes, mode: int) -> None:
         parent, tree, _ = await self._changing(reference)
-        make = partial(tree.mkdir, parent.ino, name, mode & 0o1777, self._user)
+        make = partial(tree.mkdir, parent.ino, name, self._new_mode(parent, mode & 0o1777), self._user)
         await self._made(parent, await self._change(make, (parent, name)))
 
     async def symlink(self, reference: Reference, name: bytes, target: bytes) -> None:
@@ -530,7 +563,7 @@ class ClientCall:
             if not self._user.owns(attr):  # fs.protected_hardlinks, which also guards the copy of a key
                 try:
                     _check_regular(attr)
-                    check_mode(attr.mode)
+                    check_mode(attr.mode & self._user.refused_set_ids(attr.mode))
                     await self._user.check(tree, attr, READ | WRITE)
                 except errors.AspenError:
                     raise errors.NotPermitted("only its owner may link this inode") from None
@@ -577,7 +610,7 @@ class ClientCall:
     # --- opening ---
 
     async def open(self, reference: Reference, handle: int, flags: int, wants_content: bool) -> OpenResult:
-        flags &= _OPEN_FLAGS & ~os.O_EXCL
+        flags &= _OPEN_FLAGS & ~os.O_EXCL | O_EXEC
         known = await self._find(reference, changes=bool(access_of(flags) & WRITE))
         await self._check_path(known)
         await self._check_store(known.path.tree, flags)
@@ -612,7 +645,13 @@ class ClientCall:
         if known.has_left:  # though another handle has it open
             raise errors.Stale("this key is no longer inside the export")
         if not (is_again and self._user.owns(attr)):
-            await self._check(known, attr, access_of(flags))
+            try:
+                await self._check(known, attr, access_of(flags))
+            except errors.AccessDenied:
+                if not (self._user.is_trusted and flags & O_EXEC and access_of(flags) == READ):
+                    raise
+                await self._check(known, attr, os.X_OK)  # as in NFS, a kernel reads what it may execute
+        flags &= ~O_EXEC
         with self._session.opening():
             if is_again and known.path.tree == FILES:
                 await self._member.files.tree.orphans.hold_anew(known.ino)
@@ -655,7 +694,7 @@ class ClientCall:
             kept = self._cache.keep(opened.path, opened.ino) if opened.fh else None
             return None if kept is None else (kept.number, kept.ticket)
         is_unnamed = flags & (os.O_TMPFILE | os.O_EXCL) == os.O_TMPFILE and flags & os.O_ACCMODE
-        flags &= _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC)
+        flags &= _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC) | O_EXEC
         known = await self._find(reference, changes=bool(flags & os.O_ACCMODE))
         if known.path.tree == SECRETS:
             await self._reopen_secret(known, handle, flags)
@@ -685,9 +724,9 @@ class ClientCall:
         self, reference: Reference, name: bytes | None, handle: int, mode: int, flags: int
     ) -> OpenResult:
         """Creates and opens a file; without a `name` for O_TMPFILE."""
-        check_mode(mode)
         flags &= _OPEN_FLAGS
         parent, tree, _ = await self._changing(reference)
+        mode = self._new_mode(parent, mode)
         await self._check_store(parent.path.tree, flags)
         with self._session.opening():
             if name is None:

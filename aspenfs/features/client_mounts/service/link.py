@@ -308,7 +308,8 @@ class MemberLink:
                 for above, name, below in call.path
             ]
             has_user = (call.user or call.notices is not None) and self.knows("users")
-            user = (call.user, call.notices) if has_user else ()
+            caller = call.user if self.knows("acls") else call.user and call.user[:3]
+            user = (caller, call.notices) if has_user else ()
             payload = self._pack((call.order, call.name, call.arguments, path, *user))
             if call.name == LOCK_WAIT:
                 self._lock_waits += 1

@@ -31,7 +31,8 @@ _IMPERSONAL: Final = frozenset({"lookup", "lookup_all", "listing", "reopen", "wa
 class ExportUser(NamedTuple):
     """The `Caller` of a client's call. The pid 0 keeps the trees from reading this member's /proc.
 
-    With `is_anybody` it has the access of each user but root. `maker` is the record of `makers.py`.
+    With `is_anybody` it has the access of each user but root. `maker` is the record of `makers.py`, and
+    `clears` is for `set_ids_cleared_by`.
     """
 
     uid: int
@@ -42,19 +43,21 @@ class ExportUser(NamedTuple):
     may_chown: bool = False
     is_anybody: bool = False
     maker: bytes = b""
+    is_trusted: bool = False
+    clears: int = 0
 
     @classmethod
     def of_call(cls, export: Export, call: WireCall) -> "ExportUser":
         """Returns as whom a call acts outside secrets/, for a client that names its users."""
-        own = cls(export.uid, export.gid)
+        own = cls(export.uid, export.gid, is_trusted=export.trust != TRUST_NONE)
         if export.trust == TRUST_NONE or not (call.user or call.name in _IMPERSONAL):
             return own
-        uid, gid, groups = call.user or (0, 0, ())
+        uid, gid, groups = (call.user or (0, 0, ()))[:3]
         if export.trust == TRUST_ROOT:
-            return cls(uid, gid, groups=groups, may_chown=not uid)
+            return own._replace(uid=uid, gid=gid, groups=groups, may_chown=not uid)
         if uid == 0:
             return own._replace(is_anybody=call.user is None)
-        return cls(uid, gid or export.gid, groups=tuple(filter(None, groups)))
+        return own._replace(uid=uid, gid=gid or export.gid, groups=tuple(filter(None, groups)))
 
     def owns(self, attr: Attr) -> bool:
         return self.uid in (0, attr.uid)
@@ -77,6 +80,12 @@ class ExportUser(NamedTuple):
         if not any(user.may(wanted, attr.mode, attr.uid, attr.gid, entries) for user in users):
             raise errors.AccessDenied("the user of this export lacks the permission")
 
+    def refused_set_ids(self, mode: int) -> int:
+        """Returns the set-ID bits that it may not give to a file with these permissions. Set-group-ID gives
+        no privilege unless the group may execute the file.
+        """
+        return stat.S_ISUID if self.is_trusted and not mode & stat.S_IXGRP else SET_IDS
+
     def check_removal(self, directory: Attr, child: Attr) -> None:
         """Raises NotPermitted if the sticky bit of a directory protects an entry."""
         if not LocalUser.of(self.uid, self.gid).passes_sticky_bit(directory.mode, directory.uid, child.uid):
@@ -94,11 +103,12 @@ class ExportUser(NamedTuple):
             if stat.S_ISLNK(attr.mode):
                 raise errors.NotSupported("a symbolic link has no mode")
             if wanted.mode & ~attr.mode and not stat.S_ISDIR(attr.mode):
-                check_mode(wanted.mode)
+                harmless = attr.mode & SET_IDS & ~self.refused_set_ids(attr.mode)  # `chmod +x` clears it
+                check_mode(wanted.mode & ~harmless & self.refused_set_ids(wanted.mode))
         if not stat.S_ISDIR(attr.mode) and (is_given or {wanted.mode, wanted.gid, wanted.size} != {None}):
             mode = stat.S_IMODE(attr.mode) if wanted.mode is None else wanted.mode
-            if mode & SET_IDS:
-                wanted = wanted._replace(mode=mode & ~SET_IDS)
+            if refused := mode & self.refused_set_ids(mode):
+                wanted = wanted._replace(mode=mode & ~refused)
         wanted = check_setattr(attr, wanted._replace(ctime_ns=None), self, now_ns)
         if wanted.size is None:  # others than the owner may touch what they may write
             await self.check(tree, attr, WRITE)
@@ -107,4 +117,4 @@ class ExportUser(NamedTuple):
 
 def check_mode(mode: int) -> None:
     if mode & SET_IDS:
-        raise errors.NotPermitted("a client cannot make a file set-user-ID or set-group-ID")
+        raise errors.NotPermitted("a client cannot make a program set-user-ID or set-group-ID")

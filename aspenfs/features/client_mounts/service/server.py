@@ -187,6 +187,7 @@ class ClientServer:
             self._renews_at[key] = 0.0
         session.admit(grant, host)
         session.names_users = "users" in attach.abilities
+        session.sets_acls = "acls" in attach.abilities
         session.locks_secrets = "secret locks" in attach.abilities
         session.keeps_drafts = "drafts" in attach.abilities
         assert self._tasks is not None

@@ -96,7 +96,7 @@ class Session:
 
     grant: Grant
     user: ExportUser
-    names_users = keeps_drafts = locks_secrets = False  # whether its client has these abilities
+    names_users = keeps_drafts = locks_secrets = sets_acls = False  # whether its client has these abilities
     was_asked_to_upgrade = False  # in the log
     writes_files = False  # whether it has ever had one of files/ open for writing
     scopes: tuple[Scope, ...]

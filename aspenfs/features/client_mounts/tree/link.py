@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.protocol import WireUser
+from aspenfs.features.client_mounts.core.protocol import WireMaker, WireUser
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.state_machine.watch import Signal
 
@@ -40,7 +40,7 @@ class RemoteCall:
     notices: int | None = None  # as in `protocol.WireCall`
     is_in_doubt: bool = False
     truncates_at: int | None = None  # of a truncation: a ctime that its file had before, or 0 if unknown
-    user: WireUser | None = field(default_factory=CALLING_USER.get)
+    user: WireUser | WireMaker | None = field(default_factory=CALLING_USER.get)
 
 
 class Link(Protocol):

@@ -22,6 +22,8 @@ from aspenfs.features.client_mounts.core.protocol import (
     NAMES_MAX,
     SMALL_SECRET_BYTES,
     XATTR_PREFIX,
+    WireMaker,
+    WireUser,
 )
 from aspenfs.features.client_mounts.tree.cache import GETATTR, SECRET_S, Content, Question
 from aspenfs.features.client_mounts.tree.files import RemoteDirectory, RemoteFile
@@ -426,14 +428,20 @@ class RemoteTree(Tree):
         return self._entry(call)._replace(ino=ino)
 
     async def _change_name(
-        self, method: str, parent: int, name: bytes, *arguments: Any, source: RemoteInode | None = None
+        self,
+        method: str,
+        parent: int,
+        name: bytes,
+        *arguments: Any,
+        source: RemoteInode | None = None,
+        **settings: Any,
     ) -> RemoteCall:
         """Runs a call that makes or removes the name `name`. `source` is the inode that it links."""
         directory = self._inodes.find(parent)
         done = partial(self._names_changed, [(directory, name)], [source, self._child(parent, name)])
         before = () if source is None else (source,)
         return await self._remote.call_by_path(
-            method, *before, directory, _checked(name), *arguments, is_repeatable=False, done=done
+            method, *before, directory, _checked(name), *arguments, is_repeatable=False, done=done, **settings
         )
 
     def _child(self, parent: int, name: bytes) -> RemoteInode | None:
@@ -456,11 +464,17 @@ class RemoteTree(Tree):
             if call.error is None:
                 self._cache.name_changed(directory, name)
 
+    def has_default_acl(self, ino: int) -> bool:
+        """Only the member knows, so this tree takes modes from before the umask."""
+        return self._inodes.tree == FILES
+
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
-        return self._entry(await self._change_name("mknod", parent, name, mode), parent)
+        mode, user = _masked(mode, caller)
+        return self._entry(await self._change_name("mknod", parent, name, mode, user=user), parent)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        return self._entry(await self._change_name("mkdir", parent, name, mode & 0o7777), parent)
+        mode, user = _masked(mode & 0o7777, caller)
+        return self._entry(await self._change_name("mkdir", parent, name, mode, user=user), parent)
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
         return self._entry(await self._change_name("symlink", parent, name, target), parent)
@@ -662,11 +676,12 @@ class RemoteTree(Tree):
                 if flags & os.O_ACCMODE and not (flags & (os.O_EXCL | O_DRAFT) and self.checks_paths):
                     opened[0].opened_changed(call.order)
 
-        arguments = directory, name, number, mode & 0o7777, flags
+        mode, user = _masked(mode & 0o7777, caller)
+        arguments = directory, name, number, mode, flags
         is_repeatable = name is None or not flags & os.O_EXCL  # it then opens what it has made
         before = 0 if name and is_repeatable and self._truncates(flags) else None
         call = await self._remote.call_by_path(
-            "create", *arguments, is_repeatable=is_repeatable, done=done, truncates_at=before
+            "create", *arguments, user=user, is_repeatable=is_repeatable, done=done, truncates_at=before
         )
         return self._entry(call, parent), opened[0]
 
@@ -698,16 +713,19 @@ class RemoteTree(Tree):
     async def getxattr(self, ino: int, name: bytes) -> bytes:
         if not name.startswith(_NAMESPACES):
             raise errors.NotSupported(f"no extended attribute begins like {name!r}")
-        if name in (acl.ACCESS, acl.DEFAULT) and (value := await self._acl(ino, name)):
-            return value
-        if not name.startswith(XATTR_PREFIX) or ino in self._inodes.stems:  # the kernel asks at each write
+        if not self._carries(name) or ino in self._inodes.stems:  # the kernel asks for one at each write
             raise errors.NoAttribute(name)
-        return bytes(await self._result("getxattr", ino, name))
+        if name not in acl.NAMES:
+            return bytes(await self._result("getxattr", ino, name))
+        if not (value := await self._acl(ino, name)):
+            raise errors.NoAttribute(name)
+        return value
+
+    def _carries(self, name: bytes) -> bool:
+        return name.startswith(XATTR_PREFIX) if self.has_values else self._remote.export.carries(name)
 
     async def _acl(self, ino: int, name: bytes) -> bytes:
-        """Returns an ACL whose ids are this host's, or nothing. The kernel asks again after each lookup."""
-        if not self._remote.export.trust or self.has_values or ino in self._inodes.stems:
-            return b""
+        """Returns an ACL, or nothing. The kernel asks again after each lookup."""
         key = ino, name, (await self.getattr(ino)).ctime_ns
         if (value := self._acls.get(key)) is None:
             value = b""
@@ -728,11 +746,13 @@ class RemoteTree(Tree):
         await self._change_xattr("removexattr", ino, name)
 
     async def _change_xattr(self, method: str, ino: int, name: bytes, *value: bytes) -> None:
-        if not name.startswith(XATTR_PREFIX):  # cp -a and rsync pass over this error
-            raise errors.NotSupported("a client has only user.* attributes")
+        if not (self._carries(name) and (name.startswith(XATTR_PREFIX) or self._link.knows("acls"))):
+            raise errors.NotSupported("this export lacks that attribute")  # cp -a and rsync pass over this
         inode = self._inodes.find(ino)
         done = lambda call: self._remote.changing(call, inode)  # noqa: E731
-        await self._call(method, inode, name, *value, is_repeatable=bool(value), done=done)
+        await self._call(
+            method, inode, name, *value, is_repeatable=bool(value) or name in acl.NAMES, done=done
+        )
 
     # --- takeover and lifecycle ---
 
@@ -764,8 +784,14 @@ class RemoteTree(Tree):
 
 
 def _asked(call: str, name: bytes = b"") -> Question:
-    is_public = name in (acl.ACCESS, acl.DEFAULT)  # one user's call serves all, as in the kernel
+    is_public = name in acl.NAMES  # one user's call serves all, as in the kernel
     return Question(call, name) if is_public else Question(call, name, CALLING_USER.get())
+
+
+def _masked(mode: int, caller: Caller) -> tuple[int, WireUser | WireMaker | None]:
+    """Returns a new inode's mode after the umask, and the user for its call."""
+    user, taken = CALLING_USER.get(), mode & caller.umask
+    return mode & ~taken, (*user, taken) if user and taken else user
 
 
 def _ctime_of(inode: RemoteInode) -> int:

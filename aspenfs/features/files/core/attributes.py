@@ -215,13 +215,12 @@ class AttributeOperations:
         prefix = XATTR_PREFIX + pack_u64(ino)
         return [key[11:] for key, _ in self.store.range(prefix, prefix_end(prefix), keys_only=True)]
 
-    async def set(self, ino: int, name: bytes, value: bytes, *, keeps_group: bool = True) -> None:
+    async def set(self, ino: int, name: bytes, value: bytes, *, cleared: int = 0) -> None:
         """Sets an extended attribute.
 
-        An access ACL also sets the mode, and is not stored if the mode alone expresses it. It clears the
-        set-group-ID bit unless `keeps_group`, which is false for a caller outside the inode's group. Raises
-        NotSupported outside user., trusted., security. and the two ACLs, and NoSpace if the names would
-        exceed 64 KiB or the values 1 MiB.
+        An access ACL also sets the mode, and is not stored if the mode alone expresses it. It also takes the
+        set-ID bits `cleared` from it. Raises NotSupported outside user., trusted., security. and the two
+        ACLs, and NoSpace if the names would exceed 64 KiB or the values 1 MiB.
         """
         if not name.startswith(NAMESPACES) and name not in (acl.ACCESS, acl.DEFAULT):
             raise errors.NotSupported(f"extended attributes are kept in {NAMESPACES}")
@@ -238,7 +237,7 @@ class AttributeOperations:
             if name in (acl.ACCESS, acl.DEFAULT):
                 entries = acl.parse(value)
                 if name == acl.ACCESS:
-                    kept = ~0o777 if keeps_group else ~(0o777 | stat.S_ISGID)
+                    kept = ~(0o777 | cleared)
                     edits.append(patch(MODE, U32(inode.mode & kept | acl.mode_bits(entries))))
                     keep = not acl.is_minimal(entries)
                 elif inode.mode & 0o170000 != 0o040000:

@@ -9,6 +9,7 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.tree.tree import FilesTree, is_atime_only
 from aspenfs.state_machine.types import Event
+from aspenfs.vfs import acl
 from aspenfs.vfs.scopes import ExportedPath
 from aspenfs.vfs.tree import Invalidation, Step
 
@@ -81,8 +82,17 @@ class FilesScope:
 
     def maker_of(self, ino: int) -> bytes:
         """Returns the record of the client's user who has made an inode, or nothing."""
-        row = self._store.get(layout.xattr_key(ino, layout.MAKER))
+        return self.xattr_of(ino, layout.MAKER)
+
+    def xattr_of(self, ino: int, name: bytes) -> bytes:
+        """Returns an extended attribute, or nothing."""
+        row = self._store.get(layout.xattr_key(ino, name))
         return b"" if row is None else row.value
+
+    @property
+    def enforces_acls(self) -> bool:
+        """Whether the cluster's mounts do. Otherwise they would take an ACL's mask for the group's bits."""
+        return self._store.get(acl.ENFORCED_KEY) is not None
 
     async def is_all_committed(self) -> bool:
         """Whether no other node has `nowsync` and a delegation, and so changes that are not in the log."""

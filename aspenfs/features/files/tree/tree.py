@@ -38,7 +38,14 @@ from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.permissions import check_create_race, check_owner, check_setattr, in_group, maker_of
+from aspenfs.vfs.permissions import (
+    check_create_race,
+    check_owner,
+    check_setattr,
+    in_group,
+    maker_of,
+    set_ids_cleared_by,
+)
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, QuickReader, SetAttr, Step, Tree, Usage
 
 INODES_MAX: Final = (1 << 48) - 1
@@ -445,7 +452,8 @@ class FilesTree(Tree):
     async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         await self.gate.enter()
         keeps_group = await self._check_acl_change(ino, name, caller)
-        await self.attributes.set(ino, name, value, keeps_group=keeps_group)
+        cleared = set_ids_cleared_by(caller) | (0 if keeps_group else stat.S_ISGID)
+        await self.attributes.set(ino, name, value, cleared=cleared)
         await self.gate.leave(ino)
 
     async def _check_acl_change(self, ino: int, name: bytes, caller: Caller | None) -> bool:

@@ -378,6 +378,11 @@ class SnapshotsTree(Tree):
         inode = self._inodes.get(ino)
         return 0 if inode is None or inode.node is None else inode.node.birth_time_ns
 
+    def xattr_of(self, ino: int, name: bytes) -> bytes:
+        """Returns an extended attribute of an inode whose attributes were just read, or nothing."""
+        inode = self._inodes.get(ino)
+        return b"" if inode is None or inode.node is None else inode.node.xattrs().get(name, b"")
+
     def parent_of(self, ino: int) -> int:
         parent = self._inode(ino).parent
         return parent if parent in self._inodes else ino
