@@ -1,7 +1,8 @@
 """Mounts, caches and inotify watches outlast the removal or replacement of what they show."""
 
 import os
-from contextlib import closing
+from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
@@ -125,3 +126,26 @@ def test_a_member_shows_a_mounted_directory_that_is_made_again():
         whole.sh("cd files; mv app former; rm -r former; mkdir app; touch app/f")
         assert wait_for(lambda: os.path.exists(part.mountpoint / "f"), WAIT_S)
         assert part.sh("touch g; ls") == whole.sh("ls files/app") == "f\ng\n"
+
+
+def test_a_bind_mount_outlasts_the_widening_of_its_export(hosts):
+    member, paths = (
+        hosts[0],
+        ("secrets/secret/ro/web:ro", "secrets/secret/rw/web", "kv/app/web", "files/app/web"),
+    )
+    member.sh("for d in kv/app files/app; do mkdir -p $d/web; printf pw | tee $d/web/db $d/common; done")
+    for name in ("ro/web/db", "ro/common", "rw/web/db", "rw/common"):
+        member.aspen("secrets", "put", f"secret/{name}", "value=pw")
+    with closing(ClientHost(1, member.network)) as client, ExitStack() as stack:
+        client.attach(make_export(member, "volumes", *paths))
+        bound = [client.mountpoint / path.removesuffix(":ro") for path in paths]
+        held = [os.open(path, os.O_PATH) for path in bound]  # like a bind mount, each keeps only its inode
+        for descriptor in held:
+            stack.callback(os.close, descriptor)
+        client.restart()
+        make_export(member, "volumes", *(path.replace("/web", "") for path in paths), "--replace")
+        for index, (path, descriptor) in enumerate(zip(bound, held, strict=True)):
+            assert wait_for((path.parent / "common").exists, WAIT_S)
+            volume = Path(f"/proc/self/fd/{descriptor}")
+            for place in (path, volume, path, volume)[index % 2 :]:
+                assert (os.listdir(place), (place / "db").read_text()) == (["db"], "pw"), path

@@ -66,7 +66,8 @@ class StoredExport(NamedTuple):
         """Returns `narrowed_at` and `absorbed` of the export that replaces this one."""
         if not export.includes(self.export):
             return self.revision, []
-        gone = [path for path in self.export.in_snapshots if path not in export.in_snapshots]
+        present = {path.path for path in export.reachable}
+        gone = [path.path for path in self.export.reachable if path.path not in present]
         return self.narrowed_at, [*self.absorbed, *gone][-_ABSORBED_MAX:]
 
     @property
@@ -184,7 +185,8 @@ class Registry:
             by, _UPDATE, policy, lambda who: who.may(_UPDATE, policy, {"policy": text})
         )
         rows = (await self._opened()).policies.rows(f"export-{export.name}", text)
-        value = msgpack.packb((export, key, *(former.history_after(export) if former else ())))
+        history = former.history_after(await self._with_companions(export)) if former else ()
+        value = msgpack.packb((export, key, *history))
         await storage.commit(rows | {row: value}, {row: former.revision if former else 0})
 
     async def check_policy(self, export: str) -> None:

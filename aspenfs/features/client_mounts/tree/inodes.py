@@ -93,12 +93,15 @@ class RemoteInodes:
         # The inodes that the kernel may not have, and since when; the oldest first.
         self.unused: dict[int, float] = {}
         self._stem_numbers: dict[bytes, int] = mount.table(f"{TREES[tree]}.stems")
+        # By the id of a top's path, its directory's own ticket, which outlasts a widening of the export.
+        self._own_tickets: dict[bytes, bytes] = mount.table(f"{TREES[tree]}.tops")
         self._last_ino = _FIRST_COUNTED
 
     def show(self, export: Export) -> None:
         """Builds the stems of an export, in place of any earlier ones."""
         self.stems = {ino: {} for ino in (ROOT, *self._stem_numbers.values())}
-        self.tops = {path.id: self.tops[path.id] for path in export.paths if path.id in self.tops}
+        for path_id in self.tops.keys() - {path.id for path in export.paths}:
+            self.set_ticket(self.tops.pop(path_id), self._own_tickets.pop(path_id, path_id))
         for path in export.reachable:
             if path.tree != self.tree:
                 continue
@@ -119,13 +122,15 @@ class RemoteInodes:
         paths anyway, but only that of the path brings back a writable directory that is empty.
         """
         if path.id not in self.tops and (self.tree in (FILES, KV) or path.is_writable):
+            if self.tree != FILES and directory.ticket != path.id:
+                self._own_tickets[path.id] = directory.ticket
             self.set_ticket(directory, path.id)
             self.tops[path.id] = directory
         return self.tops.get(path.id, directory)
 
     def _key(self, ticket: bytes) -> bytes:
-        """An inode of kv/ stays the same when it comes to lie below another exported path."""
-        is_described = self.tree == KV and len(ticket) > DESCRIPTION_AT
+        """A key or secret stays the same when it comes to lie below another exported path."""
+        is_described = self.tree in (KV, SECRETS) and len(ticket) > DESCRIPTION_AT
         return bytes(PATH_ID_BYTES) + ticket[DESCRIPTION_AT:] if is_described else ticket
 
     def _stable_ino(self, number: int) -> int:
