@@ -163,11 +163,14 @@ class ClientCall:
     async def _find(self, reference: Reference, *, changes: bool = False) -> Known:
         """Returns an inode of the call, and chooses the user for its tree."""
         known = await self._cache.find(reference)
-        is_named = self._session.names_users and known.path.tree != SECRETS
-        self._user = ExportUser.of_call(self._export, self._call) if is_named else self._session.user
+        self._choose_user(known.path.tree)
         if changes and not known.path.is_writable:
             raise errors.ReadOnly("this path is exported read-only")
         return known
+
+    def _choose_user(self, tree: int) -> None:
+        is_named = self._session.names_users and tree != SECRETS
+        self._user = ExportUser.of_call(self._export, self._call) if is_named else self._session.user
 
     async def _attr(self, known: Known) -> Attr:
         """Returns the attributes of an inode. Raises Stale if it has left the export, unless it is open."""
@@ -832,6 +835,7 @@ class ClientCall:
         """Returns the change that the user may store with a key's draft."""
         opened = self._writable(handle, 0)
         tree, wanted = self._session.scopes[opened.path.tree].tree, SetAttr(*fields)._replace(size=None)
+        self._choose_user(opened.path.tree)
         attr = await tree.getattr(opened.ino)
         wanted = makers.without_maker(self._session, opened.path.tree, attr, wanted)
         return await self._user.check_setattr(tree, attr, wanted, self._member.clock.time_ns())
