@@ -363,6 +363,7 @@ class Client:
         has_hidden_callers = self._filesystem.coherence.has_hidden_callers
         warnings += callers.warnings(options.allow_other, has_hidden_callers=has_hidden_callers)
         warnings += (warning for source in self._warnings for warning in source())
+        warnings += self._filesystem.lock_guards.warnings(with_paths=True)
         lost_files, lost_locks, lost_at_s = self._losses()
         if time.time() - lost_at_s < _LOSS_WARNING_S:
             cause = f"lost with a member: unsynced changes of {lost_files} files, locks of {lost_locks}"

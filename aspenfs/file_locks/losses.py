@@ -5,10 +5,10 @@ descriptors that were open then fail with EIO, until the descriptor is closed or
 through it. If a lost lock was exclusive, the file is also *forfeited* until the owner has released that lock
 or taken a new one: writes and truncations through any descriptor or path on this node fail, unless the node
 holds a new exclusive lock on the file. This covers the children of flock(1), and calls that were still
-looking up their path at the loss.
+looking up their path at the loss. `vfs/lock_guards.py` has the rule for renames and removals.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from aspenfs.file_locks.ports import LockHost
@@ -24,6 +24,11 @@ class LostLocks:
         # This node's exclusive locks: those that it holds, and lost ones that their owners have not released.
         self.held: dict[int, Table] = {}
         self.forfeited: dict[int, Table] = volume.table("files.forfeited locks", decode_table)
+        self.of_clients: dict[int, None] = volume.table("files.lost handles")  # that have lost any lock
+
+    def forget(self, handles: Iterable[int]) -> None:
+        for handle in handles if self.of_clients else ():
+            self.of_clients.pop(handle, None)
 
     def note_exclusive(self, ino: int, mine: Table) -> None:
         if held := tuple(lock for lock in mine if lock.is_exclusive):

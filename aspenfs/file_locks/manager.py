@@ -3,7 +3,7 @@
 The conflict rules are in `vfs/lock_table.py`, the kernel's requests in `fuse/locks.py`.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 from aspenfs import errors
@@ -21,6 +21,7 @@ from aspenfs.file_locks.waits import LockWaits
 from aspenfs.limits import LOCK_RECALL_MS_MAX
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, without_range
 
 
@@ -151,6 +152,7 @@ class Locks:
     def released(self, ino: int, handle: int) -> Signal | None:
         """Releases the locks that were taken through a handle, at its RELEASE."""
         host = self.store.node_id
+        self.losses.forget((handle,))
         return self._drop(ino, lambda lock: lock.handle == handle and lock.host == host)
 
     def _drop(self, ino: int, goes: Callable[[Lock], bool]) -> Signal | None:
@@ -166,6 +168,13 @@ class Locks:
     def may_have(self, ino: int) -> bool:
         """Whether this node may have a lock on the file."""
         return ino in self.volume.fences or ino in self.queues.by_file or ino in self.losses.forfeited
+
+    def check_of(self, ino: int, handle: int) -> LockCheck | None:
+        """Implements `Tree.lock_check`."""
+        for tables, fence in (self.losses.forfeited, 0), (self.losses.held, self.volume.fences.get(ino)):
+            if any(lock.handle == handle for lock in tables.get(ino, ())):
+                return partial(self.volume.fence_compares, ino, fence)
+        return None
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
         """Returns a lock that conflicts with `wanted` in the local state, or None.
@@ -187,10 +196,26 @@ class Locks:
 
     # --- client mounts ---
 
+    def has_lost(self, handles: Iterable[int]) -> bool:
+        """Whether one of a client's handles had a lock when this node's session ended. The client has not
+        noticed that, and gets the lock back only by a reclaim.
+        """
+        return bool(self.losses.of_clients) and any(handle in self.losses.of_clients for handle in handles)
+
+    def check_of_client(self, handles: Iterable[int]) -> LockCheck:
+        """Returns the check for a client's rename or removal. Only the client knows which of its locks guard
+        the call, so this stands for all exclusive locks of this node.
+        """
+        ino = next(iter(self.losses.held), 0)
+        return partial(
+            self.volume.fence_compares, ino, 0 if self.has_lost(handles) else self.volume.fence(ino)
+        )
+
     async def depart(self, tag: int, handles: Collection[int], *, parks: bool, has_grace: bool) -> None:
         """Parks or releases the locks of a client's handles, and gives back its delegations. Returns after
         the first attempt to commit that.
         """
+        self.losses.forget(handles)
         since = self.volume.now() - (0 if has_grace else GRACE_NS) if parks else None
         files = {ino for ino, (_, one) in self.delegations.open.items() if tag_of(one) == tag}
         files.update(ino for ino in self.tables.records if tag in map(tag_of, self.tables.recorded(ino)))
@@ -254,6 +279,8 @@ class Locks:
             self.times_lost = self.tables.facts["times lost"] = self.times_lost + 1
             self.lost.update(dict.fromkeys(gone, self.times_lost))
             for ino in gone:
+                locks = self.queues.foreseen(ino, self.tables.recorded(ino))
+                self.losses.of_clients.update({lock.handle: None for lock in locks if tag_of(lock)})
                 held = self.queues.foreseen(ino, self.losses.held.pop(ino, ()))
                 self.losses.set_forfeited(ino, self.losses.forfeited.get(ino, ()) + held)
                 self.queues.enter(ino, LockChange())  # removes the fence; calls under way have their copy

@@ -40,7 +40,7 @@ def lock_calls(filesystem: FileSystem) -> Mapping[int, Handler]:
         if _REQUEST.unpack_from(request.arguments)[4] == _UNLOCK:
             await filesystem.unlock(request.inode, wanted)
         else:
-            await filesystem.lock(request.inode, wanted, waits=request.opcode == SETLKW)
+            await filesystem.lock(request.inode, wanted, waits=request.opcode == SETLKW, uid=request.uid)
         return b""
 
     return {GETLK: getlk, SETLK: setlk, SETLKW: setlk}
@@ -57,7 +57,8 @@ def lock_fast_paths(filesystem: FileSystem) -> Mapping[int, FastPath]:
             if _REQUEST.unpack_from(request.arguments)[4] == _UNLOCK:
                 is_done = filesystem.unlock_now(request.inode, wanted)
             else:
-                is_done = filesystem.lock_now(request.inode, wanted, waits=request.opcode == SETLKW)
+                waits = request.opcode == SETLKW
+                is_done = filesystem.lock_now(request.inode, wanted, waits=waits, uid=request.uid)
         except errors.AspenError as error:
             raise pyfuse3.FUSEError(error.errno) from None
         return b"" if is_done else None

@@ -25,6 +25,8 @@ from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.kernel_inodes import SETTLING
 from aspenfs.vfs.kernel_names import Entry, Name
 from aspenfs.vfs.ledger import Ledger
+from aspenfs.vfs.lock_check import run_guarded
+from aspenfs.vfs.lock_guards import LockGuards
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
@@ -123,6 +125,7 @@ class FileSystem:
         self._yield_to_loop, self._is_taking_over = yield_to_loop, False
         self.quick_opens = QuickOpens(self.values, self.paths, ledger)
         self.guests = Guests(self.inodes, self.values)
+        self.lock_guards = LockGuards(self.inodes)
         self.lone_locks: Tree | None = None  # takes the locks in trees that have none
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
@@ -519,12 +522,16 @@ class FileSystem:
 
     async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
-        await self._changing(caller, partial(tree.unlink_by, ino, name, caller), (parent, name), removes=True)
+        check = self.lock_guards.check_for(caller, tree, ino)
+        unlink = partial(run_guarded, check, partial(tree.unlink_by, ino, name, caller))
+        await self._changing(caller, unlink, (parent, name), removes=True)
         self.names.dropped((parent, name))
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
-        await self._changing(caller, partial(tree.rmdir_by, ino, name, caller), (parent, name), removes=True)
+        check = self.lock_guards.check_for(caller, tree, ino)
+        rmdir = partial(run_guarded, check, partial(tree.rmdir_by, ino, name, caller))
+        await self._changing(caller, rmdir, (parent, name), removes=True)
         self.names.dropped((parent, name))
 
     async def rename(
@@ -536,19 +543,22 @@ class FileSystem:
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        if self.values.storing_late:
-            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(parent)
         new_tree, new_ino = self.inodes.locate(new_parent)
         if tree is not new_tree:
             raise errors.CrossTree("a rename cannot cross trees")
+        check = self.lock_guards.check_for(caller, tree, ino, new_ino)
+        if self.values.storing_late:
+            await self.values.wait_for_late()
         if self.values.has_unstored(tree):
             with suppress(errors.NotFound):  # the rename reports it
                 found = await tree.lookup_by(ino, name, caller)
                 inode = self.inodes.inode_of(tree, found.ino)
                 await self.values.before_naming(inode, is_empty=not found.size)
         source, target = (parent, name), (new_parent, new_name)
-        rename = partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
+        rename = partial(
+            run_guarded, check, partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
+        )
         checked = partial(self._changing, caller, rename, source, target, moves=True, removes=True)
         back = {target: source} if flags & RENAME_EXCHANGE else {}
         await self.paths.rename({source: target, **back}, caller, checked)
@@ -697,6 +707,7 @@ class FileSystem:
         fh = target.handle
         self.handles[fh] = Handle(tree, inode, target)
         self.inodes.opened(inode)
+        self.lock_guards.opened(fh, inode)
         if self._ledger is not None:
             self._ledger.opened(fh, (inode, target.direct_io, target.describe()))
         return fh
@@ -775,6 +786,7 @@ class FileSystem:
         if self._ledger is not None:
             self._ledger.released(fh)
         self.inodes.released(handle.inode)
+        self.lock_guards.released(fh)
         tree, ino = self._locking(handle.inode)
         tree.release_locks(ino, handle=fh)  # first: the next request must find the locks free
         await handle.target.release()
@@ -787,8 +799,10 @@ class FileSystem:
         tree, ino = self.inodes.locate(inode)
         return (self.lone_locks, inode) if self.lone_locks and type(tree).lock is Tree.lock else (tree, ino)
 
-    async def lock(self, inode: int, wanted: Lock, *, waits: bool) -> None:
-        """Takes a lock through the open file `wanted.handle`; see `Tree.lock`."""
+    async def lock(self, inode: int, wanted: Lock, *, waits: bool, uid: int = 0) -> None:
+        """Takes a lock for a user, through the open file `wanted.handle`; see `Tree.lock`."""
+        if wanted.is_exclusive and wanted.handle in self.handles:
+            self.lock_guards.before_lock(wanted.handle, inode, uid)
         if self.values.storing_late:
             await self.values.wait_for_late()
         tree, ino = self._locking(inode)
@@ -818,8 +832,10 @@ class FileSystem:
         handle = self.handles.get(fh)
         return handle.target if handle is not None and isinstance(handle.target, ValueHandle) else None
 
-    def lock_now(self, inode: int, wanted: Lock, *, waits: bool) -> bool:
+    def lock_now(self, inode: int, wanted: Lock, *, waits: bool, uid: int = 0) -> bool:
         """Tries to take a lock without suspending; see `Tree.lock_now`."""
+        if wanted.is_exclusive and wanted.handle in self.handles:
+            self.lock_guards.before_lock(wanted.handle, inode, uid)
         tree, ino = self._locking(inode)
         if self.values.storing_late:
             return False
@@ -907,6 +923,7 @@ class FileSystem:
             self.inodes.doubtful.update(one.inode for one in self.handles.values() if one.tree.shows_store)
         self.coherence.take_over(generation)
         self.paths.take_over()
+        self.lock_guards.take_over()
         self._is_taking_over = True
 
     def invalidate_inherited(self) -> None:
@@ -925,6 +942,7 @@ class FileSystem:
             self.inodes.handle_records[fh] = handle.inode, handle.target.direct_io, handle.target.describe()
         self.directories.hand_over()
         self.paths.hand_over()
+        self.lock_guards.hand_over()
         self.values.hand_over()
         left: dict[int | str, Any] = {tree.name: tree.hand_over() for tree in self.inodes.trees}
         left.update((fh, handle.target.describe_privately()) for fh, handle in self.handles.items())

@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.inotify.source import ChangeSource
+from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import Lock
 
 
@@ -500,6 +501,12 @@ class TreeLocks:
     def may_have_locks(self, ino: int) -> bool:
         """Whether processes on this node may have locks on the file."""
         return False
+
+    def lock_check(self, ino: int, handle: int) -> LockCheck | None:
+        """Returns the check of the exclusive locks that an open file holds or has lost (`lock_guards.py`), or
+        None if it has none.
+        """
+        return None
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
         """Returns a lock that conflicts with `wanted`, or None. Its pid is 0 if the owner is on

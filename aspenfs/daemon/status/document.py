@@ -72,6 +72,7 @@ class NodeStatus:
         chunks, notified = self._chunk_store.stats(), self._notifier.statistics()
         others = self._cluster()
         warnings = [warning for source in self.warnings for warning in source()]
+        warnings += filesystem.lock_guards.warnings(with_paths=with_paths)
         state = str(figures.pop("state"))
         name = str(figures["cluster"])
         problems = [problem._asdict() for problem in others.problems]

@@ -227,6 +227,41 @@ def test_a_lock_that_is_lost_still_excludes_the_other_processes_of_its_client(wo
     assert (reader("close(f)"), writer.result(), writer("put(f)", "close(f)")) == ("ok", "ok", "ok ok")
 
 
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_a_program_that_has_lost_its_lock_renames_and_removes_nothing_beside_it(world, tree) -> None:
+    directory = world.directory(tree)
+    world.host.sh(f"cd {directory}; mkdir -p app/below; touch a app/a app/b app/below/a")
+    caller = world.caller(directory).prepare("f = new('app/lock')", "flock(f, LOCK_EX)")
+    assert caller("rename('app/b', 'app/c')") == "ok"
+    with losses.reconnecting(world.host):
+        world.cluster[1].aspen("client", "evict", "all")
+    if tree == "files":
+        world.host.aspen("restart")
+    assert caller("rename('app/a', 'app/c')", "unlink('app/below/a')", "unlink('a')") == "EIO EIO ok"
+    assert f"'{directory}/app/lock' has lost its lock" in str(world.host.call("status")["warnings"])
+    assert caller("close(f)", "rename('app/a', 'app/c')") == "ok ok"
+
+
+@long_only
+def test_a_client_reclaims_its_lock_from_a_member_that_has_stood_still_for_too_long() -> None:
+    with contextlib.ExitStack() as stack:
+        world = World(stack, 3)
+        member = world.cluster[world.host.wait_connected()]
+        other = next(node for node in world.cluster if node is not member)
+        for number, proxy in world.proxies.items():
+            proxy.refusing = number != member.number
+        caller = world.caller("files").prepare("f = new('a')", "fsync(f)", "flock(f, LOCK_EX)")
+        held = other.sh("cat files/a cluster/locks")
+        with losses.reconnecting(world.host):
+            member.pause()
+            assert wait_for(
+                lambda: other.sh("cat files/a cluster/locks", check=False) not in ("", held), WAIT_S
+            )
+            member.resume()
+        assert caller("put(f)", "fsync(f)", "rename('a', 'b')") == "ok ok ok"
+        assert other.sh("flock -n files/b true || echo locked") == "locked\n"
+
+
 @long_only
 def test_a_wider_export_costs_no_lock_and_a_narrower_one_does(world) -> None:
     caller = world.caller(world.directory()).prepare("f = new('a')", "flock(f, LOCK_EX)")

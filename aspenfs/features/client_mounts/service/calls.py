@@ -37,6 +37,7 @@ from aspenfs.file_locks.parking import with_tag
 from aspenfs.limits import FILE_BYTES_MAX, MIB, VALUE_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.filesystem import retry_refusal
+from aspenfs.vfs.lock_check import run_guarded
 from aspenfs.vfs.lock_table import END_MAX, Lock, with_lock, without_range
 from aspenfs.vfs.permissions import O_EXEC, check_owner
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
@@ -583,10 +584,11 @@ class ClientCall:
         await self._remove(reference, name, is_directory=True)
 
     async def _remove(self, reference: Reference, name: bytes, *, is_directory: bool) -> None:
+        check = self._member.files.tree.locks.check_of_client(self._session.lock_handles)
         parent, tree, directory = await self._changing(reference)
         await self._check_sticky(parent, directory, name)
         remove = partial(tree.rmdir_by if is_directory else tree.unlink_by, parent.ino, name, self._user)
-        await self._change(remove, (parent, name))
+        await self._change(partial(run_guarded, check, remove), (parent, name))
         await self._commit()
         await self._give_again(parent)
 
@@ -595,6 +597,7 @@ class ClientCall:
     ) -> None:
         if flags not in (0, RENAME_NOREPLACE, RENAME_EXCHANGE):
             raise errors.NotPermitted("a client cannot make a whiteout, which is a device")
+        check = self._member.files.tree.locks.check_of_client(self._session.lock_handles)
         new_parent = await self._find(target)
         parent, tree, directory = await self._changing(source)
         _check_same_path(parent, new_parent)
@@ -606,7 +609,7 @@ class ClientCall:
                 if (child := await self._child(*moved)) is not None and stat.S_ISDIR(child.mode):
                     await self._user.check(tree, child, WRITE)
         rename = partial(tree.rename, parent.ino, name, new_parent.ino, new_name, flags, self._user)
-        await self._change(rename, (parent, name), (new_parent, new_name))
+        await self._change(partial(run_guarded, check, rename), (parent, name), (new_parent, new_name))
         await self._commit()
         await self._give_again(parent, new_parent)
 

@@ -348,6 +348,8 @@ class ClientServer:
                 self._leave(channel, "the export was changed", may_reclaim=False)
             elif is_changed:
                 self._keep_waiting(channel, "the export was changed")
+            elif channel.session.has_lost_locks:
+                self._keep_waiting(channel, "the member was cut off, and its locks must be reclaimed")
             elif trio.current_time() >= self._renews_at.get(key, float("inf")):
                 assert self._tasks is not None
                 self._tasks.start_soon(self._renew, key, channel.session.grant)

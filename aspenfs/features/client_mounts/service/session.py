@@ -199,8 +199,18 @@ class Session:
         return any(isinstance(opened.target, SecretWriter) for opened in self.handles.values())
 
     @property
+    def lock_handles(self) -> Iterator[int]:
+        return (opened.target.handle for opened in self.handles.values())
+
+    @property
+    def has_lost_locks(self) -> bool:
+        return self.member.files.tree.locks.has_lost(self.lock_handles)
+
+    @property
     def needs_replay(self) -> bool:
-        """Whether this member has lost writes that the client would send again in a new session."""
+        """Whether this member has lost writes or locks that the client would restore in a new session."""
+        if self.has_lost_locks:
+            return True
         if not self.tag or self.member.files.tree.store.is_only_member:  # it could not keep unlinked files
             return False
         written = (one for one in self.handles.values() if one.is_changed and one.flags & os.O_ACCMODE)

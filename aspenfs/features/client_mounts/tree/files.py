@@ -33,6 +33,7 @@ from aspenfs.host.callers import CALLERS
 from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX, LOST_INODES_MAX, MIB
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
+from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks, same_owner, with_lock, without_range
 from aspenfs.vfs.tree import OpenFile, SetAttr
 
@@ -82,6 +83,7 @@ class RemoteFiles:
         self._sync_errors: dict[int, errors.AspenError] = dict.fromkeys(numbers, errors.Lost(_CHANGES_LOST))
         self._is_record_old = False
         self.moved: dict[int, None] = table("client.moved")  # the handles that a recovery has yet to restore
+        self._resumed: Collection[int] = ()  # the handles that the member had when this connection began
         self.reopens: list[RemoteCall] = []  # of this connection, until its recovery has checked them
         self.lock_waits: set[RemoteCall] = set()  # without an answer, even if they were interrupted
         self.kept: dict[RemoteInode, KeptWrites] = {}
@@ -268,7 +270,7 @@ class RemoteFiles:
         open or release the handles `queued` will be repeated.
         """
         recovers = self.link.knows("recovery")
-        self.uploads.share_bytes = CALL_BYTES_MAX
+        self.uploads.share_bytes, self._resumed = CALL_BYTES_MAX, set(kept)
         self.closed.clear()
         self.reopens.clear()
         if not (may_reclaim and self.link.knows("drafts")):
@@ -332,6 +334,23 @@ class RemoteFiles:
         lost, held = (any(one.is_exclusive for one in t.get(key, ())) for t in (self.forfeited, self.held))
         if lost and not held:
             raise errors.LockLost("a process still relies on a lock of this file that was lost with a member")
+
+    def lock_check(self, inode: RemoteInode, handle: int) -> LockCheck | None:
+        """Implements `Tree.lock_check`. The member adds the compares."""
+        key = inode.table.tree, inode.ino
+        locks = *self.held.get(key, ()), *self.forfeited.get(key, ())
+        numbers = {lock.handle for lock in locks if lock.is_exclusive}
+        for file in self.by_inode.get(inode, ()):
+            if file.handle == handle and file.number in numbers:
+                return partial(self._check_guard, file, self._resumed)
+        return None
+
+    def _check_guard(self, file: "RemoteFile", resumed_before: Collection[int]) -> tuple[()]:
+        file.check_locks()
+        is_dropped = self._resumed is not resumed_before and file.number not in self._resumed
+        if is_dropped and file.number not in self.by_number:
+            raise errors.LockLost("the holder of the lock has gone, so the lock was not reclaimed")
+        return ()
 
     async def lock(self, inode: RemoteInode, wanted: Lock, *, waits: bool) -> None:
         file = self._file(inode, wanted.handle)

@@ -30,7 +30,7 @@ class RemoteCall:
     arguments: tuple[Any, ...]
     path: Sequence[RemoteStep] = ()
     is_repeatable: bool = True
-    check: Callable[[], None] | None = None
+    check: Callable[[], object] | None = None
     done: Callable[["RemoteCall"], None] | None = None
     order: int = 0
     result: Any = None

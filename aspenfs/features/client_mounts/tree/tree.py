@@ -38,6 +38,7 @@ from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT
 from aspenfs.vfs.listings import place_of
+from aspenfs.vfs.lock_check import LOCK_CHECK, LockCheck
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
@@ -441,7 +442,15 @@ class RemoteTree(Tree):
         done = partial(self._names_changed, [(directory, name)], [source, self._child(parent, name)])
         before = () if source is None else (source,)
         return await self._remote.call_by_path(
-            method, *before, directory, _checked(name), *arguments, is_repeatable=False, done=done, **settings
+            method,
+            *before,
+            directory,
+            _checked(name),
+            *arguments,
+            is_repeatable=False,
+            check=_guards(),
+            done=done,
+            **settings,
         )
 
     def _child(self, parent: int, name: bytes) -> RemoteInode | None:
@@ -525,7 +534,7 @@ class RemoteTree(Tree):
             await self._secret_writers(parent, name),
             await self._secret_writers(new_parent, new_name),
         )
-        await self._remote.call_by_path("rename", *arguments, is_repeatable=False, done=done)
+        await self._remote.call_by_path("rename", *arguments, is_repeatable=False, check=_guards(), done=done)
         for file in (*losers, *movers):
             file.home = b""
         if movers:
@@ -701,6 +710,10 @@ class RemoteTree(Tree):
     def may_have_locks(self, ino: int) -> bool:
         return (inode := self._inodes.by_ino.get(ino)) is not None and self._files.may_have_locks(inode)
 
+    def lock_check(self, ino: int, handle: int) -> LockCheck | None:
+        inode = self._inodes.by_ino.get(ino)
+        return None if inode is None else self._files.lock_check(inode, handle)
+
     async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
         return await self._files.test_lock(self._inodes.find(ino), wanted)
 
@@ -792,6 +805,12 @@ def _masked(mode: int, caller: Caller) -> tuple[int, WireUser | WireMaker | None
     """Returns a new inode's mode after the umask, and the user for its call."""
     user, taken = CALLING_USER.get(), mode & caller.umask
     return mode & ~taken, (*user, taken) if user and taken else user
+
+
+def _guards() -> LockCheck:
+    """Checks the locks that guard the running call, and returns that check for after a recovery."""
+    (check := LOCK_CHECK.get())()
+    return check
 
 
 def _ctime_of(inode: RemoteInode) -> int:

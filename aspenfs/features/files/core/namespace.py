@@ -69,6 +69,7 @@ from aspenfs.state_machine.types import (
     range_empty,
 )
 from aspenfs.vfs import acl
+from aspenfs.vfs.lock_check import LOCK_CHECK
 
 SYMLINK: Final = stat.S_IFLNK >> 12
 
@@ -426,12 +427,12 @@ class Namespace:
         return UnlinkedInode(ino, after, True)
 
     async def apply(self, change: Transaction) -> bool:
-        """Runs `Transaction.apply`, and lists the inode that it deletes in `deleting` while it is
-        in flight.
+        """Runs `Transaction.apply` under the locks that guard the call, and lists the inode that it deletes
+        in `deleting` while it is in flight.
         """
         self.deleting.add(change.deleting)
         try:
-            return await change.apply(self.volume)
+            return await change.apply(self.volume, LOCK_CHECK.get()())
         finally:
             self.deleting.discard(change.deleting)
 

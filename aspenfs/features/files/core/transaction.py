@@ -1,5 +1,7 @@
 """A builder for transactions on names and inodes, with their quota charges and chunk references."""
 
+from collections.abc import Sequence
+
 from aspenfs.chunks.core.references import References
 from aspenfs.features.files.core.layout import HAS_XATTRS, USAGE_KEY, XATTR_PREFIX, Inode, inode_key
 from aspenfs.features.files.core.quotas.rows import NOTHING, QuotaAmount, limits_key, weight
@@ -61,11 +63,14 @@ class Transaction:
         row = volume.store.get(key)
         self.compares.append(compare_mod_revision(key, EQUAL, 0 if row is None else row.mod_revision))
 
-    async def apply(self, volume: Volume, *, is_maintenance: bool = False) -> bool:
+    async def apply(
+        self, volume: Volume, fences: Sequence[Compare] = (), *, is_maintenance: bool = False
+    ) -> bool:
         """Runs the transaction. Returns False, with nothing changed, if a compare failed."""
         result = await volume.txn(
             self.compares,
             self.then,
+            fences,
             is_maintenance=is_maintenance,
             charges=self.charges,
             allowance=self.allowance,

@@ -36,6 +36,7 @@ from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Event, Record
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
+from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import (
@@ -428,6 +429,9 @@ class FilesTree(Tree):
 
     def may_have_locks(self, ino: int) -> bool:
         return self.locks.may_have(ino)
+
+    def lock_check(self, ino: int, handle: int) -> LockCheck | None:
+        return self.locks.check_of(ino, handle)
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
         return self.locks.blocking_lock(ino, wanted)

@@ -54,6 +54,7 @@ from aspenfs.state_machine.types import (
     range_empty,
     set_attributes,
 )
+from aspenfs.vfs.lock_check import LOCK_CHECK
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller
 from aspenfs.vfs.values.paths import (
@@ -553,6 +554,11 @@ def no_directory(prefix: bytes | None) -> Iterator[Compare]:
             yield range_empty(space + prefix, prefix_end(space + prefix))
     elif prefix is not None:
         yield absent(MARKERS + prefix)
+
+
+def guarding_locks() -> TxnPart:
+    """Returns the part by which a rename or removal depends on its caller's locks. Raises LockLost."""
+    return TxnPart([*LOCK_CHECK.get()()], [])
 
 
 def together(*changes: TxnPart | Sequence[TxnPart]) -> TxnPart:

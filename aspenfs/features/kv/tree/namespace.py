@@ -23,6 +23,7 @@ from aspenfs.features.kv.tree.key_space import (
     MARKERS,
     KeySpace,
     TxnPart,
+    guarding_locks,
     no_directory,
     together,
 )
@@ -185,7 +186,7 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
         change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
         start = key[len(KEYS) :]
         stays = space.leaving(directory, start, start + b"\0", space.clock.time_ns())
-        if await space.commit(together(change, stays)) is not None:
+        if await space.commit(together(change, stays, guarding_locks())) is not None:
             # What it held is kept as long as the kernel knows the inode: it may be open.
             if space.inodes.files.get(key) is inode:
                 space.inodes.orphan(key, record)
@@ -208,7 +209,7 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
         end = prefix_end(KEYS + prefix)[len(KEYS) :]
         stays = space.leaving(directory, prefix, end, space.clock.time_ns())
         with space.inodes.changing((), (prefix,)):
-            if await space.commit(together(change, stays)) is not None:
+            if await space.commit(together(change, stays, guarding_locks())) is not None:
                 if space.inodes.directories.get(prefix) is found:
                     space.inodes.remove_directory(prefix)
                 return

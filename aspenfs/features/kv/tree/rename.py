@@ -18,6 +18,7 @@ from aspenfs.features.kv.tree.key_space import (
     KeySpace,
     PendingRename,
     TxnPart,
+    guarding_locks,
     no_directory,
     together,
 )
@@ -115,6 +116,7 @@ async def _rename(
         change,
         TxnPart([], _moves(sources, replaced, now)),
         _parents(space, parent, new_parent, sources[0], flags, now),
+        guarding_locks(),
     )
     witness = sources[0].items[0][0]
     move = PendingRename(witness, moved(witness, sources[0]), partial(_follow, space, sources, replaced))

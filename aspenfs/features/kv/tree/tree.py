@@ -44,6 +44,7 @@ from aspenfs.state_machine.types import (
     set_attributes,
 )
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_create_race, check_setattr
@@ -362,6 +363,12 @@ class KVTree(Tree):
     def may_have_locks(self, ino: int) -> bool:
         locks, found = self.space.locks, self.space.inodes.by_ino.get(ino)
         return locks is not None and isinstance(found, FileInode) and locks.may_have(found)
+
+    def lock_check(self, ino: int, handle: int) -> LockCheck | None:
+        locks, found = self.space.locks, self.space.inodes.by_ino.get(ino)
+        if locks is None or not isinstance(found, FileInode):
+            return None
+        return locks.locks.check_of(found.locked_as, handle)
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
         locks, found, number = self._lockable(ino)

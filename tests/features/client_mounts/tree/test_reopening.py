@@ -1,6 +1,7 @@
 """A recovery at a member that loses its majority for a moment."""
 
 import os
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -40,3 +41,18 @@ def test_a_reopen_without_a_quorum_is_repeated_and_costs_no_lock() -> None:
         connect()
     assert connect() == (2, b"new")
     assert (reopens, files.held[file.key], files.losses) == ([], held, {})
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_waiting_rename_fails_if_the_holder_of_its_lock_has_gone_and_the_session_too(is_resumed) -> None:
+    files = RemoteFiles(Mock(now_s=float), plain_table, Mock())
+    inode = RemoteInode(RemoteInodes(FILES, Mock(inode_of=int)), 5, b"ticket")
+    files.add(file := RemoteFile(files, inode, 1, os.O_RDWR))
+    file.handle, files.held[file.key] = 9, (Lock(0, 7, True, True, 0, END_MAX, file.number, 0, 0),)
+    check = files.lock_check(inode, file.handle)
+    files.release_locks(inode, 0, file.handle)
+    file.close()
+    check()
+    files.resume([file.number] * is_resumed, [file.number])
+    with nullcontext() if is_resumed else pytest.raises(errors.LockLost):
+        check()

@@ -1,0 +1,134 @@
+"""Keeps a program that has lost its lock from publishing its result.
+
+A rename names no lock owner, so a rule stands in for one: an exclusive lock *guards* the renames and removals
+of the user who took it, in the directory of its file and below. They fail once it is lost, and until it is
+released. A guarded call gets its check before it waits for anything, and the tree runs that check with each
+transaction. So a call that is delayed fails too.
+
+Files record no parent, so the directory is the one in which the kernel last found the file. If that is not
+known, as on a node that was alone at the open, the lock guards its whole tree. Inodes are the kernel's.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.state_machine.types import Compare
+from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
+from aspenfs.vfs.kernel_names import Name
+from aspenfs.vfs.lock_check import LockCheck
+from aspenfs.vfs.tree import Caller, Tree
+
+_WARNINGS_MAX: Final = 10
+_DEPTH_MAX: Final = 2048  # of a path in a warning
+
+
+class _Guard(NamedTuple):
+    uid: int
+    directory: int
+    name: bytes  # empty if it is not known
+    inode: int
+
+
+class LockGuards:
+    """Has a record for each open file through which an exclusive lock was requested."""
+
+    def __init__(self, inodes: MountInodes) -> None:
+        self._inodes, self._names = inodes, inodes.names
+        self._handed_over: dict[int, Name] = inodes.table("guards.names")
+        self._opened_as = dict(self._handed_over)  # by handle, like the next
+        self._guards: dict[int, _Guard] = inodes.table("guards.locks", _Guard._make)
+        self._handles: dict[tuple[int, int], set[int]] = {}  # by user and directory
+        for fh, guard in self._guards.items():
+            self._handles.setdefault(guard[:2], set()).add(fh)
+
+    def opened(self, fh: int, inode: int) -> None:
+        """Records the name of a file, since `KernelNames` has it only for some seconds."""
+        if entries := self._names.of(inode):
+            self._opened_as[fh] = entries[-1].name
+
+    def before_lock(self, fh: int, inode: int, uid: int) -> None:
+        """Records the request for an exclusive lock."""
+        if (guard := self._guards.get(fh)) is not None and guard.uid == uid:
+            return
+        if (tree := self._inodes.locate(inode)[0]).checks_paths:
+            self.opened(fh, inode)
+            name = self._opened_as.get(fh) or (self._inodes.inode_of(tree, tree.root), b"")
+            self._drop(fh)
+            self._guards[fh] = guard = _Guard(uid, *name, inode)
+            self._handles.setdefault(guard[:2], set()).add(fh)
+
+    def released(self, fh: int) -> None:
+        self._opened_as.pop(fh, None)
+        self._drop(fh)
+
+    def _drop(self, fh: int) -> None:
+        if fh in self._guards:
+            place = self._guards.pop(fh)[:2]
+            self._handles[place].remove(fh)
+            if not self._handles[place]:
+                del self._handles[place]
+
+    def check_for(self, caller: Caller | None, tree: Tree, *directories: int) -> LockCheck:
+        """Returns the check for a call that removes or replaces names in these directories of a tree."""
+        if not self._handles or caller is None or not tree.checks_paths:
+            return tuple
+        above = {tree.root}
+        for ino in directories:
+            with suppress(errors.AspenError):  # the call reports it
+                while ino not in above:
+                    above.add(ino)
+                    ino = tree.parent_of(ino)
+        places = ((caller.uid, self._inodes.inode_of(tree, ino)) for ino in above)
+        checks = [check for at in places for fh in self._handles.get(at, ()) if (check := self._check(fh))]
+
+        def check_all() -> Sequence[Compare]:
+            return list(dict.fromkeys(compare for check in checks for compare in check()))
+
+        return check_all
+
+    def _check(self, fh: int) -> LockCheck | None:
+        tree, ino = self._inodes.locate(self._guards[fh].inode)
+        return tree.lock_check(ino, fh)
+
+    # --- status ---
+
+    def warnings(self, *, with_paths: bool) -> list[tuple[str, str]]:
+        """Returns a cause and an advice for the first files that have lost a lock."""
+        return [
+            (
+                f"{self._path(guard) if with_paths and guard.name else f'inode {guard.inode}'} has lost its "
+                f"lock, so renames and removals by uid {guard.uid} fail in its directory and below",
+                "end the program that has the file open, and run it again",
+            )
+            for guard in list(self._lost())[:_WARNINGS_MAX]
+        ]
+
+    def _lost(self) -> Iterator[_Guard]:
+        for fh, guard in self._guards.items():
+            try:
+                (self._check(fh) or tuple)()
+            except errors.AspenError:
+                yield guard
+
+    def _path(self, guard: _Guard) -> str:
+        """Returns the path of a file below the mountpoint, in quotes."""
+        at, parts = guard.directory, [guard.name]
+        while at in self._names.directories and len(parts) < _DEPTH_MAX:
+            at, name = self._names.directories[at]
+            parts.append(name)
+        if at != ROOT_INODE:
+            tree, ino = self._inodes.locate(at)
+            parts.append(tree.name.encode() if ino == tree.root else b"...")
+        return repr(b"/".join(parts[::-1]).decode(errors="backslashreplace"))
+
+    # --- takeover ---
+
+    def take_over(self) -> None:
+        for fh in {*self._opened_as, *self._guards} - self._inodes.handle_records.keys():
+            self.released(fh)
+
+    def hand_over(self) -> None:
+        self._handed_over.clear()
+        self._handed_over.update(self._opened_as)
