@@ -26,6 +26,7 @@ INLINE_EXTENT_BYTES_MAX = 64 * KIB  # an extent grown by small appends becomes a
 CHUNK_BYTES_MAX = 1 * MIB  # one chunk; also FUSE's max_write
 COPY_BYTES_MAX = 1 * GIB  # per copy_file_range(2), which is uninterruptible; the caller repeats the call
 SESSION_TTL_MS = 15_000  # after this silence, the unlinked files that only this host had open are freed
+LOCK_TIMEOUT_MS_MAX = 600_000  # to which that can be set; a dead member delays all reaping of files as long
 HANDOVER_TTL_MS = 120_000  # of a session from `aspen restart` until the successor renews it
 SESSION_KEEPALIVE_MS = 5_000  # interval between a session's keepalives; two may be lost
 TAKE_QUIET_MS = 2_000  # an inode is delegated only if no other node has changed it for this long

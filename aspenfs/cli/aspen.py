@@ -58,7 +58,7 @@ for _record in records():
 # The help lists the commands of other people's features after these.
 SECTIONS = {
     "Get started": ("setup", "init", "ticket", "join", "status"),
-    "Files": ("snapshot", "trash", "quota", "sync"),
+    "Files": ("snapshot", "trash", "quota", "lock-timeout", "sync"),
     "Keys and secrets": ("kv", "lock", "election", "secrets", "run"),
     "Git": ("forge", "issue", "patch", "review", "git-credential"),
     "Messages and events": ("topic", "watch", "hook"),

@@ -5,6 +5,7 @@ from typing import Final
 SESSION_PREFIX: Final = b"f/s"
 LOCK_PREFIX: Final = b"f/l"
 KEPT_LOCKS_PREFIX: Final = b"f/k"
+TIMEOUT_KEY: Final = b"f/j"
 
 
 def session_key(host: int) -> bytes:

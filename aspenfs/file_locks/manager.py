@@ -213,7 +213,7 @@ class Locks:
 
     async def depart(self, tag: int, handles: Collection[int], *, parks: bool, has_grace: bool) -> None:
         """Parks or releases the locks of a client's handles, and gives back its delegations. Returns after
-        the first attempt to commit that.
+        the first attempt to commit that. Without `has_grace` the client has been silent for GRACE_NS already.
         """
         self.losses.forget(handles)
         since = self.volume.now() - (0 if has_grace else GRACE_NS) if parks else None

@@ -27,7 +27,7 @@ from aspenfs.limits import LOCKS_MAX, SESSION_TTL_MS
 from aspenfs.vfs.lock_table import Lock, Table, blocking_locks
 
 PARKED: Final = 0  # the host of parked locks; their `since` is the start of the grace period
-GRACE_NS: Final = SESSION_TTL_MS * 1_000_000
+GRACE_NS: Final = SESSION_TTL_MS * 1_000_000  # unless `timeout.py` has a longer one
 KEPT_NS: Final = 4 * 86_400 * 10**9  # of a lapsed lock: a laptop sleeps through a long weekend
 # A tag is in `pid`, above all real ones, and in `since`, below the millisecond. Older releases keep both.
 _PID_BITS, _SINCE_BITS = 30, 20
@@ -68,12 +68,12 @@ def parked(locks: Iterable[Lock], since: int) -> Table:
     )
 
 
-def by_age(locks: Table, now: int) -> tuple[Table, Table]:
+def by_age(locks: Table, now: int, grace_ns: int = GRACE_NS) -> tuple[Table, Table]:
     """Splits parked locks into those in their grace period and the lapsed ones that are still kept. A wrong
     clock can shorten or double that period, but gives no lock two holders.
     """
-    lapsed = tuple(lock for lock in locks if GRACE_NS <= abs(now - lock.since) < KEPT_NS)
-    return tuple(lock for lock in locks if abs(now - lock.since) < GRACE_NS), lapsed[-LOCKS_MAX:]
+    lapsed = tuple(lock for lock in locks if grace_ns <= abs(now - lock.since) < KEPT_NS)
+    return tuple(lock for lock in locks if abs(now - lock.since) < grace_ns), lapsed[-LOCKS_MAX:]
 
 
 def unopposed(lapsed: Table, table: Table) -> Table:

@@ -24,6 +24,7 @@ from aspenfs.file_locks.delegations import is_delegation
 from aspenfs.file_locks.keys import KEPT_LOCKS_PREFIX, LOCK_PREFIX, lock_key, lock_prefix, session_key
 from aspenfs.file_locks.parking import PARKED, by_age, parked, pid_of, tag_of
 from aspenfs.file_locks.ports import LockHost
+from aspenfs.file_locks.timeout import lock_timeout_ms
 from aspenfs.limits import LOCK_HOSTS_MAX
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -153,7 +154,7 @@ def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
         return LockRows(ino, records, sessions, parts, counted, table)
     if PARKED in records:
         parts[PARKED] = unpack(PARKED, records[PARKED].value)[1]
-    in_grace, lapsed = by_age(left, volume.now())
+    in_grace, lapsed = by_age(left, volume.now(), lock_timeout_ms(volume.store) * 1_000_000)
     return LockRows(ino, records, sessions, parts, counted | {PARKED}, table + in_grace, lapsed)
 
 

@@ -51,6 +51,7 @@ LARGE_TXNS: Final = (
     5  # compares of ranges, and large deletions and results, which older releases would refuse
 )
 SPARED_VALUES: Final = 6  # automatic compaction keeps the last values of keys, by commands of its own
+LOCK_TIMEOUT: Final = 6  # an absent host may keep its locks for longer than older releases would wait
 
 KNOWN: Final = 6  # the highest level that this release supports
 

@@ -5,9 +5,10 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from aspenfs import limits
+from aspenfs import errors, limits
 from aspenfs.features.files.core import layout
 from aspenfs.file_locks.parking import GRACE_NS, KEPT_NS, by_age, make_tag, parked, with_tag
+from aspenfs.file_locks.timeout import lock_timeout_ms, set_lock_timeout
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from tests.support.coherence.hosts import run
 from tests.support.coherence.locks import INO, lock, start_waiting, table, tries
@@ -177,3 +178,39 @@ def test_the_only_member_has_a_clients_lock_on_disk_before_the_grant_and_does_no
         assert not list(hosts.rows(layout.LOCK_PREFIX))
 
     run(main)
+
+
+@pytest.mark.parametrize("who", ["member", "restarting member", "client"])
+def test_an_absent_host_keeps_its_lock_for_the_timeout_that_is_set(who):
+    timeout_s = 2 * limits.HANDOVER_TTL_MS / 1000
+
+    async def test(hosts, a, b, c):
+        await set_lock_timeout(b.volume, int(timeout_s * 1000))
+        await trio.sleep(1)
+        if who == "client":
+            await trio.sleep(GRACE_S)
+            await depart(a, has_grace=False)
+        elif who == "restarting member":
+            await a.tree.orphans.session.hand_over()
+        if who != "client":
+            a.kill()
+        results = start_waiting(c)
+        await trio.sleep(timeout_s - 3 - (who == "client") * GRACE_S)
+        assert results == []
+        await trio.sleep(5)
+        assert results == [None]
+
+    with_holder(test, MINE if who == "client" else lock(7))
+
+
+def test_a_timeout_is_refused_if_it_is_out_of_range_or_a_member_would_ignore_it():
+    async def test(hosts, a, b, c):
+        for timeout_ms in (limits.SESSION_TTL_MS - 1, limits.LOCK_TIMEOUT_MS_MAX + 1):
+            with pytest.raises(errors.InvalidArgument):
+                await set_lock_timeout(a.volume, timeout_ms)
+        hosts.outdated = True
+        with pytest.raises(errors.UpgradeNeeded):
+            await set_lock_timeout(a.volume, 90_000)
+        assert lock_timeout_ms(a.store) == limits.SESSION_TTL_MS
+
+    with_holder(test)

@@ -83,6 +83,11 @@ FEATURE: Final = Feature(
     events=_events,
     essential=_essential,
     commands={
+        "lock-timeout": (
+            "aspenfs.features.files.cli.lock_timeout",
+            "lock_timeout",
+            "Set how long an absent host keeps its file locks.",
+        ),
         "quota": ("aspenfs.features.files.cli.quota", "quota", "Limits for directories: set, list, remove."),
         "trash": ("aspenfs.features.files.cli.trash", "trash", "Removed files: keep, list, restore, empty."),
     },

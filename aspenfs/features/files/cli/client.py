@@ -1,4 +1,4 @@
-"""Sends the control requests of `aspen quota` and `aspen trash`, translating the paths that users type."""
+"""Sends the control requests of the commands for files/, translating the paths that users type."""
 
 import os
 import re

@@ -10,6 +10,7 @@
                                   acknowledged orphans, i64
     f/l <id> <host>     locks     the host's held and requested locks on this file (`file_locks/rows.py`)
     f/k <host>          kept      the host keeps its locks outside the store (`file_locks/rows.py`)
+    f/j                 timeout   how long an absent host keeps its locks (`file_locks/timeout.py`)
     f/g <number>        grant     the holder of the inodes with this delegation id (`delegations/grants.py`)
     f/w <host>          writer    how much of the node's work is committed (`speculative/writers.py`)
     f/b digest          chunk     its reference count (`chunks/core/rows.py`)

@@ -21,7 +21,8 @@ from aspenfs.features.files.core.layout import (
     session_key,
 )
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.limits import HANDOVER_TTL_MS, LEASE_TTL_MS_MAX, SESSION_KEEPALIVE_MS, SESSION_TTL_MS
+from aspenfs.file_locks.timeout import lock_timeout_ms
+from aspenfs.limits import HANDOVER_TTL_MS, LEASE_TTL_MS_MAX, SESSION_KEEPALIVE_MS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -71,6 +72,10 @@ class MountSession:
         """A compare that this session's row still exists, and with it every row on its lease."""
         return compare_create_revision(self.key, EQUAL, self.created)
 
+    @property
+    def _timeout_ms(self) -> int:
+        return lock_timeout_ms(self.store)
+
     def take_over(self) -> None:
         """Goes on with the session of the previous daemon, if it still exists."""
         created, self.lease, self._ttl_ms = self._record.get("session", (0, 0, 0))
@@ -81,7 +86,7 @@ class MountSession:
     async def hand_over(self) -> None:
         """Moves the session to a lease that outlasts the pause."""
         if self.created and not self.store.alone:
-            await self._move(HANDOVER_TTL_MS)
+            await self._move(max(HANDOVER_TTL_MS, self._timeout_ms))
 
     def held(self) -> list[int]:
         """Returns the orphans for which this node has hold rows."""
@@ -106,9 +111,9 @@ class MountSession:
         """
         if not self.created:
             return await self._open(in_use)
-        if self._must_move or self._ttl_ms != SESSION_TTL_MS:
+        if self._must_move or self._ttl_ms != self._timeout_ms:
             if self._must_move or not self.store.alone:
-                await self._move(SESSION_TTL_MS)
+                await self._move(self._timeout_ms)
         elif self.volume.monotonic_ns() - self._kept_alive_ns >= SESSION_KEEPALIVE_MS * _NS_PER_MS:
             # A node that cannot follow the log, because its disk is full, acknowledges nothing either. Its
             # session must end, or no node would ever get the space of a deleted file back.
@@ -127,7 +132,7 @@ class MountSession:
         orphans held.
         """
         now = self.volume.monotonic_ns()
-        ttl_ms = LEASE_TTL_MS_MAX if self.store.alone else SESSION_TTL_MS
+        ttl_ms = LEASE_TTL_MS_MAX if self.store.alone else self._timeout_ms
         lease = await self.store.lease_grant(ttl_ms)
         retry = Retry()
         while retry.attempt():
@@ -156,8 +161,8 @@ class MountSession:
         return [put(hold_key(ino, self.store.node_id), b"", lease) for ino in inos]
 
     async def _move(self, ttl_ms: int) -> None:
-        """Moves the session's row and its hold rows to a new lease: after other nodes have joined, and before
-        and after a takeover.
+        """Moves the session's row and its hold rows to a new lease: after other nodes have joined or the lock
+        timeout has changed, and before and after a takeover.
         """
         row, created = self.store.get(self.key), self.created
         now = self.volume.monotonic_ns()
@@ -208,8 +213,8 @@ class MountSession:
         for key, row in self._rows():
             if not self.volume.is_member(_host(key)):
                 await self._revoke(row.lease)
-            elif ttls_ms.get(row.lease, 0) > HANDOVER_TTL_MS:
-                lease = await self.store.lease_grant(SESSION_TTL_MS)
+            elif ttls_ms.get(row.lease, 0) > max(HANDOVER_TTL_MS, self._timeout_ms):
+                lease = await self.store.lease_grant(self._timeout_ms)
                 same = compare_mod_revision(key, EQUAL, row.mod_revision)
                 await self.volume.txn([same], [put(key, row.value, lease)])
 

@@ -1,4 +1,4 @@
-"""The methods `quota.*` and `trash.*` of the control socket (docs/dev/design/control-socket.md).
+"""The methods `quota.*`, `trash.*` and `locks.*` of the control socket (docs/dev/design/control-socket.md).
 
 This module checks parameters and builds replies. Long work sends an empty item each second, so that the
 client does not time out.
@@ -27,6 +27,9 @@ client does not time out.
     trash.empty
         params  path, older_ms: both optional
         result  {deleted}
+    locks.timeout
+        params  timeout_ms: nil = unchanged
+        result  {timeout_ms}
 """
 
 from collections.abc import Awaitable, Callable
@@ -43,6 +46,7 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.manager import TrashListing
 from aspenfs.features.files.core.trash.restore import Restoration
 from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.file_locks.timeout import lock_timeout_ms, set_lock_timeout
 from aspenfs.limits import TRASH_RETENTION_MS_MAX
 
 _NS_PER_MS: Final = 1_000_000
@@ -142,6 +146,13 @@ class _Request:
     def _retention(self) -> dict[str, int]:
         return {"retention_ms": trash_rows.retention_ns(self._store) // _NS_PER_MS}
 
+    # --- locks ---
+
+    async def lock_timeout(self) -> Any:
+        if (timeout_ms := self._int_param("timeout_ms")) is not None:
+            await set_lock_timeout(self._tree.volume, timeout_ms)
+        return {"timeout_ms": lock_timeout_ms(self._store)}
+
     # --- parameters and progress ---
 
     def _path(self, name: str, *, is_optional: bool = False) -> bytes:
@@ -196,4 +207,5 @@ def files_commands(tree: FilesTree) -> dict[str, Command]:
         "trash.list": command(_Request.list_items, "path", "since_ms"),
         "trash.restore": command(_Request.restore, "path", "to", "id", "since_ms", "names", "dry_run"),
         "trash.empty": command(_Request.empty, "path", "older_ms"),
+        "locks.timeout": command(_Request.lock_timeout, "timeout_ms"),
     }
