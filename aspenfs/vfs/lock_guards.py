@@ -109,8 +109,9 @@ class LockGuards:
         for fh, guard in self._guards.items():
             try:
                 (self._check(fh) or tuple)()
-            except errors.AspenError:
-                yield guard
+            except errors.AspenError as error:  # the status reports a damaged state by itself
+                if isinstance(error, errors.LockLost):
+                    yield guard
 
     def _path(self, guard: _Guard) -> str:
         """Returns the path of a file below the mountpoint, in quotes."""

@@ -214,3 +214,14 @@ def test_a_timeout_is_refused_if_it_is_out_of_range_or_a_member_would_ignore_it(
         assert lock_timeout_ms(a.store) == limits.SESSION_TTL_MS
 
     with_holder(test)
+
+
+def test_a_member_that_was_left_alone_keeps_its_session_when_the_timeout_changes():
+    async def main(hosts):
+        a = await hosts.host(1)
+        hosts.alone, created = True, a.tree.orphans.session.created
+        await set_lock_timeout(a.volume, 90_000)
+        await trio.sleep(200)
+        assert [row.create_revision for _, row in hosts.rows(layout.SESSION_PREFIX)] == [created]
+
+    run(main)

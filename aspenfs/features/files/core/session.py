@@ -111,9 +111,10 @@ class MountSession:
         """
         if not self.created:
             return await self._open(in_use)
+        if self._ttl_ms == LEASE_TTL_MS_MAX and self.store.alone and not self._must_move:
+            return []
         if self._must_move or self._ttl_ms != self._timeout_ms:
-            if self._must_move or not self.store.alone:
-                await self._move(self._timeout_ms)
+            await self._move(self._timeout_ms)
         elif self.volume.monotonic_ns() - self._kept_alive_ns >= SESSION_KEEPALIVE_MS * _NS_PER_MS:
             # A node that cannot follow the log, because its disk is full, acknowledges nothing either. Its
             # session must end, or no node would ever get the space of a deleted file back.
