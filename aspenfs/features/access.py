@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
+from weakref import WeakKeyDictionary
 
 from aspenfs import errors
 from aspenfs.features.options import MountOption
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
     from aspenfs.access.core.router import AccessCore
+    from aspenfs.access.service.account_names import NameMismatches
     from aspenfs.access.service.audit.trail import AuditTrail
     from aspenfs.control.command import Call, Command
     from aspenfs.features.resources import Resources
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
 LOOK_S: Final = 10  # between two looks whether anything is due
 _DENIALS_S: Final = 2  # until a `deny` that its own request has not copied holds for local users
 _LOGIN: Final = "aspenfs.access.cli.login"
+_MISMATCHES: Final[WeakKeyDictionary[AccessCore, NameMismatches]] = WeakKeyDictionary()
 
 
 def _make(resources: Resources) -> AccessCore:
@@ -47,17 +50,21 @@ def _make(resources: Resources) -> AccessCore:
     from aspenfs.access.core.seal.cluster_unseal import ClusterUnseal
     from aspenfs.access.core.seal.state import Seal
     from aspenfs.access.core.system.status import NodeDescription
+    from aspenfs.access.service.account_names import MemberAccounts
     from aspenfs.access.service.audit.trail import ACT_FILE_BYTES, ACT_FILES_MAX, DIRECTORY, AuditTrail
     from aspenfs.access.service.fetch import HttpFetch
     from aspenfs.access.service.keyholder.client import KeyProcess
     from aspenfs.access.service.login_work import LoginWork
     from aspenfs.cluster.consensus.majority_probe import MajorityProbe
-    from aspenfs.host.accounts import find_account, has_group
+    from aspenfs.host.accounts import find_account, has_group, look_up, uids_with_gid
     from aspenfs.host.system import SystemEntropy
 
     def members(seal: Seal) -> ClusterUnseal | None:
         peers = resources.peers
         return None if peers is None else ClusterUnseal(seal, peers, others, resources.removed_since_ca)
+
+    def host() -> str:
+        return resources.node_names().get(resources.store.node_id, "")
 
     def others() -> Mapping[int, str]:
         present = resources.view().members.keys() - {resources.store.node_id}
@@ -76,13 +83,16 @@ def _make(resources: Resources) -> AccessCore:
         has_group,
         trio.sleep,
         partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1)),
+        look_up,
+        MemberAccounts(resources.peers, host, others).ask,
+        uids_with_gid,
     )
     core = AccessCore(
         resources.store,
         KeyProcess(),
         resources.clock,
         SystemEntropy(),
-        lambda: resources.node_names().get(resources.store.node_id, ""),
+        host,
         members,
         trio.to_thread.run_sync,
         resources.uid,
@@ -148,7 +158,13 @@ def _figures(core: AccessCore) -> Mapping[str, int]:
 def _monitor(resources: Resources, core: AccessCore) -> Monitor:
     from aspenfs.access.service.monitor import SecretsMonitor
 
-    return SecretsMonitor(core.seal, list(_act_trails(core).values()))
+    return SecretsMonitor(core.seal, list(_act_trails(core).values()), _mismatches(core))
+
+
+def _mismatches(core: AccessCore) -> NameMismatches:
+    from aspenfs.access.service.account_names import NameMismatches
+
+    return _MISMATCHES.setdefault(core, NameMismatches())
 
 
 def _trail(core: AccessCore) -> AuditTrail:
@@ -206,10 +222,11 @@ async def _run(resources: Resources, core: AccessCore) -> None:
     from aspenfs.access.service.keyholder.seal_watch import follow_root_key, seal_when_removed
     from aspenfs.host.periodic import repeat
 
-    async def publish_denials() -> None:
+    async def follow_rules() -> None:
         if core.seal.is_open:
             with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
                 await core.denials.publish()
+                await _mismatches(core).refresh(core)
 
     log = logging.getLogger(__name__)
     maintenance = SecretsMaintenance(core)
@@ -217,7 +234,7 @@ async def _run(resources: Resources, core: AccessCore) -> None:
         nursery.start_soon(seal_when_removed, core, resources.is_removed)
         nursery.start_soon(follow_root_key, core, resources.options.get("unseal"))
         nursery.start_soon(rechecks.run, core)
-        nursery.start_soon(repeat, _DENIALS_S, publish_denials)
+        nursery.start_soon(repeat, _DENIALS_S, follow_rules)
         for trail in (_trail(core), *_act_trails(core).values()):
             nursery.start_soon(trail.run)
             nursery.start_soon(copy_records, core, trail.batches, _trail(core).copy_problems)

@@ -35,3 +35,18 @@ def has_group(name: str) -> bool:
     except (KeyError, ValueError, OSError):
         return False
     return True
+
+
+def look_up(is_group: bool, name: str, number: int) -> tuple[str, int | None]:
+    """Returns this host's name for a uid or gid, or "", and its number for `name`, or None."""
+    own_name, own_number = "", None
+    with suppress(KeyError, OverflowError, OSError):
+        own_name = grp.getgrgid(number).gr_name if is_group else pwd.getpwuid(number).pw_name
+    with suppress(KeyError, ValueError, OSError):
+        own_number = grp.getgrnam(name).gr_gid if is_group else pwd.getpwnam(name).pw_uid
+    return own_name, own_number
+
+
+def uids_with_gid(gid: int) -> list[int]:
+    """Returns the listed users whose primary group this is. It may wait for a directory service."""
+    return [entry.pw_uid for entry in pwd.getpwall() if entry.pw_gid == gid]

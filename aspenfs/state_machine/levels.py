@@ -52,6 +52,7 @@ LARGE_TXNS: Final = (
 )
 SPARED_VALUES: Final = 6  # automatic compaction keeps the last values of keys, by commands of its own
 LOCK_TIMEOUT: Final = 6  # an absent host may keep its locks for longer than older releases would wait
+NAMED_GRANTS: Final = 6  # a rule of auth/unix may name its account, which older releases could not read
 
 KNOWN: Final = 6  # the highest level that this release supports
 
@@ -61,7 +62,7 @@ MISSING: Final[Mapping[int, str]] = {
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
     SAFE_PASSES: "there are no snapshots, and sys/rotate is refused during the pass of the last rotation",
     FORMER_NAMES: "rights go by names, producers are checked less strictly, and the root key stays as it is",
-    SPARED_VALUES: "automatic compaction does not spare the last values of keys",
+    SPARED_VALUES: "compaction spares no values of keys, and rights are not bound to names and repositories",
 }
 
 

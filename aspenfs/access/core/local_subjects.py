@@ -14,6 +14,7 @@ from aspenfs.access.core.identity.index import IdentityIndex, generated_name
 from aspenfs.access.core.identity.people import CACHE_NS, PEOPLE_KEPT, Accounts
 from aspenfs.access.core.identity.reused_names import withholding
 from aspenfs.access.core.identity.rows import ENTITY, GROUP
+from aspenfs.access.core.logins.account_names import LookUp, no_names
 from aspenfs.access.core.logins.users import UnixUser, identity_by_rules
 from aspenfs.access.core.policies import denials
 from aspenfs.access.core.policies.policy import Acl, AclPolicy
@@ -35,7 +36,9 @@ class LocalSubjects:
         owner: int,
         accounts: Accounts,
         record: Callable[[Decision], None],
+        look_up: LookUp = no_names,
     ) -> None:
+        self._look_up = look_up
         self._store, self._clock, self._host, self._owner = store, clock, host, owner
         self._index, self._accounts, self._record = IdentityIndex(store), accounts, record
         self._known: Lru[tuple[int, int | None], tuple[object, int, Subject]] = Lru(PEOPLE_KEPT)
@@ -63,11 +66,13 @@ class LocalSubjects:
         name, groups = (account.name, account.groups) if account else ("", ())
         gid = int(groups[0]) if gid is None and groups else gid
         users = (
-            UnixUser(name=rule, uid=its_uid, gid=its_gid, policies=policies, hosts=hosts)
-            for rule, (its_uid, its_gid, policies, hosts) in self._rows["user"].items()
+            UnixUser(
+                name=rule, uid=its_uid, gid=its_gid, policies=policies, hosts=hosts, account="".join(named)
+            )
+            for rule, (its_uid, its_gid, policies, hosts, *named) in self._rows["user"].items()
             if (its_uid, its_gid) in ((uid, None), (None, gid))
         )
-        known = identity_by_rules(users, uid, gid, None, self._host())
+        known = identity_by_rules(users, uid, gid, None, self._host(), self._look_up)
         entity = self._index.of_account(uid, name)
         is_linked = bool(entity and self._index.account_of(entity))
         person, limit = self._person(entity, is_linked, [*groups, str(gid)]), None

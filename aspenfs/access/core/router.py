@@ -115,7 +115,7 @@ class AccessCore:
         self._opened: tuple[bytes, UnsealedCore] | None = None
         self._hashed: Callable[[str], str] | None = None
         self.acts = ActRecorder(clock, owner)
-        self.local = LocalSubjects(store, clock, host, owner, accounts, self._record)
+        self.local = LocalSubjects(store, clock, host, owner, accounts, self._record, node.look_up)
         self.sessions: set[OpenSession] = set()
         self.denials = Denials(store, self.opened)
 
@@ -534,9 +534,7 @@ class AccessCore:
 async def _user_identity(
     opened: UnsealedCore, uid: int, gid: int, pid: int | None, host: str
 ) -> CallerIdentity:
-    known, person = await opened.users.identify(uid, gid, pid, host), await opened.people.of_user(uid, gid)
-    person = opened.people.called(person, known.entity)
-    return known if person is NOBODY else replace(known, entity=person.name_for(known.entity), person=person)
+    return await opened.people.of_process(await opened.users.identify(uid, gid, pid, host))
 
 
 def _unwrapped(response: SecretsResponse, wrap_ttl_s: int) -> SecretsResponse:

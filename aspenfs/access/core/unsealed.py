@@ -18,6 +18,7 @@ from aspenfs.access.core.identity.index import IDENTITY, IdentityIndex
 from aspenfs.access.core.identity.people import Accounts, People, no_accounts
 from aspenfs.access.core.identity.personal import PersonalData
 from aspenfs.access.core.identity.rows import IdentityRows
+from aspenfs.access.core.logins.grant_effects import GrantJudge
 from aspenfs.access.core.logins.logins import Logins
 from aspenfs.access.core.logins.method import Fetch, MethodContext, no_fetch
 from aspenfs.access.core.logins.methods import METHODS
@@ -94,7 +95,7 @@ class UnsealedCore:
         self.policies = PolicyStore(system, lambda: store.alone or store.level >= POLICY_SYNTAX, node.in_turn)
         self.path_hashes = PathHashes(system, entropy)
         self.audit_devices = AuditDevices(system)
-        self.users = UnixUsers(self.storage_of(USERS))
+        self.users = UnixUsers(self.storage_of(USERS), node.look_up)
         identities = IdentityRows(
             self.storage_of(IDENTITY),
             IdentityIndex(store),
@@ -125,10 +126,13 @@ class UnsealedCore:
             system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, *built_in, IDENTITY]
         )
         self.logins = Logins(self.mounts, self.tokens, clock, self.people, store, node.sleep)
+        judge = GrantJudge(self.people, self.policies, accounts, node)
         self._fixed: Mapping[str, SecretsEngine] = {
             SYSTEM.storage: system_engine,
             TOKENS.storage: self.tokens,
-            USERS.storage: UserGrants(self.users, self.storage_of(USERS), self.policies, system, node.hosts),
+            USERS.storage: UserGrants(
+                store, self.users, self.storage_of(USERS), self.policies, system, judge
+            ),
             WRAPPING.storage: self.wrapping,
             LEASES.storage: self.leases,
             IDENTITY.storage: IdentityEngine(

@@ -1,10 +1,11 @@
-"""Reports the seal state of this node as metrics and warnings, and audit records that were left out."""
+"""Reports the seal state of this node as metrics and warnings, lost audit records, and misnamed grants."""
 
 from collections.abc import Sequence
 from contextlib import suppress
 
 from aspenfs import errors
 from aspenfs.access.core.seal.state import Seal
+from aspenfs.access.service.account_names import NameMismatches
 from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.host.problem import ClusterProblem
 
@@ -25,11 +26,14 @@ def figures(seal: Seal) -> dict[str, int]:
 
 
 class SecretsMonitor:
-    def __init__(self, seal: Seal, trails: Sequence[AuditTrail] = ()) -> None:
-        self._seal, self._trails = seal, trails
+    def __init__(
+        self, seal: Seal, trails: Sequence[AuditTrail] = (), names: NameMismatches | None = None
+    ) -> None:
+        self._seal, self._trails, self._names = seal, trails, names
 
     def warnings(self) -> list[ClusterProblem]:
         losses = [loss for trail in self._trails for loss in trail.losses()]
+        losses += self._names.warnings if self._names else []
         if (failure := self._seal.file_warning) and self._seal.is_open:
             cause = f"the file of unseal= will not open the secrets at this node's next start: {failure}"
             return [ClusterProblem(cause, "put a current opener's key or unseal_key into it"), *losses]

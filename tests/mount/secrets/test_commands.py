@@ -134,7 +134,7 @@ def test_reports_in_json_agree_with_those_in_text(aspen: Aspen, shares: list[str
     assert report("secrets opener list") == aspen("secrets opener ls").split()
     aspen("secrets opener delete listed")
     assert "secret/data/listed" in report("secrets allow 4711 secret/listed")["rules"][0]["paths"]
-    assert "listed" not in str(report("secrets disallow 4711 secret/listed"))
+    assert report("secrets disallow 4711 secret/listed")["rules"] == []
     assert report("identity group listed --policies default")["policies"] == ["default"]
     new = report("secrets rekey --shares 3 --threshold 2", "".join(shares))["keys_base64"]
     shares[:] = [f"share {number}: {share}\n" for number, share in enumerate(new, 1)]
@@ -170,7 +170,15 @@ def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None
     said = aspen("secrets allow 4711 secret/a --write --host other")
     assert "4711 may read secret/\n4711 may write secret/a on other\n" in said
     assert "no member is called 'other'" in said
-    assert aspen("secrets disallow 4711 secret/") == "4711 may write secret/a on other\n"
+    assert (
+        aspen("secrets disallow 4711 secret/")
+        == "4711 may write secret/a on other\n4711 may not read secret/\n"
+    )
+    for path, said in (
+        ("secret/deep", "write secret/deep/"),
+        ("secret/deep/down.d/value", "allow secret/deep/down,"),
+    ):
+        assert said in aspen(f"secrets allow 4713 {path}", REFUSED)
     assert subprocess.call(["cat", file], user=4711, group=4711, extra_groups=[])
 
 

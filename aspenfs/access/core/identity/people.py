@@ -18,7 +18,7 @@ from aspenfs.access.core.identity.reused_names import withheld_values, withholdi
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins.method import Login, LoginRefusal
 from aspenfs.access.core.logins.users import UnixUsers
-from aspenfs.access.core.request import NOBODY, Person
+from aspenfs.access.core.request import NOBODY, CallerIdentity, Person
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.lru import Lru
 
@@ -73,6 +73,15 @@ class People:
 
     async def of_user(self, uid: int, gid: int) -> Person:
         return await self._cached(("", str(uid), gid)) if uid else NOBODY
+
+    async def of_process(self, known: CallerIdentity) -> CallerIdentity:
+        """Returns the identity that rules of auth/unix give a local process, with its person."""
+        assert known.uid is not None
+        assert known.gid is not None
+        person = self.called(await self.of_user(known.uid, known.gid), known.entity)
+        return (
+            known if person is NOBODY else replace(known, entity=person.name_for(known.entity), person=person)
+        )
 
     async def of_key(self, fingerprint: str) -> Person:
         """Returns the entity that has this SSH key, or NOBODY."""

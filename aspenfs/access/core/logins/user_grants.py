@@ -4,10 +4,13 @@ A *grant* is a rule of auth/unix and a policy of the same name. A user has one f
 user-ann, user-ann.grant-2, and so on. So no request changes the hosts of a rule, and earlier releases enforce
 grants too. Lines that somebody has added to such a policy stay as they are. What the first rule or
 its policy denies is copied into a new grant for other hosts, where it would not hold otherwise.
+
+A request with `account` makes grants that are bound to that name (`account_names.py`), apart from older ones.
 """
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -17,13 +20,17 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.decision import Subject, decide
+from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins.grant_effects import GrantJudge
 from aspenfs.access.core.logins.users import USERS_MAX, UnixUser, UnixUsers, changed_rule
 from aspenfs.access.core.policies import rules
 from aspenfs.access.core.policies.policy_store import ROWS, PolicyStore
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.storage import SealedStorage
+from aspenfs.state_machine.levels import NAMED_GRANTS
 from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
 
 READS: Final = ("read", "list")
 WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
@@ -38,14 +45,15 @@ class UserGrants:
 
     def __init__(
         self,
+        store: Store,
         users: UnixUsers,
         user_rows: SealedStorage,
         policies: PolicyStore,
         policy_rows: SealedStorage,
-        members: Callable[[], Iterable[str]],
+        judge: GrantJudge,
     ) -> None:
-        self._users, self._user_rows, self._members = users, user_rows, members
-        self._policies, self._policy_rows = policies, policy_rows
+        self._users, self._user_rows, self._judge = users, user_rows, judge
+        self._store, self._policies, self._policy_rows = store, policies, policy_rows
 
     async def exists(self, path: str) -> bool:
         return await self._users.exists(path)
@@ -56,7 +64,15 @@ class UserGrants:
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         data = request.data
         if not data.keys() & _VERBS:
+            if data.get("account"):
+                await self._store.require_level(NAMED_GRANTS)
             return await self._users.handle(request)
+        if (
+            "allow" in data
+            and data.get("account")
+            and not await IdentityIndex(self._store).reaches(NAMED_GRANTS)
+        ):
+            data = {**data, "account": ""}
         subject, retry = Subject(request.caller, await self._policies.acl(request.caller)), Retry()
         while retry.attempt():
             revision, expected = self._users.revision, dict[str, int]()
@@ -70,32 +86,27 @@ class UserGrants:
                 expected[ROWS + grant.name] = entry.revision if entry else 0
             draft.plan([rule for name in draft.denying() for rule in await self._policies.rules_of(name)])
             with suppress(errors.Conflict):
-                await self._commit(subject, draft, revision, expected)
+                warnings = await self._commit(subject, draft, revision, expected)
                 break
         shown = [
             rule
             for rule in draft.described()
             if decide(subject, SecretsOperation.READ, f"auth/unix/users/{rule['name']}").is_allowed
         ]
-        warnings = self._unknown(draft.wanted.hosts) if "allow" in data else []
-        return SecretsResponse(data={"rules": shown}, warnings=warnings)
+        found, mismatches = await self._judge.compare_names(draft.grants())
+        taken = draft.paths if draft.verb == "disallow" else ()
+        effects = await self._judge.effects(draft.wanted, draft.after(), draft.granted(), taken, found)
+        warnings += self._judge.unknown_hosts(draft.wanted.hosts) if "allow" in data else []
+        return SecretsResponse(data={"rules": shown, "effects": effects}, warnings=[*warnings, *mismatches])
 
     def _has_policy(self, name: str) -> bool:
         return self._policy_rows.stat(ROWS + name) is not None
 
-    def _unknown(self, hosts: Sequence[str]) -> list[str]:
-        """Returns a warning for each host that is no member. It is not refused, since it may join later."""
-        members = sorted(name.lower() for name in self._members())
-        return [
-            f"no member is called {host!r}, so nothing is granted there until one joins: "
-            "`aspen status` lists the members"
-            for host in hosts
-            if host != "*" and not any(fnmatchcase(name, host) for name in members)
-        ]
-
     async def _commit(
         self, subject: Subject, draft: "GrantDraft", revision: int, expected: dict[str, int]
-    ) -> None:
+    ) -> list[str]:
+        """Returns the warnings. Raises InvalidArgument if `allow` would take a right away."""
+        warnings: list[str] = []
         rows: dict[str, bytes | None] = {}
         for name, rule in draft.changed.items():
             text, former = draft.texts[name], draft.former.get(name)
@@ -106,11 +117,17 @@ class UserGrants:
             decide(
                 subject, action, f"auth/unix/users/{name}", data=rule_fields(rule) if rule else {}
             ).require()
+        if rows and draft.verb == "allow":
+            texts = {name: draft.texts[name] for name in draft.changed}
+            warnings = await self._judge.check_no_loss(
+                draft.wanted, draft.former.values(), draft.after(), texts
+            )
         if rows:
             users = await self._users.rows(draft.changed, revision)
             await self._user_rows.commit_together(
                 {self._user_rows: users, self._policy_rows: (rows, dict.fromkeys(rows, 0) | expected)}
             )
+        return warnings
 
 
 class GrantDraft:
@@ -124,7 +141,7 @@ class GrantDraft:
         self, name: str, data: JSON, users: Iterable[UnixUser], is_taken: Callable[[str], bool]
     ) -> None:
         verb, name = min(data.keys() & _VERBS), names.checked(name, "user name")
-        if other := data.keys() - {verb, "write", "uid", "gid", "hosts"}:
+        if other := data.keys() - {verb, "write", "uid", "gid", "hosts", "account"}:
             raise errors.InvalidArgument(f"{min(other)}: {verb} goes with uid or gid, hosts and write")
         wanted = changed_rule(UnixUser(name=name), {key: data[key] for key in data.keys() - {verb, "write"}})
         if not _is_grant(replace(wanted, policies=[name.lower()])) or wanted.holder != name:
@@ -133,7 +150,8 @@ class GrantDraft:
             )
         if not wanted.hosts or not all(wanted.hosts):
             raise errors.InvalidArgument("hosts: needs the names of hosts, or *")
-        self.wanted, self._verb, self._data, self._is_taken = wanted, verb, data, is_taken
+        self.wanted, self.verb, self._data, self._is_taken = wanted, verb, data, is_taken
+        self.paths = fields.texts(data, verb)
         self.former = {user.name: user for user in users}
         self.changed: dict[str, UnixUser | None] = {}
         self.texts: dict[str, str] = {}
@@ -144,9 +162,24 @@ class GrantDraft:
                     f"the rule {rule.name} is for another uid or gid: give the number"
                 )
 
+    def after(self) -> list[UnixUser]:
+        """Returns all rules, as they are with the changes."""
+        return [rule for _, rule in sorted({**self.former, **self.changed}.items()) if rule is not None]
+
     def _rules(self) -> list[UnixUser]:
-        known = sorted({**self.former, **self.changed}.items())
-        return [rule for _, rule in known if rule is not None and rule.ids == self.wanted.ids]
+        """Returns the rules for the number, without those that are bound to another name than the given."""
+        ids, account = self.wanted.ids, self.wanted.account
+        return [
+            rule
+            for rule in self.after()
+            if rule.ids == ids and (not account or rule.account in ("", account))
+        ]
+
+    def granted(self) -> list[tuple[UnixUser, Mapping[str, Sequence[str]]]]:
+        """Returns each grant with its capabilities by path. Those for `undelete` go without saying."""
+        found = [(grant, _capabilities(self.texts[grant.name])) for grant in self.grants()]
+        implied = {path for _, paths in found for path in _undelete_paths(paths).values()}
+        return [(grant, {path: had[path] for path in had if path not in implied}) for grant, had in found]
 
     def grants(self) -> list[UnixUser]:
         return list(filter(_is_grant, self._rules()))
@@ -155,7 +188,7 @@ class GrantDraft:
         """Returns the policies whose denials a new grant must repeat."""
         first = self.former.get(self.wanted.name)
         is_covered = first and _is_grant(first) and all(_covers(first, one) for one in self.wanted.hosts)
-        if is_covered or self._verb == "disallow":
+        if is_covered or self.verb == "disallow":
             return set()
         return {self.wanted.name, *(first.policies if first else ())}
 
@@ -164,18 +197,24 @@ class GrantDraft:
         self._denials = "".join(
             sorted({_line(one.path, ["deny"]) for one in held if one.allows & rules.DENY})
         )
-        paths, writes = fields.texts(self._data, self._verb), fields.boolean(self._data, "write")
-        capabilities = WRITES if writes else READS
-        if self._verb == "disallow":
+        paths, writes = self.paths, fields.boolean(self._data, "write")
+        capabilities, account = WRITES if writes else READS, self.wanted.account
+        if self.verb == "disallow":
             self.disallow(paths, only_writes=writes)
-        elif "hosts" in self._data:
-            self.allow(paths, capabilities, self.wanted.hosts)
+            return
+        if "hosts" in self._data:
+            self.allow(paths, capabilities, self.wanted.hosts, account)
         elif lacking := self.lacking(paths, capabilities):
-            self.allow(lacking, capabilities, self.common_hosts())
+            self.allow(lacking, capabilities, self.common_hosts(), account)
+        for grant in self.grants() if writes else ():  # who may remove a secret may bring it back
+            had = _capabilities(self.texts[grant.name])
+            undoing = [one for path, one in _undelete_paths(paths).items() if "delete" in had.get(path, ())]
+            self._add(grant, [path for path in undoing if path not in had], WRITES)
 
     def lacking(self, paths: Sequence[str], capabilities: Sequence[str]) -> list[str]:
         """Returns the paths that no grant has with these capabilities."""
-        grants = list(map(_capabilities, self.texts.values()))
+        own = (one for one in self.grants() if one.account in ("", self.wanted.account))
+        grants = [_capabilities(self.texts[one.name]) for one in own]
         return [path for path in paths if all({*capabilities} - {*had.get(path, ())} for had in grants)]
 
     def common_hosts(self) -> list[str]:
@@ -191,8 +230,13 @@ class GrantDraft:
             )
         return common
 
-    def allow(self, paths: Sequence[str], capabilities: Sequence[str], hosts: Sequence[str]) -> None:
-        grant = next((one for one in self.grants() if {*one.hosts} == {*hosts}), None) or self._new(hosts)
+    def allow(
+        self, paths: Sequence[str], capabilities: Sequence[str], hosts: Sequence[str], account: str
+    ) -> None:
+        same = (one for one in self.grants() if ({*one.hosts}, one.account) == ({*hosts}, account))
+        self._add(next(same, None) or replace(self._new(hosts), account=account), paths, capabilities)
+
+    def _add(self, grant: UnixUser, paths: Sequence[str], capabilities: Sequence[str]) -> None:
         text = self.texts.get(grant.name) or self._denials
         had = _capabilities(text)
         if lines := [_line(path, capabilities) for path in paths if {*capabilities} - {*had.get(path, ())}]:
@@ -210,7 +254,7 @@ class GrantDraft:
 
     def disallow(self, paths: Sequence[str], *, only_writes: bool) -> None:
         """Raises InvalidArgument if a path was not allowed, or cannot be taken away as it is named."""
-        kept: list[tuple[list[str], Sequence[str], Sequence[str]]] = []
+        kept: list[tuple[list[str], Sequence[str], Sequence[str], str]] = []
         missing, named = {*paths}, self.wanted.hosts
         for grant in self.grants():
             had = _capabilities(self.texts[grant.name])
@@ -225,9 +269,11 @@ class GrantDraft:
                 )
             if found and len(others) < len(grant.hosts):
                 missing -= {*found}
-                self._remove(grant, found)
-                kept += [([path], had[path], others) for path in found if others]
-                kept += [(found, READS, grant.hosts)] if only_writes else []
+                undoing = (one for path, one in _undelete_paths(paths).items() if path in found)
+                gone = [*found, *(path for path in undoing if _line(path, WRITES) in self.texts[grant.name])]
+                self._remove(grant, gone)
+                kept += [([path], had[path], others, grant.account) for path in gone if others]
+                kept += [(found, READS, grant.hosts, grant.account)] if only_writes else []
         if missing:
             raise errors.InvalidArgument(
                 f"no grant allows exactly {'writing ' if only_writes else ''}{min(missing)} on these hosts, "
@@ -255,7 +301,20 @@ class GrantDraft:
         for rule in self._rules():
             others = [policy for policy in rule.policies if policy != rule.name or not _is_grant(rule)]
             paths = _capabilities(self.texts.get(rule.name, ""))
-            yield {"name": rule.name, "hosts": list(rule.hosts), "paths": paths, "policies": others}
+            shown = {"name": rule.name, "hosts": list(rule.hosts), "paths": paths, "policies": others}
+            yield shown | {"account": rule.account}
+
+
+def _undelete_paths(paths: Collection[str]) -> dict[str, str]:
+    """Returns MOUNT/undelete/NAME by MOUNT/data/NAME, if `paths` have that and MOUNT/metadata/NAME."""
+    splits = (
+        (path[: at.start()], path[at.end() :]) for path in paths for at in re.finditer("/data(?=/)", path)
+    )
+    return {
+        f"{top}/data{rest}": f"{top}/undelete{rest}"
+        for top, rest in splits
+        if f"{top}/metadata{rest}" in paths
+    }
 
 
 def _covers(rule: UnixUser, host: str) -> bool:
@@ -269,7 +328,8 @@ def _is_grant(rule: UnixUser) -> bool:
 
 
 def rule_fields(rule: UnixUser) -> JSON:
-    number = {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
+    number: dict[str, object] = {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
+    number |= {"account": rule.account} if rule.account else {}
     return {**number, "policies": rule.policies, **({} if "*" in rule.hosts else {"hosts": rule.hosts})}
 
 

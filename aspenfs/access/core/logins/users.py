@@ -20,6 +20,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins.account_names import AccountName, HostAnswer, LookUp, no_names
 from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import (
     DONE,
@@ -42,7 +43,7 @@ _CHANGED: Final = "changed"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnixUser:
     """A rule that gives policies to one uid or one gid. `hosts` are patterns of node names, which may contain
-    '*'.
+    '*'. With an `account`, it does not hold on a host where that number has another name.
     """
 
     name: str
@@ -50,6 +51,7 @@ class UnixUser:
     gid: int | None = None
     policies: Sequence[str] = ()
     hosts: Sequence[str] = ("*",)
+    account: str = ""
 
     @property
     def ids(self) -> tuple[int | None, int | None]:
@@ -60,15 +62,48 @@ class UnixUser:
         """The name of its user, which further grants for other hosts share (`user_grants.py`)."""
         return first_grant(self.name)
 
+    @property
+    def account_name(self) -> AccountName | None:
+        """The user or group that it is meant for: its `account`, or else the NAME of a grant."""
+        kind, _, name = self.holder.partition("-")
+        is_named = kind in ("user", "group") and self.name in self.policies and not name.isdecimal()
+        name = self.account or (name if is_named else "")
+        return AccountName(self.uid is None, name, self.uid or self.gid or 0) if name else None
+
+    def is_for(self, host: str) -> bool:
+        return any(fnmatchcase(host.lower(), pattern) for pattern in self.hosts)
+
+    def holds(self, host: str, look_up: LookUp) -> bool:
+        named = self.account_name if self.account else None
+        return self.is_for(host) and not (named and named.is_foreign(look_up(*named)))
+
+    def mismatch(self, host: str, found: HostAnswer) -> str:
+        """Returns a warning if a host, which has answered `found`, numbers the rule's account otherwise."""
+        if not (name := self.account_name) or not (words := name.mismatch(found)):
+            return ""
+        effect = f"{name.name} lacks the grant {self.name}"
+        if name.is_foreign(found):
+            effect = f"the grant {self.name} " + ("does not hold" if self.account else f"serves {found[0]}")
+        return f"on {host}, {words}, so {effect} there"
+
+    def stored(self) -> dict[str, Any]:
+        """Returns its fields. Releases up to 0.4.0 cannot read `account`."""
+        return {name: value for name, value in asdict(self).items() if value or name != "account"}
+
 
 ROOT_USER: Final = UnixUser(name="root", uid=0, policies=("root",))
 
 
 def identity_by_rules(
-    users: Iterable[UnixUser], uid: int, gid: int | None, pid: int | None, host: str
+    users: Iterable[UnixUser],
+    uid: int,
+    gid: int | None,
+    pid: int | None,
+    host: str,
+    look_up: LookUp = no_names,
 ) -> CallerIdentity:
     """Returns the identity of a process on the node `host`. `users` are the rules for its uid and its gid."""
-    fitting = [user for user in users if any(fnmatchcase(host.lower(), pattern) for pattern in user.hosts)]
+    fitting = [user for user in users if user.holds(host, look_up)]
     policies = names.policies((policy for user in fitting for policy in user.policies), default=True)
     entity = min((user.holder for user in fitting if user.uid is not None), default="")
     return CallerIdentity(
@@ -79,8 +114,8 @@ def identity_by_rules(
 class UnixUsers:
     """The engine of auth/unix. It caches all rules, because `identify` runs for each open(2)."""
 
-    def __init__(self, storage: EngineStorage) -> None:
-        self._storage = storage
+    def __init__(self, storage: EngineStorage, look_up: LookUp = no_names) -> None:
+        self._storage, self._look_up = storage, look_up
         self._revision = -1
         self._users: dict[str, UnixUser] = {}
         self._by_ids: dict[tuple[int | None, int | None], dict[str, UnixUser]] = {}
@@ -91,7 +126,7 @@ class UnixUsers:
         """
         await self._refresh()
         users = (user for ids in ((uid, None), (None, gid)) for user in self._by_ids.get(ids, {}).values())
-        return identity_by_rules(users, uid, gid, pid, host)
+        return identity_by_rules(users, uid, gid, pid, host, self._look_up)
 
     async def all(self) -> list[UnixUser]:
         await self._refresh()
@@ -165,7 +200,7 @@ class UnixUsers:
             case SecretsOperation.READ:
                 if known is None:
                     raise errors.NotFound
-                return SecretsResponse(data=asdict(known))
+                return SecretsResponse(data=known.stored())
             case SecretsOperation.DELETE:
                 if gone := [one.name for one in self._users.values() if name in (one.name, one.holder)]:
                     await self._write(dict.fromkeys(gone))
@@ -208,7 +243,7 @@ class UnixUsers:
         rows: dict[str, bytes | None] = {_CHANGED: json.dumps(listed).encode() if len(rules) == 1 else b""}
         for name, user in rules.items():
             is_gone = user is None and name != ROOT_USER.name
-            rows[f"user/{name}"] = None if is_gone else json.dumps(user and asdict(user)).encode()
+            rows[f"user/{name}"] = None if is_gone else json.dumps(user and user.stored()).encode()
         return rows, {_CHANGED: revision if since is None else since}
 
 
@@ -220,7 +255,9 @@ def _read(row: bytes) -> UnixUser | None:
 def changed_rule(user: UnixUser, data: JSON) -> UnixUser:
     unknown = data.keys() - {*UnixUser.__slots__}
     if unknown:
-        raise errors.InvalidArgument(f"{min(unknown)} is unknown; a user has uid or gid, policies and hosts")
+        raise errors.InvalidArgument(
+            f"{min(unknown)} is unknown; a user has uid or gid, policies, hosts, account"
+        )
     changes: dict[str, Any] = {}
     ids = {name: _id(data, name) for name in ("uid", "gid") if data.get(name) not in (None, "")}
     if len(ids) == 2:
@@ -231,6 +268,10 @@ def changed_rule(user: UnixUser, data: JSON) -> UnixUser:
         changes["policies"] = names.policies(fields.texts(data, "policies"), default=False)
     if "hosts" in data:
         changes["hosts"] = [host.lower() for host in fields.texts(data, "hosts")]
+    if "account" in data or (changes.get("uid", user.uid), changes.get("gid", user.gid)) != user.ids:
+        changes["account"] = (account := fields.text(data, "account", "")) and names.checked(
+            account, "account"
+        )
     user = replace(user, **changes)
     if user.uid is None and user.gid is None:
         raise errors.InvalidArgument("missing uid or gid")

@@ -6,7 +6,7 @@ take rights away. There are none unless a local user can have a policy that deni
 
     s/d/               rewritten with each change; its revision validates caches
     s/d/policy/NAME    [[path, bits of capabilities], ...] of the rules for `AREAS`
-    s/d/user/NAME      [uid, gid, policies, hosts] of a rule of auth/unix
+    s/d/user/NAME      [uid, gid, policies, hosts] of a rule of auth/unix, and its account if it has one
     s/d/holder/ID      [policies, values of their templates] of a group, or an entity that can be a local user
 
 A change of a policy, rule or identity is answered after the copy is committed.
@@ -145,7 +145,8 @@ async def _derive(opened: UnsealedCore, rules: dict[str, _Rules]) -> tuple[tuple
     rows: dict[str, Any] = {f"policy/{name}": found for name, found in rules.items()}
     for user in users:
         if (policies := sorted(rules.keys() & user.policies)) or templated:  # its name is a template's value
-            rows[f"user/{user.name}"] = user.uid, user.gid, policies, user.hosts
+            account = [user.account] if user.account else []
+            rows[f"user/{user.name}"] = user.uid, user.gid, policies, user.hosts, *account
     for holder in holders:
         values = sorted(item for item in template_values(holder).items() if item[0] in templated)
         if templated:

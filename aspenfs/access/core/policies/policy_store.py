@@ -1,7 +1,7 @@
 """Stores policies, and builds and caches the `Acl` of each caller."""
 
 import re
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, Final, TypeVar
 
@@ -110,6 +110,15 @@ class PolicyStore:
             return own
         # The policies of the login that made the token grant it nothing, but what they deny stays denied.
         return ScopedAcl(identity.scope, (own, await self._combined(identity.maker_policies, identity)))
+
+    async def acl_with(self, identity: CallerIdentity, texts: Mapping[str, str]) -> Acl:
+        """Returns what `acl` would for a local user, if these policies had these texts."""
+        present, held = await self.acl(identity), (*identity.policies, *identity.person.policies)
+        if present.is_root or texts.keys().isdisjoint(held):
+            return present
+        found, _ = await self._policies([name for name in held if name not in texts])
+        found += [AclPolicy.parse(name, texts[name]) for name in held if name in texts]
+        return Acl(found, identity.entity, identity.person.values, present.limit)
 
     async def _combined(self, policies: Sequence[str], identity: CallerIdentity) -> Acl:
         held, values = (*policies, *identity.person.policies), identity.person.values

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.executor import Executor, no_sleep, run_inline
+from aspenfs.access.core.logins.account_names import AskMembers, LookUp, no_members, no_names
 from aspenfs.access.core.request import JSON, SecretsResponse
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.seams import Clock
@@ -28,7 +29,8 @@ class NodeDescription(NamedTuple):
 
     `has_majority` returns, within a few seconds, whether a read would succeed now. `hosts` returns the
     members' names, and `has_group` whether this host has a group of a name. `sleep` waits for some seconds.
-    `in_turn` runs one function at a time off the event loop.
+    `in_turn` runs one function at a time off the event loop. `look_up` and `ask_members` find the names of
+    uids and gids on this host and on all members, and `uids_with_gid` the users of a primary group.
     """
 
     release: str = ""
@@ -39,6 +41,9 @@ class NodeDescription(NamedTuple):
     has_group: Callable[[str], bool] = lambda _: False
     sleep: Callable[[float], Awaitable[None]] = no_sleep
     in_turn: Executor = run_inline
+    look_up: LookUp = no_names
+    ask_members: AskMembers = no_members
+    uids_with_gid: Callable[[int], Iterable[int]] = lambda _: ()
 
 
 ALONE: Final = NodeDescription()

@@ -14,6 +14,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask, unless_older
+from aspenfs.access.core.request import JSON
 from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json, to_json
@@ -32,7 +33,7 @@ _VERBS: Final = {"read, list": "read", "create, read, update, patch, delete, lis
 @click.command("allow")
 @click.argument("user")
 @click.argument("paths", nargs=-1, required=True, metavar="PATH...", type=SecretPath())
-@click.option("--write", "writes", is_flag=True, help="Write and delete, too.")
+@click.option("--write", "writes", is_flag=True, help="Write, delete and undelete, too.")
 @click.option(
     "--host", "hosts", multiple=True, metavar="NAME", help="Only on these hosts; * stands for any text."
 )
@@ -49,7 +50,10 @@ def allow(
     """Let USER read the secrets at each PATH: those below it, if it ends with /.
 
     USER is a user of this host or a uid, or @NAME for the processes whose primary group that is. What was
-    allowed before stays, on its own hosts. All grants of USER are printed afterwards.
+    allowed before stays, on its own hosts: if the new rule would hide a right, nothing is changed. Afterwards
+    it prints what USER can do at the paths of all its grants.
+
+    A grant by name does not hold on a member where that uid or gid has another name.
 
     Without --host, a new path holds only where all earlier grants of USER do. --host '*' is every host.
     """
@@ -71,9 +75,9 @@ def disallow(
     hosts: Sequence[str],
     as_json: bool,
 ) -> None:
-    """Take back what `aspen secrets allow` has given USER at each PATH, and print the grants that are left.
+    """Take back what `aspen secrets allow` has given USER at each PATH, and print what USER can still do.
 
-    Rights from other paths, groups and policies stay: `aspen access check` shows whether one applies.
+    Rights from other paths, groups and policies stay, and are printed with their rule.
     """
     _change_grants(settings, "disallow", user, paths, writes, hosts, as_json)
 
@@ -88,45 +92,96 @@ def _change_grants(
     as_json: bool,
 ) -> None:
     name, kind, number = _numbers(user)
+    for path in paths if verb == "allow" else ():
+        _check_is_secret(settings, path)
     data = {
         verb: [place for path in paths for place in _policy_paths(settings, path)],
         "uid" if kind == "user" else "gid": number,
         **({"hosts": [host for given in hosts for host in given.split(",")]} if hosts else {}),
         "write": writes,
     }
-    first, rules = f"{kind}-{name}".lower(), None
-    with unless_older("allow is unknown"):
-        rules = ask(settings, "update", f"auth/unix/users/{first}", data)["data"]["rules"]
-    if rules is None:
-        from aspenfs.access.cli import older_daemon
-
-        rules = older_daemon.change_grants(settings, first, data)
+    first = f"{kind}-{name}".lower()
+    answer = _send(settings, first, data, "" if name.isdecimal() else name)
     if as_json:
-        print_json({kind: name, "rules": rules})
+        print_json({kind: name, **answer})
         return
-    lines, who = [], user if kind == "user" else f"{user}, as a primary group,"
-    for rule in rules:
-        where = "" if "*" in rule["hosts"] else f" on {', '.join(rule['hosts']) or 'no host'}"
-        lines += [f"{who} {right} {', '.join(some)}{where}" for right, some in _rights(rule["paths"]).items()]
-        lines += [f"{who} has the policy {policy}{where}" for policy in rule["policies"]]
+    lines, who = list[str](), user if kind == "user" else f"{user}, as a primary group,"
+    places: dict[str, list[JSON]] = {}
+    for effect in answer["effects"]:
+        places.setdefault(_where(effect["hosts"], effect["except"]), []).append(effect)
+    for where, effects in places.items():
+        for (right, rule), some in _rights(effects).items():
+            lines.append(f"{who} {right} {', '.join(some)}{where}{f' ({rule})' if rule else ''}")
+    for rule in answer["rules"]:
+        lines += [f"{who} has the policy {policy}{_where(rule['hosts'])}" for policy in rule["policies"]]
     click.echo("\n".join(lines) or f"{user} has no grants")
 
 
-def _rights(paths: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
-    """Groups the paths of a policy by their right, such as "may read", and spells them as `allow` does."""
-    rights: dict[str, list[str]] = {}
+def _send(settings: GlobalOptions, rule: str, data: JSON, account: str) -> JSON:
+    """Returns `rules` and `effects`. Daemons up to release 0.4.0 take no `account`, and report only rules."""
+    answer = None
+    for given in [{**data, "account": account}] * bool(account) + [data]:
+        with unless_older("allow is unknown"), unless_older("allow goes with uid or gid"):
+            answer = ask(settings, "update", f"auth/unix/users/{rule}", given)["data"]
+            break
+    if answer is None:
+        from aspenfs.access.cli import older_daemon
+
+        answer = {"rules": older_daemon.change_grants(settings, rule, data)}
+    as_written = [
+        {"path": path, "capabilities": words, "hosts": one["hosts"], "except": [], "rule": ""}
+        for one in answer["rules"]
+        for path, words in one["paths"].items()
+    ]
+    return {"effects": as_written, **answer}
+
+
+def _where(hosts: Sequence[str], excepted: Sequence[str] = ()) -> str:
+    if "*" in hosts:
+        return f" except on {', '.join(excepted)}" if excepted else ""
+    return f" on {', '.join(hosts) or 'no host'}"
+
+
+def _rights(effects: Sequence[JSON]) -> Mapping[tuple[str, str], Sequence[str]]:
+    """Groups paths by their right, such as "may read", and their rule, and spells them as `allow` does."""
+    rights: dict[tuple[str, str], list[str]] = {}
+    paths = {one["path"]: one["capabilities"] for one in effects}
     twins = {path: path.replace("/data/", "/metadata/", 1) for path in paths if "/data/" in path}
     twins = {path: twin for path, twin in twins.items() if paths.get(twin) == paths[path]}
-    for path in (path for path in paths if path not in twins.values()):
+    for path, rule in ((one["path"], one["rule"]) for one in effects if one["path"] not in twins.values()):
         words, shown = ", ".join(paths[path]), path.replace("/data/", "/", 1) if path in twins else path
-        right = "is denied" if "deny" in words else f"may {_VERBS.get(words, words or 'not use')}"
+        right = "may not read" if words in ("", "deny") else f"may {_VERBS.get(words, words)}"
         if right == "may read" and any(
             wider.endswith("*") and path.startswith(wider[:-1]) and "update" in paths[wider]
             for wider in paths
         ):
             right = "may read but not write"  # the most specific path of a policy decides
-        rights.setdefault(right, []).append(shown.replace("/*", "/"))
+        rights.setdefault((right, rule), []).append(shown.replace("/*", "/"))
     return rights
+
+
+def _check_is_secret(settings: GlobalOptions, path: str) -> None:
+    """Raises Failure for a folder without its slash, and for a field's file, which no rule can name."""
+
+    def names(folder: str) -> Sequence[str]:
+        with suppress(Failure):  # it is empty, or the caller may not list it
+            is_key = folder.split("/")[0] == "keys"
+            listed = f"{folder}/" if is_key else Secret.at(settings, folder).api_path("metadata")
+            return list(ask(settings, "list", listed)["data"]["keys"])
+        return ()
+
+    def exists(secret: str) -> bool:
+        folder, _, name = secret.rpartition("/")
+        return bool(folder) and name in names(folder)
+
+    if not path.endswith(("/", "*")) and ("/" not in path or (names(path) and not exists(path))):
+        raise Failure(f"{path} is a folder, and no secret", advice=f"nothing was changed: write {path}/")
+    secret = path.rpartition(".d/")[0]
+    if secret and not path.startswith("keys/") and exists(secret) and not names(f"{secret}.d"):
+        raise Failure(
+            f"{secret}.d/ shows the fields of {secret}, and a grant covers a whole secret",
+            advice=f"nothing was changed: allow {secret}, or keep that field in a secret of its own",
+        )
 
 
 def _numbers(user: str) -> tuple[str, str, int]:

@@ -136,3 +136,92 @@ async def test_a_host_that_is_no_member_gets_a_warning():
     secrets = await Secrets(node=NodeDescription(hosts=lambda: ["Web1"])).init()
     (warning,) = (await change(secrets, allow="a", hosts="WEB1,web*,wbe1")).warnings
     assert "'wbe1'" in warning
+
+
+def effects(response):
+    return {
+        (one["path"], *one["hosts"], *one["except"]): len(one["capabilities"])
+        for one in response.data["effects"]
+    }
+
+
+@pytest.mark.parametrize(
+    ("holder", "wider"), [({"uid": 7}, "a/*"), ({"gid": 7}, "a/*"), ({"uid": 7, "hosts": "x"}, "+/b/c")]
+)
+@in_trio
+async def test_allowing_a_read_that_would_hide_a_right_to_write_changes_nothing(holder, wider):
+    secrets = await Secrets().init()
+    await secrets("update", "sys/policies/acl/wide", {"policy": rule(wider, "read", "update")})
+    await secrets("update", "auth/unix/users/other", {**holder, "policies": "wide"})
+    revision = secrets.store.revision
+    with pytest.raises(errors.InvalidArgument, match=r"would lose update on a/b/. \(policy wide"):
+        await change(secrets, allow="a/b/*")
+    assert secrets.store.revision == revision
+    await change(secrets, allow="a/b/*", write=True)
+
+
+@in_trio
+async def test_a_grant_to_a_group_hides_no_right_of_its_users():
+    secrets = await Secrets(node=NodeDescription(uids_with_gid=lambda gid: [7])).init()
+    await change(secrets, allow="a/*", write=True)
+    with pytest.raises(errors.InvalidArgument, match="uid 7 would lose"):
+        await secrets("update", "auth/unix/users/group-9", {"gid": 9, "allow": "a/b"})
+
+
+@in_trio
+async def test_the_answer_has_the_decisions_and_not_the_rules():
+    secrets = await Secrets().init()
+    await secrets("update", "sys/policies/acl/no", {"policy": rule("a/root", "deny") + rule("b", "deny")})
+    await secrets("update", "auth/unix/users/other", {"uid": 7, "policies": "no", "hosts": "x"})
+    found = effects(await change(secrets, allow="a/*,a/c,b,d"))
+    assert found == {
+        ("a/*", "*"): 2,
+        ("a/c", "*"): 2,
+        ("b", "*", "x"): 2,
+        ("d", "*"): 2,
+        ("a/root", "x"): 0,
+        ("b", "x"): 0,
+    }
+    left = effects(await change(secrets, disallow="a/c,d"))
+    assert (left["a/c", "*"], left["d", "*"]) == (2, 0)
+
+
+@in_trio
+async def test_undelete_comes_and_goes_with_the_right_to_write():
+    secrets, paths = await Secrets().init(), "secret/data/a,secret/metadata/a"
+
+    async def undeletes():
+        subjects = [await secrets.core.user_subject(7, 7, host) for host in "xy"]
+        return ["update" in one.acl.capabilities("secret/undelete/a") for one in subjects]
+
+    for data, expected in (
+        ({"allow": paths, "hosts": "x,y"}, [False, False]),
+        ({"allow": paths, "write": True}, [True, True]),
+        ({"disallow": paths, "write": True, "hosts": "x"}, [False, True]),
+        ({"disallow": paths}, [False, False]),
+    ):
+        await change(secrets, **data)
+        assert await undeletes() == expected, data
+    assert secrets.core.opened().policies.names() == ["default", "root"]
+
+
+@in_trio
+async def test_a_new_grant_by_name_does_not_hold_where_its_number_has_another_name():
+    here = ["ann", 7]
+
+    async def ask_members(names):
+        return {"y": [("bob", 8)] * len(names), "z": None}
+
+    node = NodeDescription(hosts=lambda: "xyz", look_up=lambda *_: tuple(here), ask_members=ask_members)
+    secrets = await Secrets(node=node).init()
+    await change(secrets, allow="a")
+    answer = await change(secrets, allow="b", account="ann")
+    assert effects(answer) == {("a", "*"): 2, ("b", "*", "y"): 2, ("b", "y"): 0}
+    assert [text.rpartition(", so ")[2] for text in answer.warnings[1:]] == [
+        "the grant user-ann serves bob there",
+        "the grant user-ann.grant-2 does not hold there",
+    ]
+    assert answer.warnings[0].startswith("z has not compared")
+    for answer, readable in ((("ann", 7), "ab"), (("", None), "ab"), (("bob", 8), "a")):
+        here[:] = answer
+        assert await rights(secrets) == [readable] * 3

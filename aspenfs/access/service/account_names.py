@@ -1,0 +1,75 @@
+"""Compares the names of grants with this host's accounts, for other members and for `aspen status`.
+
+access.names   [[is_group, name, number], ...]   ->   [[this host's name, this host's number], ...]
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
+from aspenfs.access.core.router import AccessCore
+from aspenfs.host.accounts import look_up
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.seams import PeerRequests
+
+_KIND: Final = "access.names"
+_ANSWER_S: Final = 2.0  # a command waits meanwhile
+_AGAIN_NS: Final = 60 * 10**9  # after which the host's accounts are compared again
+_WARNINGS_MAX: Final = 20
+
+
+class MemberAccounts:
+    """`own` returns this member's name, and `others` those of the other members, by node id."""
+
+    def __init__(
+        self, peers: PeerRequests | None, own: Callable[[], str], others: Callable[[], Mapping[int, str]]
+    ) -> None:
+        self._peers, self._own, self._others = peers, own, others
+        if peers is not None:
+            peers.handle(_KIND, lambda sender, body: _look_up(body))
+
+    async def ask(self, names: Sequence[AccountName]) -> Mapping[str, Sequence[HostAnswer] | None]:
+        found: dict[str, Sequence[HostAnswer] | None] = {self._own(): await _look_up(names)}
+
+        async def ask(peers: PeerRequests, node: int, host: str) -> None:
+            found[host] = None
+            with suppress(errors.AspenError):
+                found[host] = await peers.request(node, _KIND, [[*one] for one in names], timeout_s=_ANSWER_S)
+
+        if self._peers is not None:
+            async with trio.open_nursery() as nursery:
+                for member in self._others().items():
+                    nursery.start_soon(ask, self._peers, *member)
+        return found
+
+
+async def _look_up(names: Any) -> list[HostAnswer]:
+    return await trio.to_thread.run_sync(lambda: [look_up(*one) for one in names])
+
+
+class NameMismatches:
+    """Keeps in `warnings` the grants whose account this host numbers otherwise."""
+
+    def __init__(self) -> None:
+        self._compared = 0, 0
+        self.warnings: list[ClusterProblem] = []
+
+    async def refresh(self, core: AccessCore) -> None:
+        """Compares again if a rule has changed, or a minute has passed. Raises Sealed."""
+        users, host = core.opened().users, core.host()
+        if self._compared == (state := (users.revision, core.clock.monotonic_ns() // _AGAIN_NS)):
+            return
+        rules = [rule for rule in await users.all() if rule.account_name and rule.is_for(host)]
+        answers = await _look_up([rule.account_name for rule in rules]) if rules else []
+        found = filter(
+            None, (rule.mismatch("this host", one) for rule, one in zip(rules, answers, strict=True))
+        )
+        advice = "number the account alike on all members, or grant each number with --host"
+        self.warnings, self._compared = (
+            [ClusterProblem(text, advice) for text in found][:_WARNINGS_MAX],
+            state,
+        )
