@@ -89,6 +89,7 @@ class CallerIdentity:
     scope: Mapping[str, Sequence[str]] = field(default_factory=dict)
     maker_policies: Sequence[str] = ()
     stays_logged_in: bool = False  # see `CallerCredentials`
+    created_ns: int = 0  # of its token
 
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))

@@ -26,7 +26,8 @@ from aspenfs.access.core.logins.method import Fetch, no_fetch
 from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.logins.userpass import repetition_due_s
 from aspenfs.access.core.policies.denials import SOURCE_PATHS, Denials
-from aspenfs.access.core.policies.policy import Acl
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.access.core.policies.policy_store import PresentPath
 from aspenfs.access.core.request import (
     JSON,
     NO_DATA,
@@ -117,6 +118,7 @@ class AccessCore:
         self.acts = ActRecorder(clock, owner)
         self.local = LocalSubjects(store, clock, host, owner, accounts, self._record, node.look_up)
         self.sessions: set[OpenSession] = set()
+        self.present_path: PresentPath = lambda path, _: path  # the forge puts its own here
         self.denials = Denials(store, self.opened)
 
     def register(self, engine_types: Mapping[str, EngineType]) -> None:
@@ -149,6 +151,7 @@ class AccessCore:
                 self._accounts,
                 self.engine_types,
                 self._node,
+                lambda path, since_ns: self.present_path(path, since_ns),
             )
             self._opened = realm, opened
         return self._opened[1]
@@ -362,6 +365,11 @@ class AccessCore:
         return UNRESTRICTED._replace(
             identity=replace(UNRESTRICTED.identity, remote=remote), record=self._record
         )
+
+    async def policies(self) -> list[AclPolicy]:
+        """Returns all policies, with every acknowledged change. Raises Sealed."""
+        await self.store.barrier()
+        return await (await self._prepared()).policies.all()
 
     async def subject_of(self, identity: CallerIdentity) -> Subject:
         """Returns the subject of any identity, also a disabled one. Raises Sealed."""

@@ -25,7 +25,7 @@ from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.logins.user_grants import UserGrants
 from aspenfs.access.core.logins.users import UnixUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable, Tuning
-from aspenfs.access.core.policies.policy_store import PolicyStore
+from aspenfs.access.core.policies.policy_store import PolicyStore, PresentPath
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsEngine, SecretsOperation, SecretsRequest
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.access.core.storage import SealedStorage
@@ -87,12 +87,15 @@ class UnsealedCore:
         accounts: Accounts = no_accounts,
         engine_types: Mapping[str, EngineType] | None = None,
         node: NodeDescription = ALONE,
+        present_path: PresentPath = lambda path, _: path,
     ) -> None:
         self._login_work, self.engine_types = login_work, engine_types or {}
         self._store, self._seal, self._realm = store, seal, realm
         self._clock, self._entropy, self._work, self._fetch = clock, entropy, work, fetch
         system = self.storage_of(SYSTEM)
-        self.policies = PolicyStore(system, lambda: store.alone or store.level >= POLICY_SYNTAX, node.in_turn)
+        self.policies = PolicyStore(
+            system, lambda: store.alone or store.level >= POLICY_SYNTAX, node.in_turn, present_path
+        )
         self.path_hashes = PathHashes(system, entropy)
         self.audit_devices = AuditDevices(system)
         self.users = UnixUsers(self.storage_of(USERS), node.look_up)

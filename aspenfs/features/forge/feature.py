@@ -28,6 +28,7 @@ TIDY_S: Final = 60  # between two looks for what killed pushes have left
 def _make(resources: Resources) -> ForgeTree:
     from aspenfs.access.core.identity.index import IdentityIndex
     from aspenfs.access.core.router import AccessCore
+    from aspenfs.features.forge.core.name_rights import NameRights
     from aspenfs.features.forge.core.repositories import Forge
     from aspenfs.features.forge.service.connectivity import GitProver
     from aspenfs.features.forge.service.host import GitHost
@@ -44,8 +45,17 @@ def _make(resources: Resources) -> ForgeTree:
 
     host = GitHost(resources.directory / "forge", resources.succession)
     chunks, merger = resources.chunks, GitMerger(host, resources.clock)
+    names = NameRights(resources.part(AccessCore))
+    resources.part(AccessCore).present_path = names.present_path
     forge = Forge(
-        store, chunks, resources.clock, SystemEntropy(), host_name, merger, prover=GitProver(host.git)
+        store,
+        chunks,
+        resources.clock,
+        SystemEntropy(),
+        host_name,
+        merger,
+        prover=GitProver(host.git),
+        name_rights=names,
     )
     store.observe(forge.apply, (KEYSPACE,))
     subjects = resources.part(AccessCore).local.subject

@@ -132,6 +132,35 @@ def test_the_trail_says_who_has_granted_what_behind_sudo(site):
     assert "prod/" not in Aspen(site.node.state)("audit tail -n 1000")
 
 
+def test_a_rename_lifts_no_deny_and_tokens_follow_their_repository(site):
+    aspen, fay = Aspen(site.cluster[1].state), Person(site, "fay", 5206)
+    aspen("forge create team/pay --writer fay")
+    site.admin.write("sys/policy/no-pay", policy=rule("forge/team/pay", "deny"))
+    with users_socket(fay) as own:
+        personal = own.call("account.create-token", name="pay", read=["team/pay"]).result["token"]
+    job = json.loads(aspen("forge token job --read team/pay --json"))["token"]
+    fay.authorization |= {"job": f"Bearer {job}", "pay": f"Bearer {personal}"}
+
+    def fetch(name):
+        path = f"/forge/{name}.git/info/refs?service=git-upload-pack"
+        return [request(path, proof=proof)(fay)() for proof in ("job", "pay")]
+
+    assert "the policy no-pay" in aspen("forge rename team/pay team/wages", REFUSED)
+    with pytest.raises(PermissionError):
+        os.rename(site.node.mountpoint / "forge/team", site.node.mountpoint / "forge/crew")
+    site.admin.write("sys/policy/no-pay", policy=rule("forge/team/*", "deny"))
+    aspen("forge rename team/pay team/wages")
+    assert fetch("team/pay") == fetch("team/wages") == [True, True]
+    aspen("forge create team/pay --writer fay")
+    assert (fetch("team/pay"), fetch("team/wages")) == ([False, False], [True, True])
+    assert site.admin.call("account.show", of="fay")["tokens"][-1]["read"] == ["team/wages"]
+    site.admin.call("forge.delete", name="team/wages")
+    aspen("forge create team/wages --writer fay")
+    assert fetch("team/wages") == [False, False]
+    for name in ("team/pay", "team/wages"):
+        site.admin.call("forge.delete", name=name)
+
+
 def test_an_auditor_needs_a_policy_and_reads_only_the_paths_that_it_allows(site):
     cay, auditor = Person(site, "cay", 5203), Person(site, "auditor", 5204)
     assert file("secrets/secret/app")(cay)()
@@ -359,6 +388,7 @@ def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):
     assert entrances.git_by_path(eve)()
     assert "this node is sealed" in aspen("access check eve write forge/app")
     assert "sealed" in aspen("access who secret/app", REFUSED)
+    assert "could lift the deny" in aspen("forge rename app other", REFUSED)
     assert {one["name"] for one in who(site, "kv/open/key")["rights"] if "policy" in one["rule"]} <= {"root"}
     assert "may be missing (it is sealed)" in Aspen(site.cluster[3].state)("access who secret/app")
     site.cluster[3].kill()

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any, Final, TypeVar
 
@@ -23,6 +24,9 @@ _INLINE_RULES_MAX: Final = 300  # that are merged there, likewise
 T = TypeVar("T")
 _BUILT_IN: Final = ("root", "default")
 _FURTHER_GRANT: Final = re.compile(r"((?:user|group)-.+)\.grant-\d+")
+OF_ONE_TOKEN: Final = re.compile(r"forge-[0-9a-f]{16}")  # the policies that `aspen forge token` generates
+PresentPath = Callable[[str, int], str]  # what a path has become since a time in ns; "" if it was deleted
+_Moves = tuple[tuple[str, str], ...]  # former and present paths
 
 
 def first_grant(name: str) -> str:
@@ -37,7 +41,8 @@ class PolicyStore:
     """The stored policies. Each is a row with its text exactly as it was written.
 
     `takes_new_syntax` returns whether all members understand the syntax that `rules.is_new_syntax` detects.
-    `work` parses and merges large policies. It should run one function at a time.
+    `work` parses and merges large policies. It should run one function at a time. By `present_path`, a token
+    that is limited to a repository follows it.
     """
 
     def __init__(
@@ -45,7 +50,9 @@ class PolicyStore:
         storage: EngineStorage,
         takes_new_syntax: Callable[[], bool] = lambda: True,
         work: Executor = run_inline,
+        present_path: PresentPath = lambda path, _: path,
     ) -> None:
+        self._present_path = present_path
         self._work, self._jobs = work, dict[Hashable, Callable[[], Any]]()
         self._storage, self._takes_new_syntax = storage, takes_new_syntax
         self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)
@@ -57,6 +64,9 @@ class PolicyStore:
     async def rules_of(self, name: str) -> Sequence[rules.AclRule]:
         found, _ = await self._policies([name])
         return found[0].rules if found else ()
+
+    async def all(self) -> list[AclPolicy]:
+        return (await self._policies([name for name in self.names() if name != "root"]))[0]
 
     async def text(self, name: str) -> str | None:
         name = _normalized_name(name)
@@ -105,11 +115,23 @@ class PolicyStore:
         """Returns the combined rules of a caller's policies. A policy that does not exist allows nothing."""
         if "root" in identity.policies:
             return _ROOT
-        own = await self._combined(identity.policies, identity)
+        own = await self._combined(identity.policies, identity, await self._moves(identity))
         if not identity.scope:
             return own
+        scope: dict[str, list[str]] = {}
+        for path, words in identity.scope.items():
+            if present := self._present_path(path, identity.created_ns):
+                scope.setdefault(present, []).extend(words)
         # The policies of the login that made the token grant it nothing, but what they deny stays denied.
-        return ScopedAcl(identity.scope, (own, await self._combined(identity.maker_policies, identity)))
+        return ScopedAcl(scope, (own, await self._combined(identity.maker_policies, identity)))
+
+    async def _moves(self, identity: CallerIdentity) -> _Moves:
+        """Returns the paths in a token's generated policies that have changed since its creation."""
+        names = filter(OF_ONE_TOKEN.fullmatch, identity.policies) if identity.created_ns else ()
+        paths = [rule.path for name in names for rule in await self.rules_of(name)]
+        return tuple(
+            (old, new) for old in paths if (new := self._present_path(old, identity.created_ns)) != old
+        )
 
     async def acl_with(self, identity: CallerIdentity, texts: Mapping[str, str]) -> Acl:
         """Returns what `acl` would for a local user, if these policies had these texts."""
@@ -120,19 +142,23 @@ class PolicyStore:
         found += [AclPolicy.parse(name, texts[name]) for name in held if name in texts]
         return Acl(found, identity.entity, identity.person.values, present.limit)
 
-    async def _combined(self, policies: Sequence[str], identity: CallerIdentity) -> Acl:
+    async def _combined(self, policies: Sequence[str], identity: CallerIdentity, moves: _Moves = ()) -> Acl:
         held, values = (*policies, *identity.person.policies), identity.person.values
         limit = None
         if (linked := identity.person.limit) is not None and linked.policies:
             limit = await self._combined((), CallerIdentity(name="", entity=linked.name, person=linked))
-        key = held, identity.entity, values, limit
+        key = held, identity.entity, values, limit, moves
         revisions = [self._revision(name) for name in held]
         known = self._acls.get(key)
         if known is not None and known[0] == revisions:
             return known[1]
         found, revisions = await self._policies(held)
+        found = [
+            _moved(one, dict(moves)) if moves and OF_ONE_TOKEN.fullmatch(one.name) else one for one in found
+        ]
         is_personal = any("{{" in rule.path for policy in found for rule in policy.rules)
-        shared = key if is_personal else (held, limit)  # without templates, all holders have the same rules
+        # Without templates, all holders have the same rules.
+        shared = key if is_personal else (held, limit, moves)
         if (known := self._acls.get(shared)) is not None and known[0] == revisions:
             acl = known[1]
         else:
@@ -171,6 +197,15 @@ class PolicyStore:
             return await self._work(job)
         finally:
             self._jobs.pop(key, None)
+
+
+def _moved(policy: AclPolicy, moves: Mapping[str, str]) -> AclPolicy:
+    """Returns a policy whose grants have their present paths. Those without one are dropped."""
+    moved = (
+        one if one.allows & rules.DENY else replace(one, path=moves.get(one.path, one.path))
+        for one in policy.rules
+    )
+    return AclPolicy(policy.name, [rule for rule in moved if rule.path])
 
 
 def _parse_stored(name: str, text: str) -> AclPolicy:

@@ -164,6 +164,7 @@ class Tokens:
             person=person,
             scope=token.scope,
             maker_policies=token.maker_policies,
+            created_ns=token.created_ns,
         )
 
     async def identity_in(self, data: JSON, name: str) -> CallerIdentity:

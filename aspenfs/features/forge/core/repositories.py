@@ -11,6 +11,7 @@ from aspenfs.access.core.identity.former_names import FormerNames
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import policy_file, rows
+from aspenfs.features.forge.core.name_rights import NameRights
 from aspenfs.features.forge.core.names import HEADS, check_ref, check_repository
 from aspenfs.features.forge.core.policy import (
     RepositorySettings,
@@ -52,7 +53,7 @@ SWEPT_ROWS: Final = 200  # by one transaction
 ABANDONED_NS: Final = 300 * 1_000_000_000  # after the last transaction of an unfinished copy
 _SETTINGS_A_STEP: Final = 64  # that a sweep decodes before other tasks run
 NAMES_A_STEP: Final = 512  # some 3 ms
-RENAMES_MAX: Final = TXN_OPS_MAX // 5  # in one transaction: each takes five operations
+RENAMES_MAX: Final = TXN_OPS_MAX // 5  # in one transaction: each takes five operations, rarely six
 
 
 class Forge:
@@ -72,8 +73,9 @@ class Forge:
         snapshot: int = 0,
         former_names: FormerNames | None = None,
         prover: HistoryProver | None = None,
+        name_rights: NameRights | None = None,
     ) -> None:
-        self._prover = prover
+        self._prover, self._name_rights = prover, name_rights
         self.former_names = former_names or FormerNames(IdentityIndex(store))
         self._merger = merger
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
@@ -110,7 +112,7 @@ class Forge:
                     self.names_version += 1
                 elif key[:3] == rows.PACK and event.previous is None:
                     self.with_new_packs.add(key[3 : 3 + rows.ID_BYTES])
-                has_id = key[:3] not in (rows.NAME, rows.REDIRECT)
+                has_id = key[:3] not in (rows.NAME, rows.REDIRECT, rows.GIVEN_UP)
                 found = self._open.get(key[3 : 3 + rows.ID_BYTES]) if has_id else None
                 if found is not None:
                     if key[:3] == rows.SETTINGS and event.record is None:
@@ -291,12 +293,24 @@ class Forge:
     async def rename(self, name: str, new_name: str, who: Principal) -> None:
         """Renames a repository; its open files stay valid, and `follow` finds it by the old name too.
 
-        Raises AlreadyExists if the new name is taken.
+        Raises AlreadyExists if the new name is taken, and the errors of `check_renames`.
         """
         await self.rename_all({name: new_name}, who)
 
+    async def check_renames(self, new_names: Mapping[str, str], who: Principal) -> None:
+        """Raises NotPermitted unless `who` is their admin, and like `NameRights.check_renames`."""
+        settings = {check_repository(new): self.find(old).settings for old, new in new_names.items()}
+        for one in settings.values():
+            one.check_admin(who, "rename it")
+        if self._name_rights is not None:
+            await self._name_rights.check_renames({one.name: new for new, one in settings.items()})
+
+    def _giving_up(self, name: str, repository: Repository) -> list[Operation]:
+        return self._name_rights.giving_up(name, repository.id) if self._name_rights else []
+
     async def rename_all(self, new_names: Mapping[str, str], who: Principal) -> None:
         """Renames repositories like `rename`, in one transaction. Raises TxnTooLarge if they do not fit."""
+        await self.check_renames(new_names, who)
         moves = {check_repository(new): self.find(old) for old, new in new_names.items()}
         free = [one for name in moves for one in (absent(rows.NAME + name.encode()), *self._apart(name))]
         retry = retry_of(", ".join(new_names))
@@ -309,10 +323,12 @@ class Forge:
                     delete(rows.NAME + former.name.encode()),
                     put(rows.NAME + new_name.encode(), repository.id),
                     put(rows.SETTINGS + repository.id, pack_settings(replace(former, name=new_name))),
+                    *self._giving_up(former.name, repository),
                 ]
                 if self.store.alone or self.store.level >= levels.FORGE_REDIRECTS:
                     changes.append(put(rows.REDIRECT + former.name.encode(), repository.id))
-                    changes.append(delete(rows.REDIRECT + new_name.encode()))
+                    if self.store.get(redirect := rows.REDIRECT + new_name.encode()):
+                        changes.append(delete(redirect))
             if (await self.store.txn([*compares, *dict.fromkeys(free)], changes)).succeeded:
                 return
             if [one.same_settings() for one in moves.values()] == compares:
@@ -334,7 +350,12 @@ class Forge:
                 compares += (
                     unchanged(self.store, kind + repository.id) for kind in (rows.CHANGES, rows.COUNTS)
                 )
-            if (await self.store.txn(compares, [delete(rows.NAME + former.name.encode()), gone])).succeeded:
+            changes = [
+                delete(rows.NAME + former.name.encode()),
+                gone,
+                *self._giving_up(former.name, repository),
+            ]
+            if (await self.store.txn(compares, changes)).succeeded:
                 break
         await self.sweep(repository)
 

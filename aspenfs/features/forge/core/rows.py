@@ -11,6 +11,7 @@ from aspenfs.state_machine.types import Record
 KEYSPACE: Final = b"g/"
 NAME: Final = KEYSPACE + b"n"  # name of a repository -> its id
 REDIRECT: Final = KEYSPACE + b"R"  # former name of a repository -> its id
+GIVEN_UP: Final = KEYSPACE + b"F"  # former name, NUL, time -> the id of the repository that had it until then
 SETTINGS: Final = KEYSPACE + b"r"  # id -> settings
 REF: Final = KEYSPACE + b"h"  # id, name of a ref -> what its file says, without the newline
 CHANGES: Final = KEYSPACE + b"v"  # id -> how often refs have changed

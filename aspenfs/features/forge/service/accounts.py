@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.decision import decide
+from aspenfs.access.core.identity.former_names import DELETED
 from aspenfs.access.core.identity.rows import IdentitySubject
 from aspenfs.access.core.identity.ssh_keys import TITLE_CHARS_MAX, read_key
 from aspenfs.access.core.logins.userpass import PasswordUsers
@@ -90,12 +91,17 @@ async def _check_usable(account: _Account) -> None:
         )
 
 
-def _shown(token: Token) -> dict[str, Any]:
+def _shown(requester: Requester, token: Token) -> dict[str, Any]:
     meta = token.meta or {}
+
+    def present(name: str) -> str:
+        path = requester.service.secrets.present_path(f"{scopes.PATH}/{name}", token.created_ns)
+        return path.partition("/")[2] or DELETED + name
+
     return {
         "name": meta["name"],
         "accessor": token.accessor,
-        **{scope: meta[scope].split() for scope in SCOPES},
+        **{scope: [*map(present, meta[scope].split())] for scope in SCOPES},
         "created_ns": token.created_ns,
         "expires_ns": token.expires_ns,
     }
@@ -111,7 +117,7 @@ async def show(requester: Requester, given: JSON) -> dict[str, Any]:
         "full_name": entity.full_name,
         "email": entity.email,
         "keys": [asdict(key) for key in entity.ssh_keys],
-        "tokens": [_shown(one.token) for one in await tokens.of(account.ids)],
+        "tokens": [_shown(requester, one.token) for one in await tokens.of(account.ids)],
         "password_logins": sorted(await _password_logins(account)),
         "default_ttl_s": min(limits.default_s, limits.max_s),
         "max_ttl_s": limits.max_s,
@@ -160,7 +166,7 @@ async def _create_token(requester: Requester, given: JSON) -> dict[str, Any]:
         {"name": name, **{scope: " ".join(patterns[scope]) for scope in SCOPES}},
         fields.duration_s(given, "ttl"),
     )
-    return {"token": made.auth["client_token"], **_shown(made.token)}
+    return {"token": made.auth["client_token"], **_shown(requester, made.token)}
 
 
 async def _revoke_token(requester: Requester, given: JSON) -> None:

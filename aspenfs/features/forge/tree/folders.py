@@ -216,8 +216,8 @@ class WritableFolder(RepositoryFolder):
             for old, new in repositories.items():
                 await self._permit(caller, SecretsOperation.DELETE, old)
                 await self._permit(caller, SecretsOperation.CREATE, new)
-                forge.find(old).settings.check_admin(who, "rename it")
             if is_folder:
+                await forge.check_renames(repositories, who)
                 await self._move(list(repositories.items()), caller)
             else:
                 await forge.rename(path, new_path, who)
