@@ -71,7 +71,7 @@ class MountOptions(_FeatureFields):
     state_dir: str  # absolute
     allow_other: bool  # users other than the one who mounts may enter
     client: str | None = None  # the file with the credentials of a client mount; None: this host is a member
-    hard: bool = False  # the calls of a client wait for a member without a limit
+    hard: bool = False  # calls wait for a quorum, or on a client for a member, without a limit
     create: bool = False  # a state directory that holds no cluster gets a new one of one node
     foreground: bool = False
     read_only: bool = False
@@ -237,8 +237,8 @@ def parse_mount(
     if "client" in values:
         _check_client(values["words"], values)
         values.setdefault("state_dir", str(client_directory(uid, mountpoint).path))
-    elif misplaced := {"bg", "hard"}.intersection(values["words"]):
-        raise errors.InvalidArgument(f"option {min(misplaced)} is for clients, and this mount has no client=")
+    elif "bg" in values["words"]:
+        raise errors.InvalidArgument("option bg is for clients, and this mount has no client=")
     values["state_dir"] = str(state_directory(environ, uid, values.get("state_dir")).path)
     return MountOptions(name=name, subtree=subtree, mountpoint=mountpoint, **values)
 

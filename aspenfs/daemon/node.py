@@ -174,6 +174,7 @@ class Node:
             clock,
             peers=peers,
             nowsync=options.nowsync,
+            accepts_early=options.nowsync or not options.hard,  # in a cut, other hosts could revoke that work
             tasks=self.tasks,
             is_member=cluster.is_member,
             yield_to_loop=trio.lowlevel.checkpoint,
@@ -409,6 +410,7 @@ class Node:
                         ready=partial(self._mounted, nursery, progress, echo),
                         stop=self.stop,
                         keeping=None if takeover is None else takeover.keeping(self._stays, self._ending),
+                        is_hard=options.hard,
                     )
                 finally:
                     self._announcing.cancel()

@@ -15,6 +15,7 @@ from aspenfs.file_locks.ports import DONE, FAILED, LIST_LOCKS, RECALL_LOCKS, TRA
 from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.patience import is_patient
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS, SHARED_LOCKS
 from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision
 from aspenfs.vfs.lock_table import Lock, Table, deadlock_cycle, is_request
@@ -34,7 +35,7 @@ class LockWaits:
         tasks, session = self.volume.tasks, self.session
         until = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
         while not session.created or self._is_rising():
-            if tasks is None or (not waits and self.volume.monotonic_ns() > until):
+            if tasks is None or (not waits and self.volume.monotonic_ns() > until and not is_patient()):
                 raise errors.NoLocks("this host is not in touch with the others")
             try:
                 if session.created:

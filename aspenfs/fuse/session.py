@@ -10,12 +10,13 @@ import pyfuse3
 import trio
 
 from aspenfs import errors
-from aspenfs.fuse import expiry, loop, mount_failure, mounts, tap
+from aspenfs.fuse import expiry, loop, mount_failure, mounts, tap, waiting
 from aspenfs.fuse.interrupts import Interrupts
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.slots import Slots
+from aspenfs.patience import PATIENCE, Patience
 from aspenfs.vfs.kernel_inodes import READ, KernelInodes
 from aspenfs.vfs.values.kernel_view import CLAIM_NS
 from aspenfs.vfs.values.whole_values import WholeValues
@@ -57,11 +58,13 @@ async def serve(
     ready: Callable[[], None],
     stop: trio.Event,
     keeping: Keeping | None = None,
+    is_hard: bool = False,
 ) -> bool:
     """Mounts at `mountpoint`, or takes that mount over, and serves requests until it is unmounted or `stop`
     is set. Returns True if the mount stays for a successor; otherwise it is gone.
 
-    `options` are passed to libfuse. `ready` is called once the mount has answered its first request.
+    `options` are passed to libfuse. `ready` is called once the mount has answered its first request. With
+    `is_hard`, requests wait for a quorum as long as their callers and the session last.
     """
     hooked = loop.install(spin_us=spin_us, no_spin=no_spin)
     tap.reset()
@@ -74,6 +77,11 @@ async def serve(
             raise MountFailed(f"cannot mount at {mountpoint}: {cause}") from error
     mount = mounts.find_mount(mountpoint)
     connection = inherited.connection if inherited else None if mount is None else mount.minor
+    has_ended = False
+
+    def is_served() -> bool:
+        return not (has_ended or stop.is_set()) and tap.is_connected()
+
     try:
         tap.check()
         notifier.start()
@@ -88,11 +96,14 @@ async def serve(
             values = None if keeping is None else operations.fs.values
             nursery.start_soon(_terminate_on, stop, calls, nursery.cancel_scope, keeping, notifier, values)
             log.info("serving mountpoint=%s hook=%s workers=%d", mountpoint, hooked, loop.WORKERS)
+            if is_hard:  # the workers inherit it
+                PATIENCE.set(Patience(is_served, waiting.is_awaited))
             await pyfuse3.main(min_tasks=loop.WORKERS, max_tasks=loop.WORKERS)
             if _stays(keeping):
                 await trio.sleep_forever()  # `_terminate_on` ends it
             nursery.cancel_scope.cancel()
     finally:
+        has_ended = True
         stays = _stays(keeping)
         if stays:
             tap.stop_replying()
@@ -189,13 +200,13 @@ async def _terminate_on(
         calls.endless.stop(hands_over=slots is not None)
         pyfuse3.terminate()
         reads_end_s = trio.current_time() + _LAST_READS_S
-        with trio.move_on_after(LAST_REQUESTS_S) as waiting:
+        with trio.move_on_after(LAST_REQUESTS_S) as limit:
             while slots is None or not slots.is_drained(  # noqa: ASYNC110
                 of_reads=trio.current_time() < reads_end_s,
                 reads_left=calls.endless.reads_left + (values.opens_left if values else 0),
             ):
                 await trio.sleep(LAST_REQUESTS_S if slots is None else _DRAINED_S)
-        if waiting.cancelled_caught:
+        if limit.cancelled_caught:
             log.warning("requests are still under way: they are given up")
         session.cancel()
     finally:

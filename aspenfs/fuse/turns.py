@@ -58,6 +58,7 @@ class WorkerTurns:
     def __init__(self, spin_us: int, no_spin: Callable[[], bool], doze_s: float = DOZE_S) -> None:
         self.spin_us, self.no_spin, self.doze_s = spin_us, no_spin, doze_s
         self.nursery: trio.Nursery | None = None
+        self._context = contextvars.copy_context()  # that of `pyfuse3.main`
         self._running: _Worker | None = None  # whose code runs now
         self._holder: _Worker | None = None
         self._serving = False
@@ -103,7 +104,7 @@ class WorkerTurns:
         self._holder = worker = _Worker()
         # A handler that suspends starts the next worker, which must not inherit its context variables.
         nursery = self.nursery
-        contextvars.Context().run(lambda: nursery.start_soon(self._work, worker, loop, args, name=name))
+        self._context.copy().run(lambda: nursery.start_soon(self._work, worker, loop, args, name=name))
 
     async def _work(self, worker: _Worker, loop: SessionLoop, args: tuple[object, ...]) -> None:
         worker.task = trio.lowlevel.current_task()

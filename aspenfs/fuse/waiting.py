@@ -79,6 +79,12 @@ def own_abandoned() -> Request | None:
     return abandoned.get(trio.lowlevel.current_task()) if abandoned else None
 
 
+def is_awaited() -> bool:
+    """Returns False if the current task serves a request whose caller has left it, or is killed."""
+    head = suspended.get(trio.lowlevel.current_task())
+    return head is None or not (own_abandoned() or CALLERS.is_killed(Request(head).header.pid))
+
+
 async def hold() -> None:
     """Waits, before a handler begins, for the abandoned requests that its request must follow."""
     head = tap.head()

@@ -32,6 +32,7 @@ from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.host.kernel_timer import run_with_pauses
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
+from aspenfs.patience import PATIENCE, is_patient
 from aspenfs.state_machine import commands, levels
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
@@ -250,13 +251,22 @@ class Consensus:
         After a cancellation the command may still be applied.
         """
         waiter = self._new_waiter()
-        self.submit(command, encoded, origin, waiter.resolve)
+        self.submit(command, encoded, origin, waiter.resolve, PATIENCE.get().lasts)
         return await waiter.wait()
 
-    def submit(self, command: Command, encoded: bytes, origin: object, done: Done) -> None:
+    def submit(
+        self,
+        command: Command,
+        encoded: bytes,
+        origin: object,
+        done: Done,
+        patience: Callable[[], bool] | None = None,
+    ) -> None:
         """As `propose`, but calls `done` with the result. Must not be called while an entry is applied."""
         is_idle = self.replica.is_idle
-        self.replica.propose(encoded, (command, origin), done, repeatable=command.dedup is not None)
+        self.replica.propose(
+            encoded, (command, origin), done, repeatable=command.dedup is not None, patience=patience
+        )
         if is_idle:
             self._guarded(self.replica.pump)  # saves a turn of the loop; there is no batch to wait for
         else:
@@ -276,10 +286,13 @@ class Consensus:
 
     async def read_index(self, inodes: Scope = None) -> int:
         """Waits until a local read of `inodes` is linearizable, and returns that index. Raises NoQuorum."""
-        waiter = self._new_waiter()
-        self.replica.read(waiter.resolve, inodes)
-        self.wake()
-        index = await waiter.wait()
+        while True:
+            waiter = self._new_waiter()
+            self.replica.read(waiter.resolve, inodes)
+            self.wake()
+            index = await waiter.wait()
+            if not (isinstance(index, errors.NoQuorum) and is_patient()):
+                break
         if isinstance(index, errors.AspenError):
             raise index.with_traceback(None)
         assert isinstance(index, int)

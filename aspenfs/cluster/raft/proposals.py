@@ -22,7 +22,8 @@ order, with that term.
    terms or indices get `OutcomeUnknown`, unless their command carries a (client, sequence), which makes a
    repetition harmless.
 6. A caller whose proposal has no result after `PROPOSAL_TIMEOUT_MS` gets `NoQuorum`. The proposal may still
-   be applied later and then counts as another node's change.
+   be applied later and then counts as another node's change. A caller with `patience` gets that error only
+   if the proposal cannot be applied any more, and so may make it anew.
 7. A restarted node has a new *incarnation*. Numbers carry it, and the leader starts counting again for a
    newer one.
 
@@ -48,14 +49,31 @@ _REPLACED: Final = "this node took over a newer state meanwhile"
 
 
 class TrackedProposal:
-    __slots__ = ("abandoned", "command", "context", "deadline_ns", "done", "repeatable", "sent_tick")
+    __slots__ = (
+        "abandoned",
+        "command",
+        "context",
+        "deadline_ns",
+        "done",
+        "is_overdue",
+        "patience",
+        "repeatable",
+        "sent_tick",
+    )
 
     def __init__(
-        self, command: bytes, context: object, done: Done, deadline_ns: int, repeatable: bool
+        self,
+        command: bytes,
+        context: object,
+        done: Done,
+        deadline_ns: int,
+        repeatable: bool,
+        patience: Callable[[], bool] | None = None,
     ) -> None:
         self.command, self.context, self.done, self.deadline_ns = command, context, done, deadline_ns
         self.repeatable = repeatable  # it carries a (client, sequence), so applying it twice is harmless
-        self.sent_tick = 0
+        self.patience = patience  # while it returns True, the deadline ends no wait for a sent proposal
+        self.sent_tick, self.is_overdue = 0, False
         self.abandoned = False  # `done` has received an error; the command may still be applied
 
 
@@ -315,6 +333,8 @@ class ProposalTracker:
             proposal = self._sent.pop(key)
             if proposal.abandoned:
                 self.resolve(proposal, None)
+            elif proposal.is_overdue:  # the chunks that it names may not be pinned any more
+                self.resolve(proposal, errors.NoQuorum("the proposal was lost in an outage"))
             else:
                 self.unsent.appendleft(proposal)
 
@@ -334,11 +354,15 @@ class ProposalTracker:
 
     def expire(self, now_ns: int, error: Callable[[], errors.AspenError]) -> None:
         """Abandons the proposals whose deadline has passed."""
-        for proposal in [*self._sent.values(), *self.unsent]:
+        for proposal in self._sent.values():
             if proposal.deadline_ns <= now_ns and not proposal.abandoned:
-                self._abandon(proposal, error())
-        while self.unsent and self.unsent[0].abandoned:
-            self.resolve(self.unsent.popleft(), None)
+                proposal.is_overdue = True
+                if not (proposal.patience and proposal.patience()):
+                    self._abandon(proposal, error())
+        for proposal in [one for one in self.unsent if one.deadline_ns <= now_ns]:
+            self.unsent.remove(proposal)
+            self.abandoned_total += 1
+            self.resolve(proposal, error())
 
     def fail_all(self, error: errors.AspenError) -> None:
         """Abandons the sent proposals and drops the unsent ones."""

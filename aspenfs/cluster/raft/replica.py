@@ -135,10 +135,18 @@ class Replica:
 
     # --- proposals ---
 
-    def propose(self, command: bytes, context: object, done: Done, *, repeatable: bool = False) -> None:
+    def propose(
+        self,
+        command: bytes,
+        context: object,
+        done: Done,
+        *,
+        repeatable: bool = False,
+        patience: Callable[[], bool] | None = None,
+    ) -> None:
         """Proposes `command`. Calls `done` once, with this node's result, NoQuorum or OutcomeUnknown."""
         self.proposals.add(
-            TrackedProposal(command, context, done, self._now() + self._timeout_ns, repeatable)
+            TrackedProposal(command, context, done, self._now() + self._timeout_ns, repeatable, patience)
         )
 
     def accept(self, kind: int, data: bytes) -> Entry:

@@ -18,6 +18,7 @@ from aspenfs.cluster.store.pipeline import FLUSH_BYTES, Pipeline
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.errors import AspenError, NoQuorum, NoSpace, SyncFailed
 from aspenfs.limits import OVERLAY_BYTES_MAX, PROPOSAL_TIMEOUT_MS, PROPOSALS_BYTES_MAX
+from aspenfs.patience import is_patient
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
@@ -219,10 +220,17 @@ class CommandWriter:
         self, command: Command, encoded: bytes, operations: Sequence[Operation], origin: object
     ) -> object:
         """Proposes a command, and returns its result once it is committed and this node has evaluated it."""
-        self._health.check_sound()
-        self._space.check(operations)
-        await self._prepare(command)
-        result = await self._consensus.propose(command, encoded, origin)
+        while True:
+            self._health.check_sound()
+            self._space.check(operations)
+            try:
+                await self._prepare(command)
+            except NoQuorum as error:
+                result: object = error
+            else:
+                result = await self._consensus.propose(command, encoded, origin)
+            if not (isinstance(result, NoQuorum) and is_patient()):  # else it is certain to have no effect
+                break
         if isinstance(result, AspenError):
             raise result.with_traceback(None)
         return result

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from aspenfs import errors, limits
+from aspenfs.patience import is_patient
 from aspenfs.seams import Clock
 from aspenfs.state_machine import commands, levels, txn
 from aspenfs.state_machine.commands import Command
@@ -31,6 +32,7 @@ PROVISIONAL: Final = 1 << 62  # plus its position: the revision of a transaction
 
 _LOSSES_MAX: Final = 1_024  # remembered for `wait`
 _NS_PER_MS: Final = 1_000_000
+_PATIENT_NS: Final = 1000 * _NS_PER_MS  # between two checks whether an overdue wait goes on
 _REVOKED: Final = "another node revoked this node's delegations before its last changes were committed"
 _UNKNOWN: Final = "this node's delegations were revoked while it was away: its last changes may be missing"
 _new = tuple.__new__
@@ -242,7 +244,7 @@ class SpeculativeWrites:
         """
         return self._queue is not None and self._references + digest in self._queue.counters
 
-    # --- waiting: each raises NoQuorum after PROPOSAL_TIMEOUT_MS, and the work stays queued ---
+    # --- waiting: NoQuorum after PROPOSAL_TIMEOUT_MS unless `is_patient`; the work stays queued ---
 
     def flush(self, position: int | None = None) -> None:
         """Proposes the transactions up to `position` (default: all) without waiting for their group
@@ -283,7 +285,9 @@ class SpeculativeWrites:
         while not holds():
             self._link.check(())
             left_ns = deadline_ns - self._clock.monotonic_ns()
-            if left_ns <= 0:
+            if left_ns <= 0 and is_patient():
+                left_ns = _PATIENT_NS
+            elif left_ns <= 0:
                 cause = (self._queue and self._queue.stall) or "no quorum has agreed in time"
                 raise errors.NoQuorum(f"this node's last changes are not committed yet: {cause}")
             signal = self._event_factory()

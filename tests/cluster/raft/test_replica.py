@@ -99,6 +99,24 @@ def test_an_abandoned_proposal_may_still_be_applied(cluster: Replicas) -> None:
     assert (leader.applied, kinds(results), leader.replica.proposed_bytes) == ([b"a"], [errors.NoQuorum], 0)
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_patient_caller_gets_the_true_outcome_of_an_overdue_proposal(
+    cluster: Replicas, is_lost: bool
+) -> None:
+    follower, sent, withheld = cluster[2], list[object](), list[object]()
+    for data, results in [(b"a", sent), (b"b", withheld)]:
+        follower.replica.propose(data, None, results.append, patience=lambda: True)
+        follower.replica.pump()
+    cluster.now_ns += PROPOSAL_TIMEOUT_MS * 1_000_000
+    follower.replica.tick()
+    cluster.sent.clear()
+    assert (sent, kinds(withheld)) == ([], [errors.NoQuorum])
+    if is_lost:
+        cluster[1].replica.transfer_leader(2)
+    cluster.rest()
+    assert (kinds(sent), follower.applied) == (([errors.NoQuorum], []) if is_lost else ([int], [b"a"]))
+
+
 def test_a_stop_fails_each_waiting_caller_once(cluster: Replicas) -> None:
     follower, error = cluster[2], errors.Closed("stopped")
     sent, withheld, read = follower.propose(b"a"), follower.propose(b"b"), list[object]()

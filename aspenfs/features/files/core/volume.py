@@ -56,11 +56,12 @@ class Volume:
         yield_to_loop: Callable[[], Awaitable[None]] = no_pause,
         peers: PeerRequests | None = None,
         nowsync: bool = False,
+        accepts_early: bool = True,
         table: Tables = plain_table,
     ) -> None:
         """`is_member` tests cluster membership in the locally applied state. `yield_to_loop` is awaited
-        between the steps of long work, so that other tasks can run. For `peers` and `nowsync` see
-        `Delegations`. `table` returns the tables that the daemon's successor inherits.
+        between the steps of long work, so that other tasks can run. For `peers`, `nowsync` and
+        `accepts_early` see `Delegations`. `table` returns the tables that the daemon's successor inherits.
         """
         self.table = table
         # The inodes with a change that has returned and may not be committed yet.
@@ -75,7 +76,7 @@ class Volume:
         self.fences: dict[int, int] = {}
         self.forfeited: set[int] = set()  # files that a process may still write under a lost lock
         self.abandoned: set[int] = set()  # files whose buffered writes must not be attempted any more
-        self.delegations = Delegations(self, peers, nowsync=nowsync)
+        self.delegations = Delegations(self, peers, nowsync=nowsync, accepts_early=accepts_early)
         sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
         self.quota_accounting = QuotaAccounting(store, clock.monotonic_ns, sleep)
 

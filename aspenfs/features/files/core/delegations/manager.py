@@ -94,11 +94,15 @@ class Delegations:
     nothing.
 
     With `nowsync`, calls on this mount return before their commit, so other nodes must request a commit
-    before they read. The callbacks in `on_loss` run when accepted changes are lost.
+    before they read. The callbacks in `on_loss` run when accepted changes are lost. Without `accepts_early`
+    there are none: each change waits for its commit, and a delegation only gives this node its turn.
     """
 
-    def __init__(self, volume: VolumePort, peers: PeerRequests | None, *, nowsync: bool) -> None:
+    def __init__(
+        self, volume: VolumePort, peers: PeerRequests | None, *, nowsync: bool, accepts_early: bool = True
+    ) -> None:
         self._volume, self._store, self.nowsync = volume, volume.store, nowsync
+        self._accepts_early = accepts_early
         self.own = OwnGrants(volume, nowsync=nowsync)
         self.policy = DelegationPolicy(volume.store, volume.monotonic_ns, volume.fences)
         self.inflight_inodes, self.recalls, self.holder = (
@@ -295,7 +299,7 @@ class Delegations:
         commit, else 0. Records the use of the grants.
         """
         store, own, closed, mark = self._store, self.own.open, self.inflight_inodes.closed, 0
-        if not (own and footprint.is_coverable and store.ahead.is_alive):
+        if not (self._accepts_early and own and footprint.is_coverable and store.ahead.is_alive):
             return 0
         for ino in footprint.existing:
             mark = ids.read(store, ino)
