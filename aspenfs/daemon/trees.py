@@ -7,13 +7,15 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from aspenfs import errors, features
 from aspenfs.access.core.router import AccessCore
+from aspenfs.access.service.audit.search import AuditSearch
+from aspenfs.access.service.inquiry import Report, report_commands
 from aspenfs.access.service.rights.ports import ResourceRights
 from aspenfs.access.service.rights.rpc import RightsMethods
 from aspenfs.access.service.rpc import audited
@@ -92,19 +94,33 @@ class Trees:
             *own,
             *(record.control(*rest) for record, *rest in self._parts if record.control is not None),
         ]
-        core = next((part for *_, part in self._parts if isinstance(part, AccessCore)), None)
-        if core is None:
+        if (core := self._core) is None:
             return found
-        given = self._resources
+        return [*(audited(core, commands) for commands in found), report_commands(core, self._reports)]
+
+    @property
+    def _core(self) -> AccessCore | None:
+        return next((part for *_, part in self._parts if isinstance(part, AccessCore)), None)
+
+    @cached_property
+    def _reports(self) -> Mapping[str, Report]:
+        """The answers of `aspen access` and `aspen audit search`, which concern all features."""
+        core, given = self._core, self._resources
+        assert core is not None
+
+        def mountpoint() -> str:
+            return str(given.status()["mountpoint"])
+
         rights = RightsMethods(
             core,
             cache(self._rights),
             given.node_names,
             admits_users=given.users is not None,
-            mountpoint=lambda: given.status()["mountpoint"],
+            mountpoint=mountpoint,
             peers=given.peers,
         )
-        return [*(audited(core, commands) for commands in found), rights.commands()]
+        search = AuditSearch(core, given.peers, given.node_names, mountpoint)
+        return {**rights.reports(), "audit.search": search.handle}
 
     def _rights(self) -> Sequence[ResourceRights]:
         return [record.rights(*rest) for record, *rest in self._parts if record.rights is not None]
@@ -117,6 +133,10 @@ class Trees:
             if record.routes is not None
             for route in record.routes(*rest)
         ]
+        if (core := self._core) is not None:
+            from aspenfs.access.web import reports
+
+            routes += reports.routes(core, self._reports)
         return routes + [
             record.fallback_route(resources)
             for record, resources, _ in self._parts

@@ -2,15 +2,11 @@
 
 A feature that requires "access" gets it by `resources.part(AccessCore)`.
 
-It registers these control methods, among others:
+It registers this control method, among others:
 
     secrets.check
         items   findings, as `check`
         result  {sealed_rows}; empty without secrets. Error Sealed
-    audit.search
-        params  name, count, since, until: all optional
-        items   lists of records as JSON texts, or nil
-        result  {missing: errors by member, removed: names}
 """
 
 from __future__ import annotations
@@ -116,17 +112,15 @@ def _make(resources: Resources) -> AccessCore:
 
 
 def _control(resources: Resources, core: AccessCore) -> Mapping[str, Command]:
-    from aspenfs.access.service.audit.search import AuditSearch
+    from aspenfs.access.service.revocation import identity_commands
     from aspenfs.access.service.rpc import audit_commands, secrets_commands
     from aspenfs.control.command import Command
-    from aspenfs.control.keepalive import with_keepalive
 
-    search = with_keepalive(AuditSearch(core, resources.peers, resources.node_names).handle)
     check = Command(partial(_check, core))
     return {
         **secrets_commands(core, resources.users),
         **audit_commands(_trail(core), **_act_trails(core)),
-        "audit.search": Command(search, for_users=search),
+        **identity_commands(core),
         "secrets.check": check,
     }
 
@@ -268,7 +262,7 @@ FEATURE: Final = Feature(
         "identity": (
             "aspenfs.access.cli.identity",
             "identity",
-            "People and machines: list, link, disable.",
+            "People and machines: list, link, disable, revoke.",
         ),
         "access": ("aspenfs.access.cli.access", "access", "Who may do what: who, show, check."),
         "audit": ("aspenfs.access.cli.audit", "audit", "Who has done what: search, tail, verify."),

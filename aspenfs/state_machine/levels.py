@@ -54,6 +54,7 @@ SPARED_VALUES: Final = 6  # automatic compaction keeps the last values of keys, 
 LOCK_TIMEOUT: Final = 6  # an absent host may keep its locks for longer than older releases would wait
 NAMED_GRANTS: Final = 6  # a rule of auth/unix may name its account, which older releases could not read
 GIVEN_UP_NAMES: Final = 6  # tokens follow their repository, where older releases would go by its name
+REVOKED_HOLDERS: Final = 6  # all members refuse the batch tokens and certificates of a revoked holder
 
 KNOWN: Final = 6  # the highest level that this release supports
 

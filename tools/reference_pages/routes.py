@@ -100,6 +100,17 @@ def _own_api() -> Iterator[str]:
         group, _, method = name.partition(".")
         groups[f"`POST /api/v1/{group}/{{method}}`"].append(method)
     yield table(("request", "methods"), ((path, names(methods)) for path, methods in groups.items()))
+    yield "## Rights and audit"
+    yield "See [`aspen access`](access.md#aspen-access). An answer has `result` and `items`."
+    reports = {
+        "access/who": "path",
+        "access/show": "name",
+        "access/check": "name action path",
+        "audit/search": "name count since until",
+    }
+    yield table(
+        ("request", "fields"), ((f"`POST /api/v1/{one}`", names(reports[one].split())) for one in reports)
+    )
 
 
 def _vault_api() -> Iterator[str]:

@@ -6,8 +6,9 @@ from typing import Any, Final
 
 import click
 
+from aspenfs.access.cli.requests import report
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, failures, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, print_json
 from aspenfs.console.table import print_table
 from aspenfs.host.mount_table import aspen_mounts
 
@@ -24,7 +25,7 @@ Try:
 \b
 PATH is a secret or another path of Vault's API, kv/KEY, forge/NAME, topics/NAME or exports/NAME.
 It may be an absolute path inside the mount.
-NAME is an entity, a local user, a client, a role such as approle:ci, or a token's accessor.
+NAME is an entity, a local user, a client, a login such as userpass:ann or approle:ci, or a token's accessor.
 
 {EXIT_CODES_HELP}"""
 )
@@ -36,13 +37,11 @@ def _ask(settings: GlobalOptions, method: str, as_json: bool, **params: str) -> 
     """Returns the daemon's answer. Prints its notes, and with `as_json` all of it."""
     if any(os.fsencode(text).decode(errors="replace") != text for text in params.values()):
         raise click.UsageError("names and paths must be UTF-8")
-    settings.is_for_users = True
-    with failures(), settings.client() as client:
-        answer = client.call(f"access.{method}", **params).result
+    answer = report(settings, f"access.{method}", **params).result
     if as_json:
         print_json(answer)
     for note in () if as_json else answer["notes"]:
-        click.echo(f"aspen: {note}", err=True)
+        click.echo(f"aspen: {escape_bytes(note.encode())}", err=True)
     return answer
 
 

@@ -6,6 +6,7 @@ to report where the trail should end.
 
 import heapq
 import json
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,9 +17,10 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import ask
+from aspenfs.access.cli.requests import ask, login_in_use, report
 from aspenfs.access.core.audit.acts import SECRETS, TRAILS
 from aspenfs.access.core.audit.chain import ChainFinding, ChainLink, ChainVerifier
+from aspenfs.access.core.audit.paths import versioned_paths
 from aspenfs.access.service.audit.trail import DIRECTORY, directory_of, files
 from aspenfs.console.amounts import RETENTION
 from aspenfs.console.options import GlobalOptions, json_option
@@ -40,7 +42,6 @@ _CELL_CHARS_MAX: Final = 200
 _FINDINGS_MAX: Final = 100
 _IN_CLEAR: Final = ("sys/init", "sys/unseal", "sys/rekey/undo")  # recorded without the key for hashes
 _UNMOUNTED: Final = ("cluster", "etcd", "events", "exports", "forge", "forge-account", "topics")
-_KINDS: Final = ("data", "metadata", "subkeys", "delete", "undelete", "destroy")  # of paths of one secret
 
 
 @click.group(
@@ -48,7 +49,7 @@ _KINDS: Final = ("data", "metadata", "subkeys", "delete", "undelete", "destroy")
 Try:
   aspen audit search ann --since 7d         what ann has done, on all members
   aspen audit tail -f                       each access as it happens
-  aspen audit tail --path secret/app/db     who has read or written this secret
+  aspen audit search secret/app/db          who has read or written this secret
   aspen audit tail -n 1000 | jq -r 'select(.result != "ok") | [.time, .uid, .command, .result] | @tsv'
   aspen audit verify                        whether a record was changed or is missing
 
@@ -56,6 +57,15 @@ Try:
 )
 def audit() -> None:
     """Who has used secrets and repositories, and who has administered the cluster."""
+
+
+def _own_trails(settings: GlobalOptions) -> Path:
+    """Returns the directory of this host's trails. Raises Failure on a host that has only a login."""
+    top = settings.directory.path / DIRECTORY
+    with failures():
+        if not os.path.isdir(top) and login_in_use(settings):
+            raise Failure("this command reads the files of a member", advice="here, use `aspen audit search`")
+    return top
 
 
 def _files(top: Path) -> Mapping[str, Sequence[Path]]:
@@ -85,9 +95,7 @@ def _api_paths(settings: GlobalOptions, path: str) -> Sequence[str]:
     top, below = mount.get("path", ""), path[len(mount.get("path", "")) :]
     if mount.get("type") != "kv" or mount["options"]["version"] == "1" or not below:
         return [path]
-    of_secret = [f"{top}{kind}/{below}" for kind in _KINDS]
-    # secret/data/db is a path of the API, but may also be the name of a secret.
-    return [path, *of_secret] if below == "config" or below.split("/")[0] in _KINDS else of_secret
+    return versioned_paths(top.rstrip("/"), below)
 
 
 def _hash(settings: GlobalOptions, path: str) -> str:
@@ -133,7 +141,7 @@ def tail(
     settings: GlobalOptions, count: int, follow: bool, path: str | None, trail: str | None, as_json: bool
 ) -> None:
     """Print this host's newest records as lines of JSON, the newest last."""
-    top = settings.directory.path / DIRECTORY
+    top = _own_trails(settings)
     trails = {directory_of(top, name): found for name, found in _files(top).items() if trail in (None, name)}
     wanted = [f'"path":{json.dumps(one)}'.encode() for one in _shown_as(settings, path)] if path else [b""]
 
@@ -201,6 +209,7 @@ def _moment(ctx: click.Context, param: click.Parameter, text: str | None) -> str
     epilog="""\b
 Examples:
   aspen audit search ann
+  aspen audit search secret/app/db
   aspen audit search approle:ci --since 2026-03-01 --until 2026-04-01 -n 0 --json
 
 \b
@@ -219,12 +228,11 @@ If a member does not answer, the others' records are printed, and the exit code 
 def search(settings: GlobalOptions, name: str, count: int, since: str, until: str, as_json: bool) -> None:
     """Print what NAME has done on all members, the newest last.
 
-    NAME is an entity's name or id, a local user, a client mount or a token's accessor. Without it,
-    everybody's records are printed.
+    NAME is an entity, also a deleted one, a login such as userpass:ann, a local user, a client mount or a
+    token's accessor. It can also be a path, such as secret/app/db, secret/app/ or forge/app. A name that
+    nothing knows is an error. Without NAME, everybody's records are printed.
     """
-    settings.is_for_users = True
-    with failures(), settings.client() as client:
-        answer = client.call("audit.search", name=name, count=count and count + 1, since=since, until=until)
+    answer = report(settings, "audit.search", name=name, count=count and count + 1, since=since, until=until)
     found = [json.loads(text) for page in answer.items for text in page or ()]
     records = sorted(found, key=lambda record: (record["time"], record["record"]))[-count:]
     if as_json:
@@ -234,6 +242,8 @@ def search(settings: GlobalOptions, name: str, count: int, since: str, until: st
         head = "TIME", "MEMBER", "WHO", "ACT", "PATH", "RESULT", "DETAILS"
         print_table(head, list(map(_row, records)), empty="no records")
     flush()
+    for note in answer.result.get("notes", ()):
+        click.echo(f"aspen: {escape_bytes(note.encode())}", err=True)
     if len(found) > len(records):
         click.echo("aspen: there are older records too; -n 0 prints all", err=True)
     if removed := answer.result["removed"]:
@@ -287,8 +297,8 @@ def verify(settings: GlobalOptions, file: Sequence[Path], as_json: bool) -> None
     Without FILE: all trails of this host, also against what the daemon and the cluster's log know of them,
     so that a missing end is found too. With FILE: copies of one trail's files, anywhere, the oldest first.
     """
+    top = Path() if file else _own_trails(settings)
     heads = None if file else _heads(settings)
-    top = Path() if file else settings.directory.path / DIRECTORY
     records, findings = 0, list[dict[str, Any]]()
 
     def find(file: Path, found: Iterable[ChainFinding]) -> None:

@@ -1,13 +1,16 @@
-"""`aspen identity`: lists, links and disables entities by name, through the routes below identity/."""
+"""`aspen identity`: lists, links and disables entities, and revokes all that somebody holds."""
 
 from collections.abc import Mapping
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 import click
 
-from aspenfs.access.cli.requests import ask, unless_older
+from aspenfs.access.cli.requests import ask, resolve, unless_older
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+
+_TOKENS_SHOWN_MAX: Final = 20
 
 
 @click.group(
@@ -16,9 +19,11 @@ Try:
   aspen identity link ann unix:ann userpass:ann     one person, two ways in
   aspen identity group developers --add ann         @developers in the forge
   aspen identity group ops --alias oidc:operations  members by a claim
-  aspen identity disable ann                        revokes all her access
+  aspen identity disable ann                        suspends her until `enable`
+  aspen identity revoke ann                         ends all her credentials for good
 
-WHO is an entity's name or id, or an alias as METHOD:NAME, where METHOD is the path below auth/.
+WHO is an entity's name or id, a login as METHOD:NAME, where METHOD is the path below auth/, or any other name
+that `aspen access` or `aspen audit` prints.
 
 {EXIT_CODES_HELP}"""
 )
@@ -50,13 +55,34 @@ def _find(settings: GlobalOptions, who: str) -> Mapping[str, Any]:
     return found or (_by_alias(settings, who) if ":" in who else {})
 
 
-def _entity(settings: GlobalOptions, who: str) -> Mapping[str, Any]:
-    if found := _find(settings, who):
-        return found
-    raise Failure(
-        f"there is no identity {who!r}",
-        advice="`aspen identity list` shows them; `aspen identity link NAME METHOD:NAME` makes one",
-    )
+def _entity(
+    settings: GlobalOptions, who: str, *, creates: bool = False, to_grant: bool = False
+) -> Mapping[str, Any]:
+    """Returns the entity of WHO. With `creates`, somebody who has none yet gets one."""
+    advice = "`aspen identity list` shows them; `aspen identity link NAME METHOD:NAME` makes one"
+    known = resolve(settings, who, to_grant=to_grant)
+    if known is None or (creates and who.startswith("approle:") and not known["id"]):
+        if creates and who.startswith("approle:"):
+            with suppress(Failure):  # a write creates the entity of a role, under that name
+                ask(settings, "update", f"identity/entity/name/{who}", {"disabled": True})
+        if found := _find(settings, who):
+            return found
+    if known is None:
+        raise Failure(f"there is no identity {who!r}", advice=advice)
+    if known["is_deleted"]:
+        raise Failure(f"{who} was deleted", advice="`aspen audit search` has its records")
+    if known["id"]:
+        return _lookup(settings, "entity", id=known["id"])
+    if creates and known["alias"]:
+        accessor, _, name = known["alias"].partition(":")
+        made = ask(settings, "update", "identity/entity-alias", {"mount_accessor": accessor, "name": name})
+        return _lookup(settings, "entity", id=made["data"]["canonical_id"])
+    if creates and known["namesake"]:
+        ask(settings, "update", "identity/entity", {"name": known["namesake"], "disabled": True})
+        return _lookup(settings, "entity", name=known["namesake"])
+    if creates:
+        raise Failure(f"{who} is a token or a client, and no identity", advice="use `aspen identity revoke`")
+    raise Failure(f"{known['name']} has no identity yet", advice=advice)
 
 
 def _aliases(entity: Mapping[str, Any]) -> list[str]:
@@ -122,14 +148,11 @@ def show(settings: GlobalOptions, who: str, as_json: bool) -> None:
 @click.argument("who")
 @click.pass_obj
 def disable(settings: GlobalOptions, who: str) -> None:
-    """Revoke all access of WHO at once, on every host. Certificates that were issued stay valid."""
-    if who.startswith("approle:") and not _lookup(settings, "entity", name=who):
-        try:  # a write creates the entity of a role that has none yet
-            ask(settings, "update", f"identity/entity/name/{who}", {"disabled": True})
-        except Failure as failure:
-            if failure.name != "InvalidArgument":
-                raise
-    entity = _entity(settings, who)
+    """Suspend WHO at once, on every host. Its tokens and keys work again after `enable`.
+
+    After a theft, use `aspen identity revoke`.
+    """
+    entity = _entity(settings, who, creates=True)
     ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": True})
     click.echo(f"{entity['name']} is disabled")
 
@@ -139,9 +162,49 @@ def disable(settings: GlobalOptions, who: str) -> None:
 @click.pass_obj
 def enable(settings: GlobalOptions, who: str) -> None:
     """Let WHO in again, also with the tokens that have not expired meanwhile."""
-    entity = _entity(settings, who)
+    entity = _entity(settings, who, to_grant=True)
     ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": False})
     click.echo(f"{entity['name']} is enabled")
+    known = resolve(settings, entity["id"], with_tokens=True) if entity["disabled"] else None
+    if known and (tokens := known["tokens"]):
+        shown = ", ".join(tokens[:_TOKENS_SHOWN_MAX]) + ", ..." * (len(tokens) > _TOKENS_SHOWN_MAX)
+        click.echo(f"aspen: valid again, until `aspen identity revoke`: {_printable(shown)}", err=True)
+
+
+@identity.command(
+    epilog="""\b
+With --json: {"name", "ended", "left", "failed"}; the last three are lists of texts.
+The exit code is 1 if ending something has failed. The command can be repeated.
+"""
+)
+@click.argument("who")
+@json_option
+@click.pass_obj
+def revoke(settings: GlobalOptions, who: str, as_json: bool) -> None:
+    """End all that WHO holds, for good: password, tokens, sessions, secret IDs, SSH keys and certificates.
+
+    That includes the certificates that WHO has requested for servers. Groups and policies stay, so WHO can
+    go on with a new password. It lists what it has ended, and what it cannot end.
+    """
+    ended: list[str] = []
+
+    def note(credential: str | None) -> None:
+        if credential is not None:
+            ended.append(credential)
+            if not as_json:
+                click.echo(f"ended: {_printable(credential)}")
+
+    with failures(), settings.client() as client:
+        answer = client.follow("identity.revoke", note, name=who)
+    for text in answer.pop("notes"):
+        click.echo(f"aspen: {_printable(text)}", err=True)
+    if as_json:
+        print_json({**answer, "ended": ended})
+    else:
+        lines = [] if ended else [f"{answer['name']} holds nothing that can be ended"]
+        click.echo("\n".join(map(_printable, [*lines, *(f"not ended: {text}" for text in answer["left"])])))
+    if answer["failed"]:
+        raise Failure(f"not ended: {'; '.join(answer['failed'])}", advice="mend that, and run it again")
 
 
 @identity.command()
@@ -170,7 +233,11 @@ def inherit(settings: GlobalOptions, who: str) -> None:
     It gets all that the former owner has left there.
     """
     kind = "group" if who.startswith("@") else "entity"
-    if not (found := _lookup(settings, kind, name=who[1:]) if kind == "group" else _entity(settings, who)):
+    if not (
+        found := _lookup(settings, kind, name=who[1:])
+        if kind == "group"
+        else _entity(settings, who, to_grant=True)
+    ):
         raise Failure(f"there is no group {who[1:]!r}")
     _edit(settings, kind, name=found["name"], inherit=True)
     click.echo(f"{found['name']} has the paths that policies build from its names")
@@ -253,7 +320,8 @@ def group(
     if alias and (add or remove):
         raise click.UsageError("a group has its members from --alias, or from --add and --remove")
     if add or remove or alias or policies is not None:
-        added, removed = ([_entity(settings, who)["id"] for who in some] for some in (add, remove))
+        added = [_entity(settings, who, to_grant=True)["id"] for who in add]
+        removed = [_entity(settings, who)["id"] for who in remove]
         claim = alias and ":".join(_alias(settings, alias))
         _edit(settings, "group", name=name, add_ids=added, remove_ids=removed, alias=claim, policies=policies)
     if not (known := _lookup(settings, "group", name=name)):

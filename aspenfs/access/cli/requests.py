@@ -4,17 +4,22 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from click.core import ParameterSource
 
 from aspenfs import errors
+from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions
-from aspenfs.console.output import Failure, failures
+from aspenfs.console.output import Failure, escape_bytes, failures
 from aspenfs.host import exact_json
 from aspenfs.host.paths import ADDRESS_VARIABLE, logins_file
 
+if TYPE_CHECKING:
+    from aspenfs.access.cli.saved_logins import SavedLogin
+
+_REPORT_S: Final = 600.0  # for an answer by HTTP, which has no keepalives
 _OF_THIS_HOST: Final = ("init", "unseal", "seal", "rekey", "replace-root", "status", "guard")
 
 
@@ -58,17 +63,16 @@ _ADDS_ONE = re.compile(r"/(data|generate|issue)/|/(rotate|secret-id)(/|$)|auth/t
 
 
 def _send(settings: GlobalOptions, operation: str, path: str, data: dict[str, Any]) -> Mapping[str, Any]:
-    if _may_use_login(settings):
-        from aspenfs.access.cli import remote, saved_logins
+    if _may_use_login() and (known := login_in_use(settings)) is not None:
+        from aspenfs.access.cli import remote
 
-        if (known := saved_logins.load().at()) is not None:
-            try:
-                known = remote.renewed(known, settings.timeout_s)
-                return remote.send(known, settings.timeout_s, operation, path, data)
-            except Failure as failure:
-                if failure.name == errors.NotFound.__name__:
-                    raise errors.NotFound(failure.message) from None
-                raise
+        try:
+            known = remote.renewed(known, settings.timeout_s)
+            return remote.send(known, settings.timeout_s, operation, path, data)
+        except Failure as failure:
+            if failure.name == errors.NotFound.__name__:
+                raise errors.NotFound(failure.message) from None
+            raise
     with settings.client() as client:
         call = client.call_once if operation == "update" and _ADDS_ONE.search(path) else client.call
         return request_by_socket(call, operation, path, data)
@@ -90,12 +94,53 @@ def request_by_socket(
     return response
 
 
-def _may_use_login(settings: GlobalOptions) -> bool:
-    """Whether the running command is one of `aspen secrets` that goes to the address of a login."""
+def resolve(settings: GlobalOptions, name: str, **params: bool) -> Mapping[str, Any] | None:
+    """Returns whom a name denotes (`service/revocation.py`), and prints whom else. Raises Failure.
+
+    Returns None if the daemon is too old for that.
+    """
+    found: Mapping[str, Any] | None = None
+    with unless_older("'identity.resolve'"), failures(), settings.client() as client:
+        found = client.call("identity.resolve", name=name, **params).result
+    for note in found["notes"] if found else ():
+        click.echo(f"aspen: {escape_bytes(note.encode())}", err=True)
+    return found
+
+
+def report(settings: GlobalOptions, method: str, **params: Any) -> ControlResponse:
+    """Calls a method of `aspen access` or `aspen audit`, at the user's login or this host's daemon."""
+    with failures():
+        if (login := login_in_use(settings)) is not None:
+            answer = post(settings, login, max(_REPORT_S, settings.timeout_s), method, params)
+            return ControlResponse(answer["result"], answer["items"])
+        settings.is_for_users = True
+        with settings.client() as client:
+            return client.call(method, **params)
+
+
+def post(
+    settings: GlobalOptions, login: "SavedLogin", timeout_s: float, method: str, params: dict[str, Any]
+) -> Any:
+    """Calls a method such as `account.show` below /api/v1/, and returns the whole answer. Raises Failure."""
+    from aspenfs.access.cli import remote
+
+    login = remote.renewed(login, settings.timeout_s)
+    return remote.send(login, timeout_s, "update", method.replace(".", "/"), params, "/api/v1")["data"]
+
+
+def login_in_use(settings: GlobalOptions) -> "SavedLogin | None":
+    if not prefers_login(settings):
+        return None
+    from aspenfs.access.cli import saved_logins
+
+    return saved_logins.load().at()
+
+
+def _may_use_login() -> bool:
+    """Whether the running command is one that sends Vault's requests to the address of a login."""
     context = click.get_current_context(silent=True)
-    if context is None or context.command_path.split()[1:2] != ["secrets"]:
-        return False
-    return context.command_path.split()[2] not in _OF_THIS_HOST and prefers_login(settings)
+    words = context.command_path.split()[1:3] if context else []
+    return words == ["audit", "hash"] or (words[:1] == ["secrets"] and words[1] not in _OF_THIS_HOST)
 
 
 def prefers_login(settings: GlobalOptions) -> bool:

@@ -91,6 +91,15 @@ class CallerIdentity:
     stays_logged_in: bool = False  # see `CallerCredentials`
     created_ns: int = 0  # of its token
 
+    @property
+    def marks(self) -> list[str]:
+        """Whose it is, as entity:ID, uid:UID or name:NAME, and token:ACCESSOR (`service/holders.py`)."""
+        is_inherited = self.entity == "root" and "root" not in self.policies  # root made it for somebody
+        name = (("" if is_inherited else self.entity) or self.display_name).lower()
+        holder = f"name:{name}" if self.uid is None else f"uid:{self.uid}"
+        holder = f"entity:{self.person.id}" if self.person.id else holder
+        return [holder, f"token:{self.token}"] if self.token else [holder]
+
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))
 

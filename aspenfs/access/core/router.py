@@ -206,7 +206,8 @@ class AccessCore:
             if barrier:
                 await self.store.barrier()  # to see revocations made on other nodes
             await self._prepared()
-            shown = (await self.opened().path_hashes.load())(path)
+            recorded = await self.opened().logins.recorded_path(path) if "/login/" in path else path
+            shown = (await self.opened().path_hashes.load())(recorded)
         elif operation is SecretsOperation.READ:
             return await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
         else:

@@ -290,10 +290,16 @@ ENTRANCES = [
         (
             "aspen access",
             "uid with policies",
-            "access/service/rights/rpc",
+            "access/service/inquiry",
             call("access.check", name="root", action="read", path="forge/app"),
         ),
-        ("aspen audit search", "uid with policies", "access", call("audit.search", name="root", count=1)),
+        (
+            "audit search by HTTP",
+            "token",
+            "access/web/reports",
+            request("/api/v1/audit/search", {"count": 1}),
+        ),
+        ("aspen audit search", "uid with policies", "", call("audit.search", name="root", count=1)),
         ("secrets/", "uid with policies", "secrets/tree/tree", file("secrets/secret/app")),
         (
             "secrets by socket",

@@ -3,13 +3,18 @@
 import json
 import os
 import random
+import re
+import shlex
 import sys
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from functools import partial
 
 import pytest
+from click.testing import CliRunner
 
 from aspenfs import errors
+from aspenfs.cli.aspen import aspen as aspen_command
 from tests.mount.access import entrances
 from tests.mount.access.entrances import REFS, acting_as, file, request, succeeds, users_socket
 from tests.mount.access.sites import AREAS, Person, Site
@@ -17,6 +22,7 @@ from tests.support.control.calling import REFUSED, Aspen
 from tests.support.mount.bare_client import BareClient
 from tests.support.secrets.people import rule
 from tests.support.sizes import sized
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -39,7 +45,7 @@ def site(shared):
 
 def searched(site, words):
     lines = Aspen(site.cluster[3].state)(f"audit search --json {words}").splitlines()
-    return [json.loads(line) for line in lines]
+    return [json.loads(line) for line in lines if not line.startswith("aspen: ")]
 
 
 def acts(records):
@@ -79,6 +85,7 @@ def test_another_member_shows_what_a_person_has_done_with_git_by_every_way(site)
     site.admin.write("identity/entity", name="bob")
     site.cluster[3].catch_up()
     assert searched(site, "bob") == []
+    assert "bob also denotes the entity robert" in Aspen(site.node.state)("audit search bob")
 
 
 def test_hooks_that_are_changed_as_files_are_recorded(site):
@@ -159,6 +166,7 @@ def test_a_rename_lifts_no_deny_and_tokens_follow_their_repository(site):
     assert fetch("team/wages") == [False, False]
     for name in ("team/pay", "team/wages"):
         site.admin.call("forge.delete", name=name)
+    assert {one["path"] for one in searched(site, "forge/team/")} >= {"forge/team/pay", "forge/team/wages"}
 
 
 def test_an_auditor_needs_a_policy_and_reads_only_the_paths_that_it_allows(site):
@@ -182,6 +190,9 @@ def test_an_auditor_needs_a_policy_and_reads_only_the_paths_that_it_allows(site)
             client.call(method, name="cay")
     policy(policy=rule("sys/audit-records", "read", "sudo") + rule("secret/data/app"))
     assert paths() == {"secret/data/app"}
+    assert any(client.call("audit.search", name="secret/app").items)
+    with pytest.raises(errors.AccessDenied):
+        client.call("audit.search", name="secret/gone")
     policy(policy=rule("sys/audit-records", "read", "sudo", "list"))
     assert paths() == {"secret/data/app", "secret/data/gone"}
 
@@ -229,6 +240,135 @@ def test_the_commands_name_holders_credentials_and_rules(site):
         ("who files/a", "modes decide"),
     ):
         assert said in aspen(f"access {command}", REFUSED)
+
+
+def log_in(site, name, password):
+    return site.admin.write(f"auth/userpass/login/{name}", password=password)["auth"]
+
+
+def test_a_search_knows_every_spelling_and_fails_for_what_nothing_knows(site):
+    aspen, admin = Aspen(site.cluster[3].state), site.admin
+    admin.write("secret/data/found/it", data={"value": "v"})
+    admin.write("auth/userpass/users/carl", password="right", token_policies="work")
+    assert "no records" in aspen("audit search carl")
+    for name in ("carl", "my-password"):
+        with pytest.raises(errors.InvalidArgument):
+            log_in(site, name, "wrong")
+    auth = log_in(site, "carl", "right")
+    admin.call("secrets.request", operation="read", path="secret/data/found/it", token=auth["client_token"])
+    entity, read = auth["entity_id"], ("read", "secret/data/found/it", "ok")
+    people = "carl", "userpass:carl", entity, f"entity_{entity[:8]}"
+    for name in (*people, auth["accessor"], "secret/found/it", "secret/found", "secret/"):
+        assert read in acts(searched(site, name)), name
+    assert {one["path"] for one in searched(site, "secret/found/")} == {read[1]}
+    assert "my-password" not in aspen("audit search -n 0 --json")
+    for path in ("auth/userpass/users/carl", f"identity/entity/id/{entity}"):
+        admin.call("secrets.request", operation="delete", path=path, data={})
+    for name in people:
+        assert {read, ("update", "auth/userpass/login/carl", "ok")} <= acts(searched(site, name)), name
+    assert "no records" in aspen(f"audit search {auth['accessor']} --until 2001-01-01")
+    assert "was deleted" in aspen("access show carl", REFUSED)
+    for name, said in {
+        "my-password": "nobody is",
+        "987654": "nobody is",
+        "secret/typo": "no record has",
+    }.items():
+        assert said in aspen(f"audit search {name}", REFUSED)
+    assert "my-password" not in aspen("audit search -n 0 --json")
+
+
+def test_a_search_finds_the_failed_logins_of_somebody_who_has_never_logged_in(site):
+    site.admin.write("auth/userpass/users/gus", password="right")
+    with pytest.raises(errors.InvalidArgument):
+        log_in(site, "GUS", "wrong")
+    assert [one["reason"] for one in searched(site, "gus")] == ["wrong password"]
+
+
+def test_people_without_an_identity_can_be_disabled_and_no_guess_gives_a_right(site):
+    aspen, token = Aspen(site.cluster[1].state), site.admin.token("erik")
+    site.admin.write("auth/userpass/users/dora", password="right")
+    for name in ("erik", "userpass:dora", "5207"):
+        assert "is disabled" in aspen(f"identity disable {name}")
+        assert json.loads(aspen(f"access show {name} --json"))["disabled"]
+    with pytest.raises(errors.InvalidArgument, match="disabled"):
+        log_in(site, "dora", "right")
+    with pytest.raises(errors.AccessDenied, match="disabled"):
+        site.admin.call("secrets.request", operation="read", path="auth/token/lookup-self", token=token)
+    assert "valid again" in aspen("identity enable erik")
+    assert "do you mean" in aspen("identity group admins --add dora", REFUSED)
+    assert "nobody is called" in aspen("identity disable typo", REFUSED)
+
+
+def test_revoke_ends_all_that_a_person_holds_and_nothing_of_others(site):
+    aspen, admin = Aspen(site.cluster[1].state), site.admin
+    hal, ida = Person(site, "hal", 5208), Person(site, "ida", 5209)
+    admin.write("pki/root/generate/internal", common_name="CA", key_type="ec", ttl="10h")
+    admin.write("pki/roles/any", allow_any_name=True, key_type="ec", ttl="1h")
+    admin.write(
+        "sys/policy/issue", policy=rule("pki/issue/*", "update") + rule("auth/token/create", "update")
+    )
+    admin.call("forge.set", name="app", readers=["hal", "ida"])
+    serials = {}
+    for one in (hal, ida):
+        admin.write(f"identity/entity/id/{one.id}", policies="work,issue")
+        send = partial(admin.call, "secrets.request", operation="update", token=one.token)
+        serials[one] = send(path="pki/issue/any", data={"common_name": one.name})["data"]["serial_number"]
+        admin.write(f"auth/userpass/users/{one.name}", token_type="batch")
+        one.authorization["batch"] = f"Bearer {log_in(site, one.name, str(one.uid))['client_token']}"
+
+    def served(person):
+        ways = {proof: request(REFS + "upload-pack", proof=proof) for proof in person.authorization}
+        ways |= {proof: entrances.ssh(proof) for proof in person.keys}
+        ways["session"] = request("/account", proof="session")
+        found = {proof for proof, way in ways.items() if way(person)()}
+        status = admin.call("secrets.request", operation="read", path=f"pki/cert/{serials[person]}")["data"]
+        return found | (set() if status["revocation_time"] else {"certificate"})
+
+    assert len(everything := served(hal)) == 9
+    aspen("identity disable hal")
+    answer = json.loads(aspen("identity revoke hal --json"))
+    assert "valid again" not in aspen("identity enable hal")
+    assert (served(hal), served(ida)) == (set(), everything)
+    for word in ("password", "(personal)", "SSH key", serials[hal], "batch tokens", "SSH certificates"):
+        assert word in str(answer["ended"])
+    assert "Unix account 5208" in str(answer["left"])
+    admin.write("auth/userpass/users/hal/password", password="new")
+    hal.authorization["batch"] = f"Bearer {log_in(site, 'hal', 'new')['client_token']}"
+    assert served(hal) == {"batch"}
+    assert "identity.revoke" in aspen("audit search root")
+    assert "accessors" in aspen("identity revoke root", REFUSED)
+
+
+def test_revoke_ends_the_secret_ids_and_tokens_of_a_role_and_of_a_client(site):
+    aspen, admin = Aspen(site.cluster[1].state), site.admin
+    admin.write("sys/auth/jobs", type="approle")
+    admin.write("auth/jobs/role/build", role_id="build")
+    secret_id = admin.write("auth/jobs/role/build/secret-id")["data"]["secret_id"]
+    accessor = admin.write("auth/jobs/login", role_id="build", secret_id=secret_id)["auth"]["accessor"]
+    said = aspen("identity revoke jobs:build")
+    assert f"ended: token {accessor}" in said
+    assert "ended: secret ID" in said
+    with pytest.raises(errors.InvalidArgument):
+        admin.write("auth/jobs/login", role_id="build", secret_id=secret_id)
+    admin.call("client.add", name="e", client="laptop", ttl_s=60)
+    assert "(token-client-laptop)" in aspen("identity revoke laptop")
+
+
+def test_who_names_a_providers_group_whose_members_have_not_logged_in(site):
+    site.admin.write("sys/auth/sso", type="jwt")
+    Aspen(site.node.state)("identity group engineers --alias sso:engineering --policies work")
+    assert "provider's group sso:engineering" in str(who(site, "secret/app")["notes"])
+    assert "provider's group" not in str(who(site, "transit/encrypt/k")["notes"])
+
+
+def test_allow_and_the_status_name_a_uid_that_has_another_name(site):
+    rule_path, aspen = "auth/unix/users/user-ghost", Aspen(site.node.state)
+    answer = site.admin.write(rule_path, allow="secret/data/app", uid=2, account="ghost")
+    said = "uid 2 is bin, so the grant user-ghost does not hold there"
+    assert sorted(answer["warnings"]) == [f"on n{number}, {said}" for number in (1, 2, 3)]
+    assert "may not read" in aspen("access check bin read secret/app", REFUSED)
+    assert wait_for(lambda: said in str(site.node.call("status")["warnings"]))
+    aspen(f"secrets delete {rule_path}")
 
 
 def who(site, path):
@@ -379,6 +519,140 @@ def test_check_agrees_with_really_trying_for_random_people_and_paths(site, monke
             outcomes.add((path.partition("/")[0], is_served))
     assert not wrong, "\n".join(map(str, wrong))
     assert len(outcomes) == 10, "each kind of resource was both served and refused"
+
+
+# --- random commands, whose words must agree with the reports and with really trying ---
+
+SECRETS = "secret/r/a", "secret/r/sub/b"
+GRANTED = (*SECRETS, "secret/r/", "secret/r/sub/")
+REPOSITORIES = "r/x", "r/y", "s/x"
+
+
+class Administration:
+    """Runs commands at one member, tries at a second, and searches at the third."""
+
+    def __init__(self, site, seed):
+        self.site, self.chance, self.aspen = site, random.Random(seed), Aspen(site.cluster[1].state)
+        self.person, self.repository, self.outcomes = Person(site, f"s{seed}", 5400 + seed), "r/x", set()
+        site.admin.write("sys/policy/seeded", policy=rule("forge/*"))
+        site.admin.write(f"identity/entity/id/{self.person.id}", policies="seeded")
+        site.admin.call("forge.create", name="r/x", readers=[self.person.name])
+        self.login = self.person.name
+        self.may = self.tried()
+
+    def spelling(self):
+        one = self.person
+        return self.chance.choice(
+            (one.name, one.id, f"userpass:{self.login}", f"unix:{one.uid}", f"'uid {one.uid}'")
+        )
+
+    def ways(self):
+        for path in SECRETS:
+            yield "read", path, "uid ", file(f"secrets/{path}")
+            yield "write", path, "uid ", written(f"secrets/{path}")
+        refs = f"/forge/{self.repository}.git/info/refs?service=git-upload-pack"
+        yield "read", f"forge/{self.repository}", "(userpass-", request(refs)
+
+    def tried(self):
+        """Returns what is served, after checking that `access check` and `audit search` say the same."""
+        found, since = {}, datetime.now(UTC).isoformat()
+        for action, path, label, way in self.ways():
+            is_served = found[action, path if path in SECRETS else "forge"] = way(self.person)()
+            name = self.spelling().strip("'")
+            rows = self.site.server.call("access.check", name=name, action=action, path=path)["decisions"]
+            assert is_served == any(one["allowed"] for one in rows if label in one["credential"]), (
+                action,
+                path,
+            )
+            self.outcomes.add((action, path.partition("/")[0], is_served))
+        for path in SECRETS:
+            for name in (self.spelling(), path):
+                reads = acts(searched(self.site, f"{name} --since {since}"))
+                assert (("read", path.replace("/", "/data/", 1), "ok") in reads) == found["read", path], name
+        return found
+
+    def run(self, line):
+        """Returns what a command has printed, or None if it is refused. Then it must have changed nothing."""
+        print("aspen", line)
+        done = CliRunner().invoke(aspen_command, ["--state-dir", str(self.aspen.state), *shlex.split(line)])
+        print(done.output)
+        assert done.exit_code in (0, REFUSED)
+        if not done.exit_code and line.startswith("forge rename"):
+            self.repository = line.split()[-1]
+        self.before, self.may = self.may, self.tried()
+        self.outcomes.add((*line.split()[:2], not done.exit_code))
+        assert not done.exit_code or self.may == self.before
+        return None if done.exit_code else done.stdout
+
+    def grant(self):
+        verb, path = self.chance.choice(("allow", "allow", "allow", "disallow")), self.chance.choice(GRANTED)
+        user = self.chance.choice((str(self.person.uid), self.person.name, f"@{self.person.uid}"))
+        said = self.run(f"secrets {verb} {user} {path}{self.chance.choice(('', ' --write'))}")
+        assert verb == "disallow" or self.may.items() >= {one for one in self.before.items() if one[1]}
+        lines = re.findall(r"may (read but not write|read|write|not read) ([^(\n]+)", said or "")
+        rights = {one: right for right, paths in lines for one in paths.strip().split(", ")}
+        assert said is None or path in rights
+        for secret in SECRETS if user[0] != "@" else ():  # a group's lines leave out its users' own rules
+            fitting = (one for one in rights if one == secret or (one[-1] == "/" and secret.startswith(one)))
+            if right := rights.get(max(fitting, key=len, default="")):
+                assert self.may["read", secret] == (right != "not read")
+                assert self.may["write", secret] == (right == "write")
+
+    def suspend(self):
+        verb = self.chance.choice(("disable", "enable", "enable"))
+        assert f"{self.person.name} is {verb}d" in self.run(f"identity {verb} {self.spelling()}")
+        assert verb == "enable" or not any(self.may.values())
+
+    def rename_person(self):
+        self.person.name += "x"
+        self.run(f"secrets write identity/entity/id/{self.person.id} name={self.person.name}")
+        assert self.may == self.before
+
+    def deny(self):
+        denied = self.chance.choice((self.repository, self.repository[0] + "/*", "none"))
+        self.site.admin.write("sys/policy/seeded", policy=rule("forge/*") + rule(f"forge/{denied}", "deny"))
+        self.may = self.tried()
+
+    def rename_repository(self):
+        name = self.chance.choice([one for one in REPOSITORIES if one != self.repository])
+        self.run(f"forge rename {self.repository} {name}")
+        assert self.may["read", "forge"] <= self.before["read", "forge"]
+
+    def revoke(self):
+        assert "ended: token" in self.run(f"identity revoke {self.spelling()}")
+        self.run(f"identity enable {self.spelling()}")
+        assert not self.may["read", "forge"]
+        self.site.admin.write(f"auth/userpass/users/{self.login}/password", password="new")
+        self.person.authorization["token"] = f"Bearer {log_in(self.site, self.login, 'new')['client_token']}"
+        self.may = self.tried()
+
+
+def test_random_commands_do_what_they_print_and_what_the_reports_say(site, monkeypatch):
+    outcomes = set()
+    for path in SECRETS:
+        site.admin.write(path.replace("/", "/data/", 1), data={"value": "v"})
+    for seed in sized((2,), long=range(12)):
+        for node in site.cluster.living:
+            node.extend()
+        with ExitStack() as connections:
+            monkeypatch.setattr(site, "keep", connections.enter_context)
+            admin = Administration(site, seed)
+            steps = [admin.grant] * 8 + [admin.suspend, admin.deny, admin.rename_repository] * 2
+            steps += [admin.rename_person, admin.revoke]
+            steps += [site.cluster[1 + seed % 3].restart] * sized(0, long=1)
+            admin.chance.shuffle(steps)
+            for step in steps:
+                step()
+        site.admin.call("forge.delete", name=admin.repository)
+        outcomes |= admin.outcomes
+    both = [
+        ("secrets", "allow"),
+        ("forge", "rename"),
+        ("read", "secret"),
+        ("write", "secret"),
+        ("read", "forge"),
+    ]
+    assert outcomes >= {(*one, result) for one in both for result in (False, True)}
 
 
 def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):

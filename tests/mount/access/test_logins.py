@@ -223,6 +223,17 @@ def test_a_person_logs_in_for_secrets_and_for_git(server, host):
     assert "aspen login" not in host.refused("secrets", "get", "secret/closed")
     assert "no daemon answers" in host.refused("secrets", "unseal")
 
+    assert "read and sudo on sys/access" in host.refused("access", "who", "secret/a/b")
+    auditing = (
+        f'path "sys/{one}" {{ capabilities = ["read", "sudo"] }}\n' for one in ("access", "audit-records")
+    )
+    own = server.call("secrets.request", operation="read", path="sys/policy/person")["data"]["rules"]
+    server.write("sys/policy/person", policy="\n".join([own, *auditing]))
+    assert b"may read" in host.aspen("access", "check", "approle:person", "read", "secret/a/b")
+    assert b"approle:person" in host.aspen("audit", "search", "secret/a/b")
+    assert "nobody is called" in host.refused("audit", "search", "typo")
+    assert "audit search" in host.refused("audit", "tail")
+
     clone = "env", "-u", "GIT_SSL_CAINFO", "git", "ls-remote", server.url(server.create(readers=["*"]))
     host.run(*clone)
     for other in (f"https\nhost=localhost:{server.port + 1}", f"http\nhost={address}"):

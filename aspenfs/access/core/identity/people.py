@@ -96,6 +96,10 @@ class People:
         person = await self._cached((id_, "", None)) if id_ else NOBODY
         return person if person.name.lower() == name.lower() else NOBODY
 
+    async def in_groups(self, ids: Sequence[str]) -> Person:
+        """Returns somebody without an entity who is in these groups."""
+        return await self._with_groups(NOBODY, ids, {})
+
     def called(self, person: Person, own: str) -> Person:
         """Returns `person` for a caller whose token or rule has the name `own`, which may be a reused one."""
         name = person.name_for(own)

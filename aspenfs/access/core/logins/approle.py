@@ -185,6 +185,11 @@ class AppRoles:
         role = await self._get(entity.removeprefix(_ENTITY)) if entity.startswith(_ENTITY) else None
         return role.login if role else None
 
+    async def name_of(self, role_id: str) -> str:
+        """Returns the name of the role with this role ID, or ""."""
+        entry = await self._storage.get(f"id/{await self._digests.of(role_id)}")
+        return entry.value.decode() if entry is not None else ""
+
     async def _get(self, name: str) -> AppRole | None:
         return (await self._read(name))[0]
 
@@ -277,12 +282,11 @@ class AppRoles:
         role_id = fields.text(data, "role_id", "").strip()
         if not role_id:
             raise errors.InvalidArgument("missing role_id")
-        entry = await self._storage.get(f"id/{await self._digests.of(role_id)}")
-        role = await self._get(entry.value.decode()) if entry is not None else None
+        role = await self._get(name) if (name := await self.name_of(role_id)) else None
         if role is None or role.role_id != role_id:  # release 0.2.0 could leave the row of a former ID
             raise LoginRefusal("unknown role ID")
         if await self.lockouts.is_locked(role_id):  # before a use of the secret ID is spent
-            raise LoginRefusal("locked out")
+            raise LoginRefusal("locked out", role.login)
         if not addresses.allow(role.secret_id_bound_cidrs, caller.remote):
             raise errors.InvalidArgument(
                 f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
@@ -296,7 +300,7 @@ class AppRoles:
             used = await self._secrets.use(role.name, shown, caller.remote)
             await self.lockouts.admits(role_id, used is not None)
             if used is None:
-                raise LoginRefusal("invalid secret ID")
+                raise LoginRefusal("invalid secret ID", role.login)
             secret = used
         return replace(
             role.login,

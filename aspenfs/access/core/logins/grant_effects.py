@@ -100,7 +100,7 @@ class GrantJudge:
         named: Sequence[str],
         names: MemberNames,
     ) -> list[JSON]:
-        """Returns what the user may do at the `granted` and `named` paths, and where less is allowed below.
+        """Returns what the user may do at the `granted` and `named` paths, and where that differs below.
 
         Each entry has a `path` with its `capabilities` on `hosts`, but not on those in `except`. `rule` is
         set if the grants alone do not explain them.
@@ -116,14 +116,12 @@ class GrantJudge:
                 if given or (words and path in named):
                     rule = _rule(subject, path, given ^ {*words})
                     found.setdefault((path, words, rule), []).append(host)
-                for below in _overlaps(subject, [path]) if given and path.endswith("*") else ():
-                    fewer = _capabilities(subject, below)
-                    if (
-                        below.startswith(path[:-1])
-                        and below not in paths
-                        and (lacking := {*words} - {*fewer})
-                    ):
-                        found.setdefault((below, fewer, _rule(subject, below, lacking)), []).append(host)
+                is_told = path.endswith("*") and (given or path in named)
+                for below in _overlaps(subject, [path]) if is_told else ():
+                    own_words = _capabilities(subject, below)
+                    if below.startswith(path[:-1]) and below not in paths and own_words != words:
+                        rule = _rule(subject, below, {*words} ^ {*own_words})
+                        found.setdefault((below, own_words, rule), []).append(host)
         found |= {(path, (), ""): hosts for path in named if all(path != key[0] for key in found)}
         return [
             {

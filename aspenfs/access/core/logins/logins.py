@@ -8,10 +8,12 @@ from dataclasses import replace
 from typing import cast
 
 from aspenfs import errors
+from aspenfs.access.core.audit.details import HIDDEN
 from aspenfs.access.core.audit.records import AuditScope
 from aspenfs.access.core.executor import no_sleep
 from aspenfs.access.core.identity.login_owners import LoginOwners
-from aspenfs.access.core.identity.people import People
+from aspenfs.access.core.identity.people import NAME_BYTES_MAX, People
+from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.logins import addresses
 from aspenfs.access.core.logins.cert.method import CertLogins
 from aspenfs.access.core.logins.failed_logins import FailedLogins
@@ -62,7 +64,22 @@ class Logins:
                 return await answer()
             except LoginRefusal as refusal:
                 entry.add(reason=str(refusal))
+                if login := refusal.login:
+                    entry.add(holder=login.entity or f"{mount.path.removeprefix('auth/')}:{login.alias}")
+                    if entity := await self._people.rows.by_alias(ENTITY, mount.accessor, login.alias):
+                        entry.add(entity=entity.name, entity_id=entity.id)
                 raise errors.InvalidArgument(METHODS[mount.type].refusal) from None
+
+    async def recorded_path(self, path: str) -> str:
+        """Returns a request's path for its audit record. An unknown user's name may be a password."""
+        place, is_login, name = path.partition("/login/")
+        if not is_login or not place.startswith("auth/"):
+            return path
+        if (found := await self._mounts.find(path)) and not found[1].startswith("login/"):
+            return path  # a role or user is called login
+        users = self._mounts.engine(found[0]) if found else None
+        is_known = isinstance(users, PasswordUsers) and await users.exists(name[:NAME_BYTES_MAX])
+        return path if is_known else f"{place}/login/{HIDDEN}"
 
     async def login(self, entry: AuditScope, mount: EngineMount, request: SecretsRequest) -> SecretsResponse:
         """Has the mount's method verify a login, and returns the response with the new token."""
@@ -92,13 +109,16 @@ class Logins:
     ) -> SecretsResponse:
         cidrs = login.parameters.token_bound_cidrs if METHODS[mount.type].checks_address else ()
         if not addresses.allow(cidrs, remote):
-            raise LoginRefusal("the address is outside token_bound_cidrs")
+            raise LoginRefusal("the address is outside token_bound_cidrs", login)
         auth = dict(described(login, mount))
         if (person := await self.owners.log_in(mount, login)) is not NOBODY:
             entry.add(entity=person.name, entity_id=person.id)
             if person.is_disabled:
                 entry.add(reason="the identity is disabled")
                 raise errors.InvalidArgument(DISABLED)  # only a caller with valid credentials learns it
+            voided_ns = await self._tokens.rows.voided_ns(f"entity:{person.id}")
+            if voided_ns and login.issued_ns is not None and login.issued_ns <= voided_ns:
+                raise LoginRefusal("the certificate is older than a revocation of its identity")
             auth["identity"] = person.id
         wanted = SecretsResponse(auth=auth, warnings=login.warnings)
         response = await self._tokens.login(wanted, path)

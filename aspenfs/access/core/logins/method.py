@@ -101,7 +101,7 @@ class Login:
     of its external groups. `metadata` is the token's, `alias_metadata` is the alias's. `display_name` follows
     the mount's name in the token's. `renewal` is kept as `Token.login`, for `AuthMethod.renew`; it is never
     shown. `entity` is the name that tokens of AppRole have had since before identities. `groups_ttl_s` is
-    how long `groups` count without another login; 0 means for ever.
+    how long `groups` count without another login; 0 means for ever. `issued_ns` is a certificate's start.
     """
 
     alias: str
@@ -115,14 +115,20 @@ class Login:
     entity: str = ""
     warnings: Sequence[str] = ()
     groups_ttl_s: int = 0
+    issued_ns: int | None = None
 
 
 class LoginRefusal(errors.InvalidArgument):
     """A login has failed. The caller gets the method's one `refusal`, whatever the cause.
 
     The text is the cause, for the audit record only. It must hold nothing that the caller has sent. Any other
-    error of a login reaches the caller as it is.
+    error of a login reaches the caller as it is. `login` is set if the caller has named a user or role
+    that exists.
     """
+
+    def __init__(self, cause: str, login: Login | None = None) -> None:
+        super().__init__(cause)
+        self.login = login
 
 
 class AuthMethod(SecretsEngine, Protocol):

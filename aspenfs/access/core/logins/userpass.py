@@ -109,11 +109,12 @@ class PasswordUsers:
         is_free = await self.lockouts.admits(name, is_right if user is not None else None)
         if user is None:
             raise LoginRefusal("unknown user")
+        login = _login(name, user, is_repeatable=request.caller.stays_logged_in)
         if not is_free:
-            raise LoginRefusal("locked out")
+            raise LoginRefusal("locked out", login)
         if not is_right or user.hashed != hashed:
-            raise LoginRefusal("wrong password")
-        return _login(name, user, is_repeatable=request.caller.stays_logged_in)
+            raise LoginRefusal("wrong password", login)
+        return login
 
     async def repeat(self, token: Token) -> Login:
         """Returns what the password of a token's login gives now. A lockout, which any stranger can cause,

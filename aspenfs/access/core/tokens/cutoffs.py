@@ -5,7 +5,8 @@
     cutoffs          rewritten with each cutoff, so that its revision validates caches
 
 A cutoff is the only way to revoke a batch token without its parent, since it has no row. The rows of revoked
-tokens are deleted in `token_rows.py`.
+tokens are deleted in `token_rows.py`. The path /MARK, which no token has, stands for a holder: its cutoff
+ends the batch tokens and the certificates with which that holder could log in.
 """
 
 import hashlib
@@ -61,9 +62,9 @@ class Cutoffs:
             self._known.keep(path, known)
         return known[1]
 
-    async def add(self, prefix: str, now_ns: int) -> Cutoff:
+    async def add(self, prefix: str, now_ns: int, *, is_swept: bool = True) -> Cutoff:
         """Stores a cutoff for `prefix`. Its time is later than the previous cutoff's, even if the clock is
-        not.
+        not. Unless it `is_swept`, it stays for ever.
         """
         digest = _digest(prefix)
         row = f"cutoff/{digest}"
@@ -71,7 +72,8 @@ class Cutoffs:
         while retry.attempt():
             former = next(iter(await self._read([digest])), Cutoff(prefix, 0, 0))
             time_ns = max(now_ns, former.time_ns + 1, await self.time_ns(prefix) + 1)
-            changes = {row: json.dumps([prefix, time_ns]).encode(), f"sweep/{digest}": b"", _CHANGED: b""}
+            changes = {row: json.dumps([prefix, time_ns]).encode(), _CHANGED: b""}
+            changes |= {f"sweep/{digest}": b""} if is_swept else {}
             try:
                 return Cutoff(prefix, time_ns, await self._storage.commit(changes, {row: former.revision}))
             except errors.Conflict:

@@ -300,6 +300,18 @@ class TokenRows:
         """
         return await self._cutoffs.add(prefix, self._clock.time_ns())
 
+    async def void_unstored(self, mark: str) -> None:
+        """Sets `voided_ns` of a holder to now. `mark` is one of `CallerIdentity.marks`."""
+        await self._cutoffs.add(f"/{mark}", self._clock.time_ns(), is_swept=False)
+
+    async def voided_ns(self, *marks: str) -> int:
+        """Returns the time up to which a holder's batch tokens and certificates are revoked, or 0."""
+        return max([await self._cutoffs.time_ns(f"/{mark}") for mark in marks])
+
+    @property
+    def may_have_batch_tokens(self) -> bool:
+        return self._batch.is_in_use()
+
     async def sweep(self, cutoff: Cutoff, *, is_fresh: bool = False) -> None:
         """Revokes the tokens that a cutoff covers. It reads all tokens, since there is no index by path.
 

@@ -146,6 +146,10 @@ class Tokens:
         if entry is not None:
             entry.identified(identity)
         check_enabled(identity.person)
+        if found.token.kind == "batch":
+            owners = (f"entity:{id_}" for id_ in (found.token.identity, found.token.creator) if id_)
+            if found.token.created_ns <= await self._rows.voided_ns(*identity.marks, *owners):
+                raise errors.AccessDenied(UNKNOWN_TOKEN)
         if is_use:
             await self._rows.use(found)
         return identity

@@ -1,15 +1,17 @@
 """Searches the audit trails of all members, for `aspen audit search`.
 
-    audit.search   map {query, trail, before, count}   ->   map {records, before}
+    audit.search   map {query, more, trail, before, count}   ->   map {records, before, has_account}
 
 Each answer has records of one file, the newest first, as JSON texts. `before` is the record number below
 which the search goes on, or 0 at the end. Members need no key for that; the asking node decrypts the paths.
+`query` and `more` are the fields of `AuditQuery`. Releases up to 0.4.0 ignore `more`.
 """
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -17,24 +19,24 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import ADMIN, TRAILS, by_process, recorded
+from aspenfs.access.core.audit.acts import ADMIN, TRAILS, recorded
 from aspenfs.access.core.audit.details import HIDDEN, TOKEN, revealed
-from aspenfs.access.core.decision import Act, Subject, decide
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.rows import ENTITY
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.decision import Act, Subject
 from aspenfs.access.core.router import AccessCore
+from aspenfs.access.service.audit.paths import NO_RECORD, RECORDS_PATH, SearchedPath, find_path, may_see
 from aspenfs.access.service.audit.trail import directory_of, files
-from aspenfs.control.command import Call
+from aspenfs.access.service.holders import Resolved, resolve, unknown_name
+from aspenfs.access.service.inquiry import Inquiry, require_auditor
 from aspenfs.host.accounts import find_account
 from aspenfs.limits import MIB
 from aspenfs.seams import PeerRequests
 
 KIND: Final = "audit.search"
-RECORDS_PATH: Final = "sys/audit-records"  # in policies
 PAGE_BYTES: Final = 1 * MIB
 _ANSWER_S: Final = 30.0
 _BARRIER_S: Final = 5.0  # to learn of new names; a search works without a quorum too
+_OLDER_FIELDS: Final = 5  # of `AuditQuery`
+_ANONYMOUS: Final = "anonymous"
 _NEWEST: Final = 2**63 - 1
 _ENCRYPTED: Final = re.compile(rb'"path":"(hmac-sha256:\w+)","encrypted_path":"([^"]+)"')
 
@@ -43,7 +45,8 @@ class AuditQuery(NamedTuple):
     """Selects records. Without a `name` it selects everybody's.
 
     `ids` are those of the entity that has the name now, and `account` is its local user. The times are
-    written as in records.
+    written as in records. `holders` are its other names and its tokens' accessors, in lower case. With
+    `paths`, which are as in records, only those count.
     """
 
     name: str = ""
@@ -51,31 +54,48 @@ class AuditQuery(NamedTuple):
     account: str = ""
     since: str = ""
     until: str = "~"
+    holders: Sequence[str] = ()
+    paths: Sequence[str] = ()
 
     def selects(self, record: Mapping[str, Any], uid: int | None) -> bool:
         """Whether a record is wanted. `uid` is that of `account` on the host that wrote it."""
         if "path" not in record or not self.since <= record["time"] < self.until:
             return False
+        if self.paths:
+            return record["path"] in self.paths
         if not self.name or self.name in (record["token"], record.get("client"), record.get("entity_id")):
             return True
         if self.name == record.get("details", {}).get("accessor"):
             return True
+        if uid is not None and uid == record.get("login_uid"):
+            return True
         if self.ids and "entity_id" in record:  # a former holder of the name is somebody else
             return record["entity_id"] in self.ids
-        if uid is not None and uid in (record["uid"], record.get("login_uid")):
+        if uid is not None and uid == record["uid"]:
             return True
-        return self.name.lower() in (record.get("entity", "").lower(), record.get("holder", "").lower())
+        names = {record.get(one, "").lower() for one in ("entity", "holder", "client", "token")} - {""}
+        if not names and record["uid"] is None:
+            return self.name == _ANONYMOUS
+        names = {name.removeprefix("batch token ") for name in names}
+        return not names.isdisjoint((self.name.lower(), *self.holders))
 
 
 def read_page(directory: Path, query: AuditQuery, before: int, count: int) -> dict[str, Any]:
     """Returns the answer to one request. It blocks, and raises OSError."""
+    account = find_account(query.account)
+    uid = account.uid if account else int(query.account) if query.account.isdecimal() else None
+    return _read_page(directory, query, uid, before, count) | {"has_account": account is not None}
+
+
+def _read_page(
+    directory: Path, query: AuditQuery, uid: int | None, before: int, count: int
+) -> dict[str, Any]:
     older = [file for file in files(directory) if file.stem.isdecimal() and int(file.stem) < before]
     if not older:
         return {"records": [], "before": 0}
-    account = find_account(query.account)
-    uid = account.uid if account else int(query.account) if query.account.isdecimal() else None
-    words = [json.dumps(word)[1:-1].lower().encode() for word in (query.name, *query.ids)]
-    words.append(f'uid":{uid}'.encode())
+    wanted = query.paths or (query.name, *query.ids, *query.holders)
+    words = [json.dumps(word)[1:-1].lower().encode() for word in wanted]
+    words += [f'uid":{uid}'.encode(), *[b'"uid":null'] * (query.name == _ANONYMOUS)]
     with older[-1].open("rb") as opened:
         lines = list(opened)
     encrypted = {found[1].decode(): found[2].decode() for line in lines if (found := _ENCRYPTED.search(line))}
@@ -93,13 +113,27 @@ def read_page(directory: Path, query: AuditQuery, before: int, count: int) -> di
     return {"records": records, "before": int(older[-1].stem)}
 
 
+@dataclass(slots=True)
+class _Search:
+    """One search, with the error of each member that has failed, and whether any member knows the name."""
+
+    query: AuditQuery
+    place: SearchedPath | None
+    missing: dict[str, str] = field(default_factory=dict)
+    is_known: bool = False
+
+
 class AuditSearch:
     """Searches all members, and answers their searches. `names` includes removed members, by node id."""
 
     def __init__(
-        self, core: AccessCore, peers: PeerRequests | None, names: Callable[[], Mapping[int, str]]
+        self,
+        core: AccessCore,
+        peers: PeerRequests | None,
+        names: Callable[[], Mapping[int, str]],
+        mountpoint: Callable[[], str] = str,
     ) -> None:
-        self._core, self._peers, self._names = core, peers, names
+        self._core, self._peers, self._names, self._mountpoint = core, peers, names, mountpoint
         self._readers = trio.CapacityLimiter(1)  # each holds a file in memory
         if peers is not None:
             peers.handle(KIND, self._answer)
@@ -109,7 +143,7 @@ class AuditSearch:
             raise errors.InvalidArgument(f"the trails are {', '.join(TRAILS)}")
         directory, query = (
             directory_of(Path(self._core.audit.place), body["trail"]),
-            AuditQuery(*body["query"]),
+            AuditQuery(*body["query"], *body.get("more", ())),
         )
         try:
             return await trio.to_thread.run_sync(
@@ -118,56 +152,95 @@ class AuditSearch:
         except OSError as error:
             raise errors.Unavailable(f"{directory} cannot be read: {error.strerror}") from None
 
-    async def handle(self, call: Call) -> Mapping[str, Any]:
+    async def handle(self, call: Inquiry) -> Mapping[str, Any]:
         """Sends, as lists of JSON texts, the newest `count` records of `name` in each trail of each member.
 
-        `since` and `until` bound their times. Returns `missing`: the error of each member that has failed,
-        and `removed`: the names of former members, which are not asked.
+        `name` is somebody or a path. `since` and `until` bound the times. Returns `missing`: the error of
+        each member that has failed, `removed`: the names of former members, which are not asked, and `notes`.
+        Raises NotFound if neither the state nor any record knows the name.
         """
-        core = self._core
-        subject = by_process(core.local.subject(call.uid, call.gid), call.pid)
-        shown = {"name": HIDDEN}  # until a record has that name: it could be a password or a token
-        with recorded(subject, "cluster", Act(ADMIN, KIND, shown)):
-            if call.uid not in (0, core.owner):
-                await require_auditor(core, call, RECORDS_PATH)
+        core, name = self._core, fields.text(call.params, "name", "")
+        shown = {"name": HIDDEN}  # until that name is known: it could be a password or a token
+        with recorded(call.caller, "cluster", Act(ADMIN, KIND, shown)):
+            if not call.is_operator:
+                await core.store.barrier()
+                require_auditor(await call.rights(), RECORDS_PATH)
+            resolved, subject = None, None
             with trio.move_on_after(_BARRIER_S), suppress(errors.ClusterError):
                 await core.store.barrier()
-            query, count = self._query(call.params), fields.integer(call.params, "count", 0) or _NEWEST
-            readable, missing = await self._readable(call), dict[str, str]()
-
-            async def search(node: int, member: str) -> None:
-                try:
-                    for trail in TRAILS:
-                        body: dict[str, Any] = {
-                            "query": [*query],
-                            "trail": trail,
-                            "before": _NEWEST,
-                            "count": count,
-                        }
-                        while body["before"] and body["count"]:
-                            page = await self._ask(node, body)
-                            body |= {"before": page["before"], "count": body["count"] - len(page["records"])}
-                            if page["records"]:
-                                shown["name"] = query.name
-                            found = (readable(json.loads(text)) for text in page["records"])
-                            await call.item(
-                                [json.dumps({"member": member, "trail": trail, **one}) for one in found]
-                            )
-                except errors.AspenError as error:
-                    missing[member] = str(error) or type(error).__name__
-
-            members = {core.store.node_id: core.host(), **(core.members.names() if core.members else {})}
-            async with trio.open_nursery() as nursery:
-                for node, member in members.items():
-                    nursery.start_soon(search, node, member)
-            if shown["name"] == HIDDEN and await self._is_token(query.name):
+            with suppress(errors.Sealed, errors.ClusterError):
+                subject = await call.rights()
+            with suppress(errors.ClusterError):
+                resolved = await resolve(core, name)
+            is_path = not resolved and "/" in name and ":" not in name.partition("/")[0]
+            place = await find_path(core, subject, name, self._mountpoint()) if is_path else None
+            search = _Search(
+                _query(name, resolved) if place is None else AuditQuery(paths=place.recorded), place
+            )
+            since, until = fields.text(call.params, "since", ""), fields.text(call.params, "until", "") or "~"
+            count = fields.integer(call.params, "count", 0) or _NEWEST
+            await self._search(search, subject, since, until, count, call.item)
+            is_known = name in ("", _ANONYMOUS) or bool(resolved and resolved.holder.is_known)
+            if not (is_known or search.is_known) and (since, until) != ("", "~"):
+                await self._search(search, subject, "", "~", 1, None)
+            if is_known or search.is_known:
+                shown["name"] = HIDDEN if is_path else name
+            elif await self._is_token(name):
                 raise errors.InvalidArgument(
                     "records have a token's accessor, not the token: search for the accessor that "
                     "`aspen secrets write auth/token/lookup token=- --field accessor` prints, or that the "
                     "record of its revocation has"
                 )
-        removed = {name for node, name in self._names().items() if node not in members}
-        return {"missing": missing, "removed": sorted(removed)}
+            elif not search.missing:
+                raise errors.NotFound(NO_RECORD) if is_path else unknown_name(core, name)
+        removed = {one for node, one in self._names().items() if node not in self._members()}
+        return {
+            "missing": search.missing,
+            "removed": sorted(removed),
+            "notes": resolved.notes if resolved else [],
+        }
+
+    def _members(self) -> Mapping[int, str]:
+        core = self._core
+        return {core.store.node_id: core.host(), **(core.members.names() if core.members else {})}
+
+    async def _search(
+        self,
+        search: _Search,
+        subject: Subject | None,
+        since: str,
+        until: str,
+        count: int,
+        send: Callable[[list[str]], Awaitable[None]] | None,
+    ) -> None:
+        query, place = search.query._replace(since=since, until=until), search.place
+        readable = self._readable(subject)
+        sent = {"query": query[:_OLDER_FIELDS], "more": query[_OLDER_FIELDS:]}
+
+        async def ask(node: int, member: str) -> None:
+            try:
+                for trail in TRAILS:
+                    before, left = _NEWEST, count
+                    while before and left > 0:
+                        # Only this node can tell the paths of a folder, so whole pages come here for that.
+                        most = _NEWEST if place else left
+                        page = await self._ask(
+                            node, {**sent, "trail": trail, "before": before, "count": most}
+                        )
+                        found = [readable(json.loads(text)) for text in page["records"]]
+                        found = [one for one in found if place is None or place.has(one["path"])][:left]
+                        before, left = page["before"], left - len(found)
+                        search.is_known |= bool(found or page.get("has_account"))
+                        if send is not None:
+                            await send(
+                                [json.dumps({"member": member, "trail": trail, **one}) for one in found]
+                            )
+            except errors.AspenError as error:
+                search.missing[member] = str(error) or type(error).__name__
+
+        async with trio.open_nursery() as nursery:
+            for member in self._members().items():
+                nursery.start_soon(ask, *member)
 
     async def _is_token(self, name: str) -> bool:
         if TOKEN.search(name):
@@ -183,25 +256,14 @@ class AuditSearch:
             raise errors.Unavailable("this node has no network")
         return await self._peers.request(node, KIND, body, timeout_s=_ANSWER_S)
 
-    def _query(self, params: Mapping[str, Any]) -> AuditQuery:
-        name, index = fields.text(params, "name", ""), IdentityIndex(self._core.store)
-        times = fields.text(params, "since", ""), fields.text(params, "until", "") or "~"
-        if not name or not (entity := index.named(ENTITY, name)):
-            return AuditQuery(name, (), name, *times)
-        merged = [former for former in index.below("merged") if index.one("merged", former) == entity]
-        return AuditQuery(name, [entity, *merged], index.account_of(entity) or name, *times)
-
-    async def _readable(self, call: Call) -> Callable[[dict[str, Any]], dict[str, Any]]:
-        """Returns the function that puts a record's path in clear, if the caller may see that path."""
-        subject = hashes = None
-        with suppress(errors.Sealed, errors.ClusterError):
-            subject = await self._core.user_subject(call.uid, call.gid)
-            hashes = self._core.opened().path_hashes
+    def _readable(self, subject: Subject | None) -> Callable[[dict[str, Any]], dict[str, Any]]:
+        """Returns the function that puts a record's paths in clear, as far as `subject` may see them."""
+        hashes = self._core.opened().path_hashes if subject and self._core.seal.is_open else None
 
         def reveal(concealed: str) -> str:
             hashed, _, encrypted = concealed.partition(" ")
             path = hashes.decrypt(hashed, encrypted) if hashes else ""
-            return path if subject and path and _may_see(subject, path) else hashed
+            return path if subject and path and may_see(subject, path) else hashed
 
         def readable(record: dict[str, Any]) -> dict[str, Any]:
             if encrypted := record.pop("encrypted_path"):
@@ -213,14 +275,9 @@ class AuditSearch:
         return readable
 
 
-def _may_see(subject: Subject, path: str) -> bool:
-    asked = [(SecretsOperation.LIST, RECORDS_PATH), *((one, path) for one in SecretsOperation)]
-    return any(decide(subject, *one, data=None).is_allowed for one in asked)
-
-
-async def require_auditor(core: AccessCore, call: Call, path: str) -> None:
-    """Raises AccessDenied unless the caller's policies allow `read` and `sudo` on `path`. Raises Sealed."""
-    await core.store.barrier()
-    subject = await core.user_subject(call.uid, call.gid)
-    if not decide(subject, SecretsOperation.READ, path, sudo=True).is_allowed:
-        raise errors.AccessDenied(f"permission denied: no policy allows read and sudo on {path}")
+def _query(name: str, resolved: Resolved | None) -> AuditQuery:
+    if resolved is None:
+        return AuditQuery(name, (), name)
+    holder = resolved.holder
+    holders = sorted({*holder.names, *map(str.lower, holder.accessors)})
+    return AuditQuery(holder.name, holder.ids, holder.account, holders=holders)

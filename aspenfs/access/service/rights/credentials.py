@@ -16,6 +16,7 @@ from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.service.holders import stored_tokens
 from aspenfs.access.service.rights.ports import Credential
 from aspenfs.host.accounts import find_account
 from aspenfs.host.local_user import LocalUser
@@ -55,12 +56,30 @@ async def all_credentials(core: AccessCore, hosts: Sequence[str], users: Iterabl
     for mount in list((await opened.mounts.table()).values()):
         if mount.type in _ROLES:
             found += await _of_logins(core, mount, entities)
-    for accessor in opened.tokens.rows.accessors():
-        await trio.lowlevel.checkpoint()
-        stored = await opened.tokens.rows.by_accessor(accessor)
-        if stored and names.INTERNAL_POLICY not in (token := stored.token).policies:
-            label = f"token {accessor} ({(token.meta or {}).get('name', token.display_name)})"
-            found.append(await _of_token(core, token, label, token.display_name))
+    async for stored, _ in stored_tokens(core):
+        if names.INTERNAL_POLICY not in (token := stored.token).policies:
+            found.append(await _of_token(core, token, token_label(token), token.display_name))
+    return found
+
+
+def token_label(token: Token) -> str:
+    return f"token {token.accessor} ({(token.meta or {}).get('name', token.display_name)})"
+
+
+async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]:
+    """Returns a stand-in for the members of each group of a provider, with the @names of its groups."""
+    opened, index, found = core.opened(), IdentityIndex(core.store), []
+    for mount in list((await opened.mounts.table()).values()):
+        for key in index.below("group-alias", mount.accessor) if mount.type in _ROLES else ():
+            groups = await opened.identities.with_parents(
+                [id_ := index.one("group-alias", mount.accessor, key)]
+            )
+            if id_ in groups and (alias := groups[id_].alias_in(mount.accessor)):
+                person = await opened.people.in_groups([id_])
+                subject = await core.subject_of(CallerIdentity(name="", policies=["default"], person=person))
+                label = f"{mount.path.removeprefix('auth/')}:{alias.name}"
+                member = Credential(groups[id_].listed_name, "login", label, subject)
+                found.append((member, {group.listed_name for group in groups.values()}))
     return found
 
 
@@ -154,7 +173,7 @@ async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[st
 def _local_users(wanted: set[str]) -> dict[LocalUser, str]:
     """Returns the ids and names of users of this host. It may wait for a directory service.
 
-    ID_MAX stands for a uid or gid that no rule names.
+    ID_MAX stands for a uid or gid that no rule names. A uid without an account has the gid of its number.
     """
     found = {}
     for name in sorted(wanted):
@@ -163,7 +182,7 @@ def _local_users(wanted: set[str]) -> dict[LocalUser, str]:
                 account.name
             )
         elif name.isdecimal() and int(name) <= ID_MAX:
-            found[LocalUser.of(int(name), ID_MAX)] = OTHER_USERS if int(name) == ID_MAX else name
+            found[LocalUser.of(int(name), int(name))] = OTHER_USERS if int(name) == ID_MAX else name
         elif name.startswith("@") and name[1:].isdecimal() and int(name[1:]) < ID_MAX:
             found[LocalUser.of(ID_MAX, int(name[1:]))] = name
     return found

@@ -20,20 +20,20 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.audit.search import require_auditor
+from aspenfs.access.service.holders import Holder, Resolved, resolve, unknown_name
+from aspenfs.access.service.inquiry import Inquiry, Report, require_auditor
 from aspenfs.access.service.rights.credentials import (
     OTHER_USERS,
     all_credentials,
     known_users,
+    provider_groups,
     user_credentials,
 )
+from aspenfs.access.service.rights.open_ports import open_ports
 from aspenfs.access.service.rights.paths import resource_at
 from aspenfs.access.service.rights.ports import Credential, ResourceRights
-from aspenfs.control.command import Call, Command
-from aspenfs.control.keepalive import with_keepalive
 from aspenfs.host.accounts import find_account
 from aspenfs.limits import STORE_KEY_BYTES_MAX
 from aspenfs.seams import PeerRequests
@@ -64,64 +64,86 @@ class RightsMethods:
         if peers is not None:
             peers.handle(_USERS, self._answer_member)
 
-    def commands(self) -> dict[str, Command]:
-        methods = {"access.who": self._who, "access.show": self._show, "access.check": self._check}
-        return {
-            name: Command(with_keepalive(one), for_users=with_keepalive(one)) for name, one in methods.items()
-        }
+    def reports(self) -> dict[str, Report]:
+        return {"access.who": self._who, "access.show": self._show, "access.check": self._check}
 
-    async def _admit(self, call: Call) -> list[str]:
+    async def _admit(self, call: Inquiry) -> list[str]:
         """Raises unless the caller may ask. Returns the notes on what the answer leaves out."""
         core, notes = self._core, []
         await core.store.barrier()
-        if core.seal.is_open or call.uid not in (0, core.owner):
-            await require_auditor(core, call, POLICY_PATH)
+        if core.seal.is_open or not call.is_operator:
+            require_auditor(await call.rights(), POLICY_PATH)
         elif core.seal.config is not None:
             notes.append("this node is sealed, so tokens, logins, SSH keys and policies are left out")
         if not self._admits_users:
             notes.append("this mount lacks allow_other, so other local users cannot use their rights here")
         if not core.store.alone and core.store.level < FORMER_NAMES:
             notes.append("members with release 0.3.0 or older apply deny and disabled to fewer requests")
+        if core.seal.is_open and core.opened().tokens.rows.may_have_batch_tokens:
+            notes.append("batch tokens are not stored, so they are left out")
         return notes
 
     def _scope(self, path: str, *, is_local: bool = True) -> list[str]:
         """Returns the notes on what an answer about `path` leaves out."""
         if path.startswith("secrets/") and path.endswith("/*"):
             return ["this is for a new secret in that folder: single secrets can have other rules"]
+        notes = open_ports(self._core.store) if path.startswith("kv/") else []
         if is_local and path.startswith(("kv/", "forge/", "topics/")) and len(self._hosts()) > 1:
-            return [f"local users are shown for {self._core.host()} only: ask the other members for theirs"]
-        return []
+            notes.append(
+                f"local users are shown for {self._core.host()} only: ask the other members for theirs"
+            )
+        return notes
 
     async def _credentials(self, users: Iterable[str]) -> list[Credential]:
         return await all_credentials(self._core, list(self._hosts().values()), users)
 
-    async def _held(self, name: str) -> list[Credential]:
-        """Returns the credentials of an entity, a local user, a role or a client, or one token."""
-        account, index = find_account(name), IdentityIndex(self._core.store)
-        entity = index.named(ENTITY, name) or (name if index.name_of(name) else "")
-        users = [name, index.account_of(entity) or index.name_of(entity).lower()]
+    async def _held(self, name: str) -> tuple[Holder, list[Credential], list[str]]:
+        """Returns whom a name denotes, with the credentials and with notes. Raises NotFound."""
+        found, index = await resolve(self._core, name), IdentityIndex(self._core.store)
+        holder, notes, _ = found or Resolved(Holder(name, names=frozenset({name.lower()})), [])
+        if holder.is_deleted:
+            raise errors.NotFound(
+                f"{name} was deleted, and has no rights: `aspen audit search` has its records"
+            )
+        users = [name, holder.account, *([] if holder.uid is None else [str(holder.uid)])]
         users += (
-            one.removeprefix("user/") for one in index.below("former") if entity and one.startswith("user/")
+            one.removeprefix("user/")
+            for one in index.below("former")
+            if holder.ids and one.startswith("user/")
         )
-        everything = await self._credentials(users)
-        if own := next((one for one in everything if one.user and not entity), None):
-            entity = own.subject.identity.person.id  # the local user's
-        uid = account.uid if account else int(name) if name.isdecimal() else -1
-        if entity:
-            return [one for one in everything if one.subject.identity.person.id == entity]
+        # Without an entity, a name also stands for the rows that have it, such as those of a shared role.
         held = [
             one
-            for one in everything
-            if one.holder.lower() in (name.lower(), f"token-client-{name}")
-            or name == (known := one.subject.identity).token
-            or uid == (one.user.uid if one.user else known.uid)
+            for one in await self._credentials(users)
+            if holder.has(one.subject.identity) or (not holder.ids and one.holder.lower() in holder.names)
         ]
-        if not held:
-            raise errors.NotFound(
-                f"nobody is called {name!r}: give an entity, a local user, a client, "
-                "a role such as approle:ci, or a token's accessor"
+        if not held and not found:
+            raise unknown_name(self._core, name)
+        notes += [
+            f"the groups of {one} are those of its last login, and the provider may have changed them"
+            for one in holder.logins
+            if one.mount.type in ("jwt", "oidc")
+        ]
+        if holder.uid is not None and not find_account(str(holder.uid)):
+            notes.append(f"uid {holder.uid} has no account here, and is judged with the gid of that number")
+        return holder, held, notes
+
+    async def _unlisted(self, path: str) -> list[str]:
+        """Returns the notes on those who may reach `path`, and of whom the state has no list."""
+        if not self._core.seal.is_open:
+            return []
+        notes, named = [], self._named(path)
+        for member, groups in await provider_groups(self._core):
+            if groups & named or await self._allowed(member, path):
+                notes.append(
+                    f"everybody in the provider's group {member.label} gets the rights of {member.holder} "
+                    "here, and is listed only after a login"
+                )
+        if path.startswith("forge/") and any(one.type == "ssh" for one in self._core.opened().mounts.known):
+            notes.append(
+                "SSH certificates are not stored: each has the rights that an SSH key of its entity has"
             )
-        return held
+        return notes
 
     async def _rows(self, credentials: Sequence[Credential], path: str) -> list[dict[str, Any]]:
         rows, features = list[dict[str, Any]](), self._features()
@@ -143,14 +165,14 @@ class RightsMethods:
                 )
         return rows
 
-    def _path(self, call: Call) -> str:
+    def _path(self, call: Inquiry) -> str:
         return resource_at(_text(call, "path"), self._mountpoint())
 
     @property
     def _is_sealed(self) -> bool:
         return self._core.seal.config is not None and not self._core.seal.is_open
 
-    async def _who(self, call: Call) -> JSON:
+    async def _who(self, call: Inquiry) -> JSON:
         notes, path, core = await self._admit(call), self._path(call), self._core
         by_host = {core.host(): await self._user_rights(path, core.host())}
         failed: dict[str, str] = {}
@@ -177,7 +199,7 @@ class RightsMethods:
         return {
             "path": path,
             "rights": rights,
-            "notes": notes + more + self._scope(path, is_local=self._is_sealed),
+            "notes": notes + more + await self._unlisted(path) + self._scope(path, is_local=self._is_sealed),
         }
 
     async def _allowed(self, credential: Credential, path: str) -> list[dict[str, Any]]:
@@ -210,9 +232,10 @@ class RightsMethods:
             f"{OTHER_USERS} on {host or 'this host'} excludes {', '.join(excepted)}"
         ] if excepted else []
 
-    async def _check(self, call: Call) -> JSON:
+    async def _check(self, call: Inquiry) -> JSON:
         notes, path, action = await self._admit(call), self._path(call), _text(call, "action")
-        rows = await self._rows(await self._held(_text(call, "name")), path)
+        _, held, more = await self._held(_text(call, "name"))
+        rows = await self._rows(held, path)
         asked = [row for row in rows if row["action"] == action]
         if rows and not asked:
             notes.append(
@@ -222,16 +245,16 @@ class RightsMethods:
             "path": path,
             "allowed": any(row["allowed"] for row in asked),
             "decisions": asked,
-            "notes": notes + self._scope(path),
+            "notes": notes + more + self._scope(path),
         }
 
-    async def _show(self, call: Call) -> JSON:
+    async def _show(self, call: Inquiry) -> JSON:
         notes, name, index = await self._admit(call), _text(call, "name"), IdentityIndex(self._core.store)
-        held, rights = await self._held(name), list[JSON]()
+        (holder, held, more), rights = await self._held(name), list[JSON]()
         for path in [path for feature in self._features() for path in await feature.paths()]:
             with suppress(errors.NotFound, errors.Stale):  # deleted meanwhile
                 rights += (row for row in await self._rows(held, path) if row["allowed"])
-        entity = index.named(ENTITY, name) or (held[0].subject.identity.person.id if held else name)
+        entity = holder.ids[0] if holder.ids else held[0].subject.identity.person.id if held else ""
         accounts = (find_account(str(one.user.uid)) for one in held if one.user)
         local = {group for account in accounts if account for group in account.groups}
         return {
@@ -242,7 +265,7 @@ class RightsMethods:
             "local_groups": sorted(group for group in local if not group.isdecimal()),
             "credentials": list(map(_described, held)),
             "rights": rights,
-            "notes": notes,
+            "notes": notes + more,
         }
 
 
@@ -276,7 +299,7 @@ def _described(credential: Credential) -> JSON:
     }
 
 
-def _text(call: Call, name: str) -> str:
+def _text(call: Inquiry, name: str) -> str:
     if not 0 < len(text := fields.text(call.params, name)) <= STORE_KEY_BYTES_MAX // 3 or "\0" in text:
         raise errors.InvalidArgument(f"{name}: it is empty or too long, or has a NUL")
     return text

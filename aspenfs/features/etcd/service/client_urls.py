@@ -16,12 +16,12 @@ from urllib.parse import urlsplit
 
 import trio
 
+from aspenfs.access.service.rights.open_ports import ETCD_URLS
 from aspenfs.host.loopback import is_loopback
 from aspenfs.host.periodic import repeat
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete, prefix_end, put
 
-_PREFIX: Final = b"c/etcd/"
 _RETRY_S: Final = 0.2
 
 
@@ -42,7 +42,7 @@ def _network() -> str:
 async def publish(store: Store, url: str) -> None:
     """Stores this node's URL, or deletes it if that is empty. It waits for a quorum if it has changed."""
     is_local = is_loopback(urlsplit(url).hostname or "")
-    key, value = b"%s%d" % (_PREFIX, store.node_id), (f"{url} {_network()}" if is_local else url).encode()
+    key, value = b"%s%d" % (ETCD_URLS, store.node_id), (f"{url} {_network()}" if is_local else url).encode()
 
     async def attempt() -> None:
         if value != (row.value if (row := store.get(key)) else b""):
@@ -57,7 +57,7 @@ def usable(store: Store, own_url: str) -> Iterator[tuple[int, str]]:
     """Yields the members and URLs that a client of `own_url` can use: not those of another scheme, which
     needs other settings, nor those on the loopback device of another host.
     """
-    for key, row in store.scan(_PREFIX, prefix_end(_PREFIX)):
+    for key, row in store.scan(ETCD_URLS, prefix_end(ETCD_URLS)):
         url, _, network = row.value.decode().partition(" ")
         if url.partition(":")[0] == own_url.partition(":")[0] and network in ("", _network()):
-            yield int(key.removeprefix(_PREFIX)), url
+            yield int(key.removeprefix(ETCD_URLS)), url

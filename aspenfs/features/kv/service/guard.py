@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from aspenfs.access.core.guard import KeyDirectories, guarded_prefix, shown_path, still_closed, still_open
+from aspenfs.access.service.rights.open_ports import open_ports
 from aspenfs.control.command import Call
 from aspenfs.features.kv.service.rpc import param
 from aspenfs.features.kv.tree.attributes import CTIME, DIRECTORY_MODE, MODE, MTIME, UID, directory_ownership
@@ -31,6 +32,7 @@ async def guard(space: KeySpace, call: Call) -> Mapping[str, Any]:
     )
     prefix = guarded_prefix(keys, param(call.params, "prefix", bytes))
     warnings = list((still_closed if opens else still_open)(keys, prefix))
+    warnings += [] if opens else open_ports(store)
     changes: dict[str, int | bytes | str]
     changes = {MODE: DIRECTORY_MODE} if opens else {MODE: stat.S_IRWXU, UID: space.uid}
     changes[CTIME if space.marker(prefix) else MTIME] = space.clock.time_ns()

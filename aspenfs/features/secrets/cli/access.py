@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import ask, unless_older
+from aspenfs.access.cli.requests import ask, prefers_login, resolve, unless_older
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.options import GlobalOptions, json_option
@@ -91,7 +91,7 @@ def _change_grants(
     hosts: Sequence[str],
     as_json: bool,
 ) -> None:
-    name, kind, number = _numbers(user)
+    name, kind, number = _numbers(settings, user)
     for path in paths if verb == "allow" else ():
         _check_is_secret(settings, path)
     data = {
@@ -184,18 +184,23 @@ def _check_is_secret(settings: GlobalOptions, path: str) -> None:
         )
 
 
-def _numbers(user: str) -> tuple[str, str, int]:
+def _numbers(settings: GlobalOptions, user: str) -> tuple[str, str, int]:
     """Resolves USER or @GROUP to (name, "user" or "group", uid or gid)."""
     is_group, name = user.startswith("@"), user.removeprefix("@")
     kind = "group" if is_group else "user"
     if name.isdecimal():
         return name, kind, int(name)
-    try:
+    with suppress(KeyError):
         return name, kind, grp.getgrnam(name).gr_gid if is_group else pwd.getpwnam(name).pw_uid
-    except KeyError:
-        raise Failure(
-            f"there is no {kind} {name!r} on this host", advice=f"give the {kind}'s number"
-        ) from None
+    known = None
+    with suppress(Failure):
+        known = None if is_group or prefers_login(settings) else resolve(settings, name, to_grant=True)
+    if known is None:
+        raise Failure(f"there is no {kind} {name!r} on this host", advice=f"give the {kind}'s number")
+    if known["uid"] is None:
+        advice = "give it a policy, as with `aspen identity group NAME --add WHO --policies POLICY`"
+        raise Failure(f"{name} is {known['name']}, who is no user of this host", advice=advice)
+    return known["account"], kind, known["uid"]
 
 
 def _policy_paths(settings: GlobalOptions, path: str) -> list[str]:

@@ -176,3 +176,17 @@ def test_what_our_pki_has_revoked_is_refused_without_a_setting(revoked):
                 await renew(secrets, auth, chain)
 
     run(main)
+
+
+def test_a_revocation_of_the_identity_ends_its_older_certificates():
+    async def main():
+        root = Made("CN=root", None, CA)
+        secrets, ann, bob = await prepared(root.pem), Made("CN=ann", root), Made("CN=bob", root)
+        entity = (await login(secrets, ann.chain))["entity_id"]
+        await secrets.core.opened().tokens.rows.void_unstored(f"entity:{entity}")
+        secrets.clock.advance_ms(3_600_000)
+        assert not await login(secrets, ann.chain)
+        assert await login(secrets, bob.chain)
+        assert await login(secrets, Made("CN=ann", root, begin=NOW + DAY / 48).chain)
+
+    run(main)

@@ -11,6 +11,7 @@ from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.seal.cluster_unseal import KIND, ClusterUnseal
 from aspenfs.access.service.audit.search import AuditQuery, AuditSearch, read_page
+from aspenfs.access.service.inquiry import report_commands
 from aspenfs.cluster.peers import tickets
 from aspenfs.features.client_mounts.core import credentials
 from aspenfs.features.hooks.service import forward
@@ -117,10 +118,12 @@ async def test_a_search_records_only_a_name_that_it_has_found(tmp_path):
 
     async def search(name):
         call = Mock(uid=0, gid=0, pid=1, params={"name": name}, item=AsyncMock())
-        await AuditSearch(secrets.core, None, dict).handle(call)
+        reports = {"search": AuditSearch(secrets.core, None, dict).handle}
+        await report_commands(secrets.core, reports)["search"].handler(call)
 
     await search("root")
-    await search("a-password")
+    with pytest.raises(errors.NotFound):
+        await search("a-password")
     with pytest.raises(errors.InvalidArgument, match="accessor"):
         await search("a-chosen-token")
     assert [json.loads(one.details)["name"] for one in written] == ["root", "...", "..."]

@@ -2,6 +2,7 @@
 
 import trio
 
+from aspenfs.access.service.rights.open_ports import open_ports
 from aspenfs.features.etcd.service.client_urls import publish, usable
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore
@@ -18,5 +19,6 @@ async def test_a_client_gets_the_urls_that_it_can_use():
     await publish(store, own)
     assert list(usable(store, "http://127.0.0.1:4")) == [(1, own)]
     assert list(usable(store, "https://n4:4")) == [(3, "https://n3:3")]
+    assert [text.split()[-1] for text in open_ports(store)] == [own, "http://127.0.0.1:2"]
     await publish(store, "")
     assert list(usable(store, own)) == []

@@ -133,6 +133,7 @@ class CertLogins:
             display_name=role.display_name,
             # A batch token is never renewed, and has no room for a chain.
             renewal={} if role.kind(self._context.tuned()) == "batch" else {"name": name, "chain": chain},
+            issued_ns=int(path[0].not_valid_before_utc.timestamp()) * 10**9,
         )
 
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:

@@ -3,7 +3,7 @@
 The handlers are in the other modules of this folder.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from functools import partial
 from typing import Any, Final
 
@@ -32,7 +32,7 @@ from aspenfs.features.secrets.core.pki import (
     schemas,
     tidy,
 )
-from aspenfs.features.secrets.core.pki.mount import PkiMount
+from aspenfs.features.secrets.core.pki.mount import PkiMount, requested_by
 from aspenfs.features.secrets.core.pki.schemas import DEFAULT_ISSUER, ROLES_ISSUER
 from aspenfs.seams import Clock, Entropy
 
@@ -247,6 +247,9 @@ class PkiEngine(SpecialPaths):
 
     async def has_revoked(self, certificate: x509.Certificate) -> bool:
         return await revocation.is_revoked(self.mount, certificate)
+
+    async def requested_by(self, marks: Set[str]) -> list[str]:
+        return await requested_by(self.mount, marks)
 
     async def issuer_certificates(self) -> list[x509.Certificate]:
         authority = await self.mount.authority()

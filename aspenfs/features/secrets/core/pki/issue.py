@@ -59,6 +59,11 @@ class IssuanceContext(NamedTuple):
     role: PkiRole
     authority: PkiAuthority
     issuer: Issuer
+    caller: CallerIdentity
+
+    @property
+    def holder(self) -> str:
+        return "\n".join(self.caller.marks)
 
     def signer(self) -> CertificateSigner:
         issuer = self.issuer
@@ -71,7 +76,9 @@ class IssuanceContext(NamedTuple):
         )
 
 
-async def _resolve_context(mount: PkiMount, where: Sequence[str], data: JSON = NO_DATA) -> IssuanceContext:
+async def _resolve_context(
+    mount: PkiMount, where: Sequence[str], caller: CallerIdentity, data: JSON = NO_DATA
+) -> IssuanceContext:
     """Resolves role and issuer from the path parameters `where`: (role) or (issuer, role). The path's issuer
     wins. Raises InvalidArgument if `data` names another.
     """
@@ -84,11 +91,11 @@ async def _resolve_context(mount: PkiMount, where: Sequence[str], data: JSON = N
         raise errors.InvalidArgument(
             "issuer_ref: the role has another issuer; change the role, or use the path issuer/REF/…"
         )
-    return IssuanceContext(role, authority, issuer)
+    return IssuanceContext(role, authority, issuer, caller)
 
 
 async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
-    place = await _resolve_context(mount, where, request.data)
+    place = await _resolve_context(mount, where, request.caller, request.data)
     data = request.data
     output_formats.chosen_format(data)
     names = sans.from_request(data)
@@ -106,7 +113,7 @@ async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> Secret
 
 
 async def sign(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
-    place = await _resolve_context(mount, where, request.data)
+    place = await _resolve_context(mount, where, request.caller, request.data)
     role, data = place.role, request.data
     output_formats.chosen_format(data)
     csr = pem.request(fields.text(data, "csr"))
@@ -148,7 +155,7 @@ async def _sign_verbatim(
         raise errors.InvalidArgument(f"unknown role: {names[0]}")
     wanted = roles.read({name: data[name] for name in VERBATIM_FIELDS if name in data}, _VERBATIM)
     own = _with_role_settings(wanted, role) if role is not None else wanted
-    place = IssuanceContext(own, authority, authority.signing(reference or own.issuer_ref))
+    place = IssuanceContext(own, authority, authority.signing(reference or own.issuer_ref), request.caller)
     csr = pem.request(fields.text(data, "csr"))
     role_checks.check_key(own, keys.kind_of(csr.public_key()))
     lasting = _validity(mount, data, place)
@@ -210,7 +217,7 @@ class Reissue(NamedTuple):
         signed = await _sign_and_store(
             mount, unstored, self.subject, self.public_key, self.lasting, self.extensions
         )
-        rows = {} if self.place.role.no_store else certificate_rows(signed)
+        rows = {} if self.place.role.no_store else certificate_rows(signed, self.place.holder)
         return _answer(mount, {}, self.place, signed, ()), rows
 
 
@@ -221,7 +228,7 @@ async def reissue(
 
     Raises InvalidArgument if role or issuer refuse it, or if no successor can outlast `former`.
     """
-    place = await _resolve_context(mount, [role_name])
+    place = await _resolve_context(mount, [role_name], owner)
     role, issuer = place.role, place.authority.certificate(place.issuer)
     role_checks.check_key(role, keys.kind_of(former.public_key()))
     names = _names_for(role, data, pem.request(data["csr"])) if "csr" in data else sans.from_request(data)
@@ -321,7 +328,7 @@ async def _sign_and_store(
     def sign(serial: int) -> x509.Certificate:
         return certificates.sign(signer, subject, public_key, serial, lasting, found)
 
-    return await mount.signed(signer.key, sign, store=not place.role.no_store)
+    return await mount.signed(signer.key, sign, store=not place.role.no_store, holder=place.holder)
 
 
 def _answer(

@@ -5,7 +5,8 @@ Rows that the parts of the engine keep:
     ca                          issuers, keys, settings (`state.py`)
     role/NAME                   `roles.py`
     cert/SERIAL                 a certificate, in DER
-    expiry/TIME.SERIAL          finds what has expired without reading the rest (`tidy.py`)
+    expiry/TIME.SERIAL          finds what has expired without reading the rest (`tidy.py`). Its value is who
+                                has requested the certificate: `CallerIdentity.marks`, one a line
     revoked/SERIAL, crl/...     `revocation.py`
     tidy                        `tidy.py`
     files/...                   `owned.py`
@@ -14,7 +15,7 @@ Parsed rows are cached by revision. Each request checks the revision, since anot
 row.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Set
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
@@ -39,6 +40,8 @@ from aspenfs.state_machine.retry import Retry
 T = TypeVar("T")
 _ROLES_MAX: Final = 256  # parsed roles in the cache
 Rows = Mapping[str, bytes | None]
+
+_PAGE_ROWS: Final = 256  # decrypted at a time
 
 
 class EncodedCrlEntries(NamedTuple):
@@ -153,7 +156,12 @@ class PkiMount:
         return await retry_on_conflict(attempt)
 
     async def signed(
-        self, key: PrivateKey, sign: Callable[[int], x509.Certificate], *, store: bool = True
+        self,
+        key: PrivateKey,
+        sign: Callable[[int], x509.Certificate],
+        *,
+        store: bool = True,
+        holder: str = "",
     ) -> x509.Certificate:
         """Calls `sign` with a new serial number, and returns the certificate.
 
@@ -165,10 +173,23 @@ class PkiMount:
             certificate = await self.signing(key, partial(sign, self.new_serial()))
             if store:
                 path = f"cert/{serial_path(certificate.serial_number)}"
-                await self.storage.commit(certificate_rows(certificate), {path: 0})
+                await self.storage.commit(certificate_rows(certificate, holder), {path: 0})
             return certificate
 
         return await retry_on_conflict(attempt)
+
+
+async def requested_by(mount: PkiMount, marks: Set[str]) -> list[str]:
+    """Returns the serial numbers of the valid certificates that a holder has requested."""
+    found, after = list[str](), f"{mount.now_s():010x}"
+    while names := mount.storage.names("expiry/", after=after, limit=_PAGE_ROWS):
+        after, entries = names[-1], await mount.storage.get_many([f"expiry/{name}" for name in names])
+        found += (
+            name.partition(".")[2]
+            for name, entry in zip(names, entries, strict=True)
+            if entry and not marks.isdisjoint(entry.value.decode().splitlines())
+        )
+    return [serial_text(serial) for serial in found if not mount.storage.stat(f"revoked/{serial}")]
 
 
 async def retry_on_conflict(attempt: Callable[[], Awaitable[T]]) -> T:
@@ -179,11 +200,11 @@ async def retry_on_conflict(attempt: Callable[[], Awaitable[T]]) -> T:
             return await attempt()
 
 
-def certificate_rows(certificate: x509.Certificate) -> dict[str, bytes | None]:
+def certificate_rows(certificate: x509.Certificate, holder: str = "") -> dict[str, bytes | None]:
     serial = serial_path(certificate.serial_number)
     return {
         f"cert/{serial}": certificate.public_bytes(Encoding.DER),
-        f"expiry/{expiry_s(certificate):010x}.{serial}": b"",
+        f"expiry/{expiry_s(certificate):010x}.{serial}": holder.encode(),
     }
 
 

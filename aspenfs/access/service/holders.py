@@ -1,0 +1,255 @@
+"""Finds whom a name denotes, for `aspen identity`, `access`, `audit` and `secrets allow`.
+
+A name can denote several. They come in this order, and the commands use the first and mention the others:
+
+1. an entity, by its name or id
+2. a login, as METHOD:NAME
+3. a local user, by name or uid, or by the name of a rule of auth/unix
+4. the holder of tokens that have this name; a client; a token by its accessor; an SSH key's owner
+5. a user or role of any auth method, without METHOD
+6. the entity or user that has had the name last, also a deleted one
+
+A sealed node knows only entities and local users.
+"""
+
+import re
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.identity.former_names import DELETED, USED
+from aspenfs.access.core.identity.index import TOKEN, UNIX, IdentityIndex
+from aspenfs.access.core.identity.rows import ENTITY, alias_name
+from aspenfs.access.core.logins.approle import AppRoles
+from aspenfs.access.core.logins.userpass import PasswordUsers
+from aspenfs.access.core.logins.users import ID_MAX
+from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.request import CallerIdentity
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.tokens.token_rows import StoredToken
+from aspenfs.host.accounts import find_account
+
+_NAME_BYTES_MAX: Final = 256  # no longer one fits into the name of a row
+_PRINTED: Final = re.compile(r"uid[ :](?=\d+$)|entity[ :]|(batch )?token |SSH key ")  # before a name
+_CLIENT: Final = "token-client-"  # and its name: the display name of a client's token
+
+
+class HolderLogin(NamedTuple):
+    """A user or role in an auth method. `alias` is what that method knows it by, and may be a credential."""
+
+    mount: EngineMount
+    name: str
+    alias: str
+
+    def __str__(self) -> str:
+        return f"{self.mount.path.removeprefix('auth/')}:{self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """A person or machine. `ids` are those of its entity and of the entities that were merged into it.
+
+    `account` is its local user, whose number on this host is `uid`. `names` are those that its tokens and
+    records have in place of an entity, in lower case. A bare number that nothing names is not `is_known`.
+    """
+
+    name: str
+    ids: Sequence[str] = ()
+    account: str = ""
+    uid: int | None = None
+    logins: Sequence[HolderLogin] = ()
+    names: frozenset[str] = frozenset()
+    accessors: Sequence[str] = ()
+    is_deleted: bool = False
+    is_known: bool = True
+
+    @property
+    def marks(self) -> frozenset[str]:
+        """The `CallerIdentity.marks` of its credentials."""
+        return frozenset(
+            [f"entity:{id_}" for id_ in self.ids]
+            + [f"name:{name}" for name in self.names]
+            + [f"token:{accessor}" for accessor in self.accessors]
+            + ([] if self.uid is None else [f"uid:{self.uid}"])
+        )
+
+    def has(self, credential: CallerIdentity) -> bool:
+        return not self.marks.isdisjoint(credential.marks)
+
+    def __str__(self) -> str:
+        """Returns words that tell this holder from others of its name."""
+        if self.ids:
+            return f"the {'deleted ' * self.is_deleted}entity {self.name} ({self.ids[0]})"
+        if self.logins:
+            return str(self.logins[0])
+        return f"uid {self.uid}" if self.uid is not None else f"the tokens {', '.join(self.accessors[:3])}"
+
+
+class Resolved(NamedTuple):
+    """Whom a name denotes first, and notes on the others.
+
+    It is not `is_exact` for a former name, nor for a login without its method, whose name a stranger may have
+    chosen at a provider. No right may be given by those.
+    """
+
+    holder: Holder
+    notes: list[str]
+    is_exact: bool = True
+
+
+async def resolve(core: AccessCore, given: str) -> Resolved | None:
+    """Returns None for a name that the state does not know."""
+    if not 0 < len(given.encode(errors="replace")) <= _NAME_BYTES_MAX or "\0" in given:
+        return None
+    if core.seal.is_open:
+        await core.seal.prepare()
+    name = given[printed.end() :] if (printed := _PRINTED.match(given)) else given
+    search, found = _Search(core), list[Holder]()
+    exact = [] if name.startswith(DELETED) else await search.present(name)
+    for one in filter(
+        None, [*exact, *await search.logins(name), *await search.former(name.removeprefix(DELETED))]
+    ):
+        if all(one.marks.isdisjoint(other.marks) for other in found):
+            found.append(one)
+    if not found:
+        return None
+    found.sort(key=lambda one: not one.is_known)
+    others = (one for one in found[1:] if one.is_known)
+    return Resolved(
+        found[0], [f"{given} also denotes {one}, which is left out" for one in others], found[0] in exact
+    )
+
+
+def unknown_name(core: AccessCore, given: str) -> errors.NotFound:
+    is_sealed = core.seal.config is not None and not core.seal.is_open
+    return errors.NotFound(
+        f"nobody is called {given[:100]!r}{', as far as a sealed member knows' * is_sealed}: give an entity, "
+        "a local user, a client, a login such as userpass:ann or approle:ci, or a token's accessor"
+    )
+
+
+async def stored_tokens(core: AccessCore) -> AsyncIterator[tuple[StoredToken, CallerIdentity]]:
+    """Yields each valid token with its identity. Raises Sealed."""
+    tokens = core.opened().tokens
+    for accessor in tokens.rows.accessors():
+        await trio.lowlevel.checkpoint()
+        if stored := await tokens.rows.by_accessor(accessor):
+            yield stored, await tokens.identity_of(stored.token)
+
+
+class _Search:
+    def __init__(self, core: AccessCore) -> None:
+        self._core, self._index = core, IdentityIndex(core.store)
+        self._opened = core.opened() if core.seal.is_open else None
+
+    async def present(self, name: str) -> list[Holder | None]:
+        index, (method, _, below) = self._index, name.partition(":")
+        id_ = index.named(ENTITY, name) or index.one("merged", name) or name
+        found = [await self._entity(id_) if index.named(ENTITY, index.name_of(id_)) == id_ else None]
+        mounts = await self._methods()
+        if below and method == "unix":
+            found.append(
+                await self._user(below) or await self._entity(index.one("entity-alias", UNIX, below))
+            )
+        elif below and (mount := mounts.get(method)):
+            found.append(await self._login(mount, below))
+        found.append(await self._user(name))
+        if self._opened is not None and not any(one and one.ids for one in found):
+            found += await self._of_tokens(below if method == "token" and below else name)
+        return [*found, await self._entity(index.key_owner(name))]
+
+    async def logins(self, name: str) -> list[Holder | None]:
+        return [await self._login(mount, name) for mount in (await self._methods()).values()]
+
+    async def former(self, name: str) -> list[Holder | None]:
+        given_up, (method, _, below) = [name.lower()], name.partition(":")
+        for path, mount in (await self._methods()).items():
+            if self._opened is not None and mount.type == "userpass" and (not below or method == path):
+                key = await self._opened.identities.key_of(mount.accessor, (below or name).lower())
+                given_up.append(f"{USED}{mount.accessor}/{key}")
+        found: list[Holder | None] = []
+        for one in given_up:
+            if not one.startswith("@") and (times := self._index.below("former", one)):
+                id_ = self._index.one("former", one, times[-1])
+                id_ = self._index.one("merged", id_) or id_
+                found.append(await self._entity(id_) or Holder(name, [id_], is_deleted=True))
+        return found
+
+    async def _methods(self) -> dict[str, EngineMount]:
+        table = await self._opened.mounts.table() if self._opened is not None else {}
+        return {path.removeprefix("auth/"): one for path, one in table.items() if path.startswith("auth/")}
+
+    async def _entity(self, id_: str) -> Holder | None:
+        index = self._index
+        if not id_ or not (name := index.name_of(id_)):
+            return None
+        merged = [former for former in index.below("merged") if index.one("merged", former) == id_]
+        account, names, logins = index.account_of(id_) or name.lower(), {name.lower()}, list[HolderLogin]()
+        uid, own = _account(account)
+        uid = uid if index.of_account(uid, own) == id_ else None
+        entity = await self._opened.identities.get(ENTITY, id_) if self._opened is not None else None
+        for mount in (await self._methods()).values():
+            if entity and (alias := entity.alias_in(mount.accessor)) and mount.accessor != UNIX:
+                shown = alias.name
+                if self._opened and isinstance(roles := self._opened.mounts.engine(mount), AppRoles):
+                    shown = await roles.name_of(alias.name) or alias.metadata.get("role_name", "")
+                logins.append(HolderLogin(mount, shown, alias.name))
+                names.add(alias.name.lower() if mount.accessor == TOKEN else str(logins[-1]).lower())
+        return Holder(
+            name, [id_, *merged], account, uid, logins, frozenset(names | await self._rule_names(uid))
+        )
+
+    async def _user(self, name: str) -> Holder | None:
+        uid, own = _account(name)
+        if uid is None and self._opened is not None and (rule := await self._opened.users.named(name)):
+            uid, own = _account(str(rule.uid))
+        if uid is None:
+            return None
+        if entity := await self._entity(self._index.of_account(uid, own)):
+            return replace(entity, uid=uid)
+        names = frozenset({own.lower()} - {""} | await self._rule_names(uid))
+        return Holder(own or str(uid), (), own or str(uid), uid, (), names, is_known=bool(names))
+
+    async def _rule_names(self, uid: int | None) -> set[str]:
+        """Returns the names that the tokens have which a local user has created."""
+        rules = await self._opened.users.all() if self._opened is not None and uid is not None else ()
+        return {rule.holder.lower() for rule in rules if rule.uid == uid}
+
+    async def _login(self, mount: EngineMount, name: str) -> Holder | None:
+        assert self._opened is not None
+        engine, alias, names = self._opened.mounts.engine(mount), alias_name(mount.accessor, name), set[str]()
+        exists = isinstance(engine, PasswordUsers) and await engine.exists(name)
+        if isinstance(engine, AppRoles):
+            if (role := await engine.login_named(f"approle:{name.lower()}")) is None:
+                return None
+            exists, alias, names = True, role.alias, {role.entity} if mount.path == "auth/approle" else set()
+        if entity := await self._opened.identities.by_alias(ENTITY, mount.accessor, alias):
+            return await self._entity(entity.id)
+        login = HolderLogin(mount, name.lower(), alias)
+        return Holder(str(login), logins=[login], names=frozenset({str(login), *names})) if exists else None
+
+    async def _of_tokens(self, name: str) -> list[Holder | None]:
+        """Returns the holder of the tokens with this name, the client of this name, and this one token."""
+        assert self._opened is not None
+        accessors: dict[str, list[str]] = {name.lower(): [], _CLIENT + name.lower(): []}
+        found: list[Holder | None] = []
+        async for _, known in stored_tokens(self._core):
+            for own, some in accessors.items():
+                some += [known.token] if f"name:{own}" in known.marks else []
+            if known.token == name:
+                found.append(Holder(name, accessors=[name]))
+        has_role = await self._opened.tokens.exists(f"roles/forge-{name.lower()}")  # of `aspen forge token`
+        for own, some in accessors.items():
+            if some or (has_role and own == name.lower()):
+                found.append(Holder(own.removeprefix(_CLIENT), names=frozenset({own}), accessors=some))
+        return found
+
+
+def _account(user: str) -> tuple[int | None, str]:
+    """Returns the uid and the name of a user of this host. A number needs no account."""
+    if account := find_account(user):
+        return account.uid, account.name
+    return (int(user), "") if user.isdecimal() and int(user) <= ID_MAX else (None, "")

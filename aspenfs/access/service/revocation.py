@@ -1,0 +1,203 @@
+"""The control methods behind `aspen identity`: they resolve a name, and end all that its holder has.
+
+identity.resolve
+    params  name; with_tokens; to_grant, which refuses a name that is not `Resolved.is_exact`
+    result  {name, id, is_deleted, uid, account, alias, namesake, tokens, notes}. Without an entity, one
+            with the `alias` ACCESSOR:NAME, or else with the name `namesake`, would be the holder's
+identity.revoke
+    params  name
+    items   each credential that has ended, in words; nil each second
+    result  {name, left: what it cannot end, failed: what it has failed to end, notes}
+"""
+
+from collections.abc import Mapping, Set
+from contextlib import suppress
+from typing import Any, Final, Protocol, runtime_checkable
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.audit.acts import ADMIN, by_process, recorded
+from aspenfs.access.core.decision import Act
+from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.rows import ENTITY
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.core.tokens.token_rows import StoredToken
+from aspenfs.access.service.holders import Holder, Resolved, resolve, stored_tokens, unknown_name
+from aspenfs.access.service.rights.credentials import token_label
+from aspenfs.control.command import Call, Command
+from aspenfs.control.keepalive import with_keepalive
+from aspenfs.state_machine.levels import REVOKED_HOLDERS
+
+_PASSES_MAX: Final = 10  # a credential can make another before it ends, so the last pass must find none
+_PASSWORD_BYTES: Final = 24
+
+
+@runtime_checkable
+class CertificateAuthority(Protocol):
+    async def requested_by(self, marks: Set[str]) -> list[str]: ...
+    async def issuer_certificates(self) -> list[Any]: ...
+
+
+def identity_commands(core: AccessCore) -> Mapping[str, Command]:
+    async def resolved(call: Call, path: str) -> Resolved:
+        """Resolves `name` for a caller whose policies allow writing to `path`."""
+        by, update = CallerCredentials(uid=call.uid, gid=call.gid, pid=call.pid), SecretsOperation.UPDATE
+        await core.permit(by, update, path, lambda who: who.may(update, path))
+        if (found := await resolve(core, name := fields.text(call.params, "name"))) is None:
+            raise unknown_name(core, name)
+        return found
+
+    async def describe(call: Call) -> JSON:
+        holder, notes, is_exact = await resolved(call, "identity/lookup/entity")
+        if call.params.get("to_grant") and not is_exact:
+            raise errors.InvalidArgument(
+                f"a right needs a present name, or a login with its method: do you mean {holder}?"
+            )
+        aliases = [f"{one.mount.accessor}:{one.alias}" for one in holder.logins]
+        is_number = holder.account.isdecimal()
+        tokens = await _tokens(core, holder) if call.params.get("with_tokens") else []
+        return {
+            "name": holder.name,
+            "id": holder.ids[0] if holder.ids else "",
+            "is_deleted": holder.is_deleted,
+            "uid": holder.uid,
+            "account": holder.account if holder.uid is not None else "",
+            "alias": "" if holder.ids else f"{UNIX}:{holder.uid}" if is_number else "".join(aliases),
+            "namesake": holder.name if holder.account or holder.name in holder.names else "",
+            "tokens": [token_label(one.token) for one in tokens],
+            "notes": notes,
+        }
+
+    async def revoke(call: Call) -> JSON:
+        holder, notes, _ = await resolved(call, "auth/token/revoke-accessor")
+        if holder.uid in (0, core.owner) or "token" in holder.names:  # the name of all unnamed tokens
+            raise errors.InvalidArgument(
+                "root's tokens and those without a name are revoked by their accessors"
+            )
+        subject = by_process(core.local.subject(call.uid, call.gid), call.pid)
+        with recorded(subject, "cluster", Act(ADMIN, "identity.revoke", {"name": holder.name})):
+            await (revocation := _Revocation(core, call, holder)).run()
+        return {"name": holder.name, "left": revocation.left, "failed": revocation.failed, "notes": notes}
+
+    return {
+        "identity.resolve": Command(with_keepalive(describe)),
+        "identity.revoke": Command(with_keepalive(revoke)),
+    }
+
+
+async def _tokens(core: AccessCore, holder: Holder) -> list[StoredToken]:
+    """Returns a holder's tokens, and those that it has made for others and that are disabled with it."""
+    return [
+        one
+        async for one, known in stored_tokens(core)
+        if holder.has(known) or one.token.creator in holder.ids
+    ]
+
+
+class _Revocation:
+    """One run of `identity.revoke`. Each step can be repeated, so an interrupted run can be too."""
+
+    def __init__(self, core: AccessCore, call: Call, holder: Holder) -> None:
+        self._core, self._call, self._holder, self._opened = core, call, holder, core.opened()
+        self.left: list[str] = []
+        self.failed: list[str] = []
+        self._ended = 0
+
+    async def run(self) -> None:
+        for login in self._holder.logins:
+            path = f"{login.mount.path}/users/{login.name}/password"
+            if login.mount.type == "userpass" and await self._opened.mounts.engine(login.mount).exists(
+                login.name
+            ):
+                unknown = self._core.entropy.random_bytes(_PASSWORD_BYTES).hex()
+                advice = f"`aspen secrets write {path} password` sets a new one"
+                await self._end(f"the password of {login}: {advice}", path, password=unknown)
+        for _ in range(_PASSES_MAX):
+            before = self._ended
+            await self._end_keys_and_tokens()
+            if self._ended == before:
+                break
+        else:
+            self.failed.append(
+                "it keeps getting new tokens: run `aspen identity disable`, and then this again"
+            )
+        await self._end_certificates()
+        if self._holder.ids or self._holder.names:
+            await self._name_the_rest()
+
+    async def _end_keys_and_tokens(self) -> None:
+        holder, opened = self._holder, self._opened
+        for mark in sorted(one for one in holder.marks if one.startswith(("entity:", "name:"))):
+            await opened.tokens.rows.void_unstored(mark)
+        for login in (one for one in holder.logins if one.mount.type == "approle" and one.name):
+            role = f"{login.mount.path}/role/{login.name}"
+            for one in (await self._read("list", f"{role}/secret-id")).get("keys", ()):
+                path = f"{role}/secret-id-accessor/destroy"
+                await self._end(f"secret ID {one} of {login}", path, secret_id_accessor=one)
+        tokens = await _tokens(self._core, holder)
+        await opened.tokens.rows.revoke(*(one.id for one in tokens))
+        for one in tokens:
+            await self._report(token_label(one.token))
+        entity = await opened.identities.get(ENTITY, holder.ids[0]) if holder.ids else None
+        for key in entity.ssh_keys if entity else ():
+            with suppress(errors.NotFound):
+                await opened.personal.remove_key(holder.ids[0], key.fingerprint)
+                await self._report(f"SSH key {key.fingerprint} ({key.title})")
+
+    async def _end_certificates(self) -> None:
+        for mount in list((await self._opened.mounts.table()).values()):
+            engine = self._opened.mounts.engine(mount)
+            if isinstance(engine, CertificateAuthority) and await engine.issuer_certificates():
+                for serial in await engine.requested_by(self._holder.marks):
+                    path = f"{mount.path}/revoke"
+                    await self._end(f"certificate {serial} of {mount.path}/", path, serial_number=serial)
+                self.left.append(
+                    f"certificates of {mount.path}/ that somebody else has requested, that their role does "
+                    "not store, or that release 0.4.0 or older has issued"
+                )
+
+    async def _name_the_rest(self) -> None:
+        """Reports what has ended without a row of its own, and lists what no revocation here can end."""
+        holder, store = self._holder, self._core.store
+        ssh = [one.path for one in (await self._opened.mounts.table()).values() if one.type == "ssh"]
+        unstored = ["all batch tokens"] if self._opened.tokens.rows.may_have_batch_tokens else []
+        unstored += ["all SSH certificates, for git"] if ssh and holder.ids else []
+        for login in holder.logins:
+            if login.mount.type == "cert":
+                unstored.append(f"all client certificates of {login}, for logins")
+            elif login.mount.type in ("jwt", "oidc"):
+                self.left.append(f"the provider's account {login}: close it there, or disable this identity")
+            elif login.mount.type == "approle":
+                role = await self._read("read", f"{login.mount.path}/role/{login.name}")
+                if role.get("bind_secret_id") is False:
+                    self.left.append(f"the role ID of {login}, which needs no secret ID: write a new one")
+        for text in unstored:
+            await self._report(text)
+            if not store.is_only_member and store.level < REVOKED_HOLDERS:
+                self.left.append(f"{text}, at members with release 0.4.0 or older")
+        self.left += [f"SSH certificates of {path}/ for logins to hosts, until they expire" for path in ssh]
+        if holder.uid is not None:
+            self.left.append(f"the Unix account {holder.account}: lock it on each host")
+        self.left.append("orphan tokens that it has created: `aspen audit search` shows their accessors")
+
+    async def _send(self, operation: str, path: str, data: JSON) -> JSON:
+        by = CallerCredentials(uid=self._call.uid, gid=self._call.gid, pid=self._call.pid)
+        return (await self._core.request(by, SecretsOperation(operation), path, data)).data or {}
+
+    async def _read(self, operation: str, path: str) -> JSON:
+        with suppress(errors.NotFound):
+            return await self._send(operation, path, {})
+        return {}
+
+    async def _end(self, credential: str, path: str, **data: str) -> None:
+        try:
+            await self._send("update", path, data)
+        except (errors.AccessDenied, errors.InvalidArgument, errors.NoSpace) as error:
+            self.failed.append(f"{credential}: {error}")
+        else:
+            await self._report(credential)
+
+    async def _report(self, credential: str) -> None:
+        self._ended += 1
+        await self._call.item(credential)
