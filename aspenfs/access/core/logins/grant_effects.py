@@ -110,18 +110,17 @@ class GrantJudge:
         hosts = self._hosts(own := _of(ids, rules))
         for host in hosts:
             subject = await self._subject(ids, own, host, {}, names.get(host, {}))
+            told: dict[str, tuple[str, ...]] = {}
             for path in paths:
                 given = {word for grant, some in granted if grant.is_for(host) for word in some.get(path, ())}
-                words = _capabilities(subject, path)
-                if given or (words and path in named):
-                    rule = _rule(subject, path, given ^ {*words})
-                    found.setdefault((path, words, rule), []).append(host)
-                is_told = path.endswith("*") and (given or path in named)
-                for below in _overlaps(subject, [path]) if is_told else ():
-                    own_words = _capabilities(subject, below)
-                    if below.startswith(path[:-1]) and below not in paths and own_words != words:
-                        rule = _rule(subject, below, {*words} ^ {*own_words})
-                        found.setdefault((below, own_words, rule), []).append(host)
+                if given or path in named:
+                    words = told[path] = _capabilities(subject, path)
+                    if given or words:
+                        found.setdefault((path, words, _rule(subject, path, given ^ {*words})), []).append(
+                            host
+                        )
+            for exception in _exceptions(subject, told):
+                found.setdefault(exception, []).append(host)
         found |= {(path, (), ""): hosts for path in named if all(path != key[0] for key in found)}
         return [
             {
@@ -174,6 +173,22 @@ def _rule(subject: Subject, path: str, words: set[str]) -> str:
     """Returns the rule that decides about the first of these capabilities; "" if there are none."""
     operation = next((one for one in SecretsOperation if one.value in words), None)
     return decide(subject, operation, path, data=None).rule if operation else ""
+
+
+def _exceptions(
+    subject: Subject, told: dict[str, tuple[str, ...]]
+) -> Iterator[tuple[str, tuple[str, ...], str]]:
+    """Yields each path whose capabilities differ from those of the nearest folder in `told`, with them and
+    with its rule. It is added to `told`, since there can be exceptions from it too.
+    """
+    folders = [path for path in told if path.endswith("*")]
+    for path in sorted(
+        {*_overlaps(subject, folders)} - told.keys(), key=lambda one: (len(one.rstrip("*")), one)
+    ):
+        above = [one for one in told if one.endswith("*") and path.startswith(one[:-1])]
+        if above and (words := _capabilities(subject, path)) != (usual := told[max(above, key=len)]):
+            told[path] = words
+            yield path, words, _rule(subject, path, {*words} ^ {*usual})
 
 
 def _loss(old: Subject, new: Subject) -> str:

@@ -225,3 +225,17 @@ async def test_a_new_grant_by_name_does_not_hold_where_its_number_has_another_na
     for answer, readable in ((("ann", 7), "ab"), (("", None), "ab"), (("bob", 8), "a")):
         here[:] = answer
         assert await rights(secrets) == [readable] * 3
+
+
+@in_trio
+async def test_the_answer_has_the_exceptions_from_an_exception():
+    secrets = await Secrets().init()
+    await secrets(
+        "update", "sys/policies/acl/no", {"policy": rule("a/b/*", "deny") + rule("a/b/c", "read", "list")}
+    )
+    await secrets("update", "auth/unix/users/other", {"uid": 7, "policies": "no"})
+    assert effects(await change(secrets, allow="a/*")) == {
+        ("a/*", "*"): 2,
+        ("a/b/*", "*"): 0,
+        ("a/b/c", "*"): 2,
+    }
