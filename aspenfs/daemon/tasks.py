@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.watch import Signal
 
 log = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class BackgroundTasks:
 
     @staticmethod
     async def _run(work: Callable[[], Awaitable[None]]) -> None:
+        slots.CURRENT.set(None)  # it is no part of the call that has spawned it
         try:
             await work()
         except Exception:

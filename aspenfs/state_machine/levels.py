@@ -55,6 +55,7 @@ LOCK_TIMEOUT: Final = 6  # an absent host may keep its locks for longer than old
 NAMED_GRANTS: Final = 6  # a rule of auth/unix may name its account, which older releases could not read
 GIVEN_UP_NAMES: Final = 6  # tokens follow their repository, where older releases would go by its name
 REVOKED_HOLDERS: Final = 6  # all members refuse the batch tokens and certificates of a revoked holder
+CLIENT_SLOTS: Final = 6  # clients rely on tables of slots, which older members would not keep
 
 KNOWN: Final = 6  # the highest level that this release supports
 
@@ -64,7 +65,10 @@ MISSING: Final[Mapping[int, str]] = {
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
     SAFE_PASSES: "there are no snapshots, and sys/rotate is refused during the pass of the last rotation",
     FORMER_NAMES: "rights go by names, producers are checked less strictly, and the root key stays as it is",
-    SPARED_VALUES: "compaction spares no values of keys, and rights are not bound to names and repositories",
+    SPARED_VALUES: (
+        "compaction spares no values of keys, rights are not bound to names and repositories, and a member's "
+        "death can fail a client's call"
+    ),
 }
 
 

@@ -51,6 +51,7 @@ STRESS_RUNS: Final = [
     "services --minutes 5",
     "kubernetes --minutes 5",
     "clients",
+    "hard-clients --minutes 10",
     "durability --faults 20",
     "model",
     "whole-values --minutes 3",

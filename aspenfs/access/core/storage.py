@@ -20,6 +20,7 @@ from aspenfs.access.core.listing import names_below
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.access.core.seal.keyring import SALT_BYTES, Derivation, RowKeys
 from aspenfs.seams import Entropy
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.state import size_of
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
@@ -219,11 +220,14 @@ class SealedStorage:
                 if await self._has_new_keyring(guards):
                     continue
                 raise
-            result = await self._store.txn([*compares, *guards], operations)
+            if (slot := slots.CURRENT.get()) is not None and slot.is_completing:
+                operations += slots.outcome()
+            result = await self._store.txn([*compares, *guards, *slots.fence()], operations)
             if result.succeeded:
                 await self._store.committed(result.revision)  # which returns a later one if there is one
                 return result.revision
             if not await self._has_new_keyring(guards):
+                slots.fence()
                 raise errors.Conflict("somebody else has changed it")
 
     async def _has_new_keyring(self, guards: Sequence[Compare]) -> bool:

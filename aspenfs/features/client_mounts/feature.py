@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.features.record import Feature
@@ -18,6 +18,12 @@ def _make_service(resources: Resources) -> ClientServer:
     from aspenfs.features.client_mounts.service.server import ClientServer
 
     return ClientServer(resources)
+
+
+def _essential() -> Sequence[bytes]:
+    from aspenfs.state_machine.slots import HEAD_PREFIX
+
+    return (HEAD_PREFIX,)
 
 
 def _control(resources: Resources, server: ClientServer) -> Mapping[str, Command]:
@@ -37,6 +43,7 @@ FEATURE: Final = Feature(
     requires=("files", "kv", "access", "secrets", "snapshots"),
     make_service=_make_service,
     rights=_rights,
+    essential=_essential,
     commands={
         "export": (
             "aspenfs.features.client_mounts.cli.export",

@@ -15,6 +15,7 @@ from aspenfs.features.files.tree.scope import FilesScope as FilesScope
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
 from aspenfs.file_locks.manager import Locks
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import add, exists, merge
@@ -28,6 +29,8 @@ ROWS_OF_MOUNTS: Final = (
     layout.HOLD_PREFIX,
     layout.LOCK_PREFIX,
     layout.KEPT_LOCKS_PREFIX,
+    slots.HEAD_PREFIX,
+    slots.SLOT_PREFIX,
 )
 ROWS_OF_TRASH: Final = layout.RETENTION_KEY, layout.TRASH_PREFIX
 

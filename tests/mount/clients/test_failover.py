@@ -25,7 +25,7 @@ from tests.support.mount import losses, residents
 from tests.support.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
 from tests.support.mount.evaluating import Caller
-from tests.support.mount.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART, STOP
+from tests.support.mount.losses import DEATH, DISMISSAL, OWN_CRASH, OWN_RESTART, RESTART, STOP
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.networks import usable_network
 from tests.support.sizes import cases, long_only, sized
@@ -85,7 +85,7 @@ class Scene:
         self.host.sh("mkdir files/busy kv/busy")
         with tempfile.TemporaryDirectory() as base:
             places = {tree: f"{tree}/busy" for tree in TREES}
-            defers = losses.DEFERS if column in (DEATH, OWN_CRASH) else []
+            defers = losses.DEFERS if column == OWN_CRASH else []
             job = residents.Job(1, str(self.host.mountpoint), places, base, defers, [*BUSY, "mapper"])
             with residents.running(job, self.host.left, WAIT_S) as told:
                 begun = time.monotonic()
@@ -160,7 +160,7 @@ def open_files(caller: Caller) -> Caller:
 
 
 def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
-    has_session, has_locks = column not in ENDS_SESSION, column != DISMISSAL
+    has_locks = column != DISMISSAL
     found = {
         name: caller(f"get({name})", f"put({name})", f"fsync({name})")
         for name in ("clean", "moved", "taken", "written")
@@ -173,9 +173,8 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
             for name in ("flocked", "ranged")
         },
     }
-    keeps_unlinked = has_session or column == STOP
-    if tree == "files" and not keeps_unlinked:  # the client may be faster than the file's deletion
-        keeps_unlinked = found["unlinked"] == "old ok"
+    # An evicted client may be faster than the file's deletion.
+    keeps_unlinked = column != DISMISSAL or found["unlinked"] == "old ok"
     assert found == {
         **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
         "written": "new ok ok",
@@ -213,7 +212,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
 
     for tree, caller in callers.items():
         check_files(scene, caller, tree, column)
-    if unnamed("get(f)") == "new" or column == STOP or column not in ENDS_SESSION:
+    if unnamed("get(f)") == "new" or column != DISMISSAL:
         assert unnamed("link(f'/proc/self/fd/{f}', 'named', src_dir_fd=f)", "close(f)") == "ok ok"
         assert other.sh("cat files/named") == "new"
     has_draft = column not in (OWN_CRASH, DISMISSAL)  # the latter has cost locks, which may guard it
@@ -230,7 +229,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     if column == DISMISSAL:
         with pytest.raises(errors.Lost):
             host.call("sync")
-    elif column in (*ENDS_SESSION, OWN_CRASH):  # it may report the unlinked file, or a busy program's write
+    elif column == OWN_CRASH:  # it may report a busy program's write
         with contextlib.suppress(errors.Lost):
             host.call("sync")
     host.call("sync")

@@ -142,25 +142,75 @@ def test_a_lock_whose_grant_is_lost_and_whose_wait_is_interrupted_is_free_again(
     assert (caller("put(f)", "close(f)"), rival("close(f)")) == ("ok ok", "ok")
 
 
-@long_only
+LOST_WITH_THEIR_MEMBER = {  # each with the name whose change shows it, and what is there in the end
+    "rename('a', 'b')": ("b", "b:old log:old"),
+    "write(log, b'+') and fsync(log)": ("log", "a:old log:old+"),
+    "truncate('a', 0)": ("a", "a:two log:old"),
+    "close(new('b', flags=O_EXCL))": ("b", "a:old b:old log:old"),
+    "mkdir('b')": ("b", "a:old log:old"),
+    "unlink('a')": ("a", "log:old"),
+    "link('a', 'b')": ("b", "a:old b:old log:old"),
+}
+
+
 @pytest.mark.parametrize(
-    ("line", "between", "expected"),
-    [
-        ("truncate('a', 0)", "two", "EIO"),
-        ("close(open('a', O_WRONLY | O_TRUNC))", "two", "EIO"),
-        ("close(open('a', O_WRONLY | O_TRUNC))", "", "ok"),
-    ],
+    ("tree", "line"),
+    cases(
+        ("files", "close(new('b', flags=O_EXCL))"),
+        ("kv", "write(log, b'+') and fsync(log)"),
+        long=list(itertools.product(("files", "kv"), LOST_WITH_THEIR_MEMBER)),
+    ),
 )
-def test_a_truncation_without_a_receipt_is_not_repeated_over_a_write(world, line, between, expected) -> None:
-    directory, member = world.directory(), world.cluster[world.host.wait_connected()]
-    other = next(node for node in world.cluster if node is not member)
-    # A session without open files would end at once, and store its receipt.
-    caller = world.caller(directory).prepare("close(new('a'))", "f = open('a', O_RDONLY)")
-    path = other.mountpoint / directory / "a"
-    with world.away_after(lambda: caller.begin(line), lambda: not path.read_text()):
+def test_a_change_whose_member_crashes_before_its_answer_happens_once(world, tree, line) -> None:
+    directory, member = world.directory(tree), world.cluster[world.host.wait_connected()]
+    other, (name, expected) = (
+        next(one for one in world.cluster if one is not member),
+        LOST_WITH_THEIR_MEMBER[line],
+    )
+    caller = world.caller(directory).prepare("close(new('a'))", "close(new('log'))")
+    caller.prepare("log = open('log', O_WRONLY | O_APPEND)")
+    path = other.mountpoint / directory / name
+
+    def state() -> bytes | bool:
+        return path.read_bytes() if path.is_file() else path.exists()
+
+    before = state()
+    with world.away_after(lambda: caller.begin(line), lambda: state() != before):
         member.crash()
-        path.write_text(between)
-    assert (caller.result(), path.read_text()) == (expected, between)
+        if line.startswith("truncate"):  # a repetition would undo this
+            path.write_text("two")
+    assert (caller.result(), caller("close(log)")) == ("ok", "ok")
+    assert " ".join(other.sh(f"cd {directory}; grep -H -d skip '' *").split()) == expected
+
+
+def test_files_without_a_name_outlast_a_power_loss_until_their_client_is_evicted() -> None:
+    with contextlib.ExitStack() as stack:
+        world = World(stack, 1)
+        member, caller = world.cluster[1], world.caller("")
+        caller.prepare(
+            "f = open('files', O_TMPFILE | O_RDWR)", "put(f)", "fsync(f)", "k = new('kv/k')", "fsync(k)"
+        )
+        caller.prepare("unlink('kv/k')", "put(k)", "fsync(k)", "named = new('files/named')")
+        with losses.reconnecting(world.host):
+            member.kill()
+            member.start()
+            open_secrets(world.cluster)
+        assert caller("get(f)", "get(k)") == "new new"
+
+        world.host.pause()
+        member.stop()
+        member.start()
+        open_secrets(world.cluster)
+        member.sh("rm files/named")
+        world.host.resume()
+        assert caller("get(f)", "get(k)", "get(named)") == "new new old"
+
+        world.host.pause()
+        member.stop()
+        member.start()
+        assert b"are released: 3" in member.aspen("client", "evict", "all")
+        assert wait_for(lambda: member.sh("stat -f -c '%c - %d' files | xargs expr") == "1\n", WAIT_S)
+        world.host.resume()
 
 
 @long_only
@@ -204,7 +254,7 @@ def test_drafts_of_secrets_outlast_their_member_and_are_stored_whole_and_at_most
         caller.prepare("f = new('once')", "put(f)")
         with world.away_after(lambda: caller.begin("fsync(f)"), lambda: "new" in versions("once")):
             member.crash()
-        assert (caller.result(), caller("close(f)"), versions("once")) == ("EIO", "EIO", ["old", "new"])
+        assert (caller.result(), caller("close(f)"), versions("once")) == ("ok", "ok", ["old", "new"])
 
         caller.prepare("f = new('revoked')", "put(f)")
         member.aspen("client", "revoke", "all")

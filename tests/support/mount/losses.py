@@ -20,7 +20,6 @@ DISMISSAL: Final = "the member evicts the client"
 RESTART: Final = "restart of the member"
 OWN_RESTART: Final = "restart of the client"
 OWN_CRASH: Final = "crash of the client"
-ENDS_SESSION: Final = (DEATH, STOP, DISMISSAL)
 DEFERS: Final = [APPEND, WRITE]  # for `Job.defers`
 _LATE_S: Final = 0.1  # in which a killed daemon may still read a request
 
@@ -50,7 +49,7 @@ def excuse(failure: Failure, events: Iterable[Event]) -> str:
     """Returns the cell of the table that allows this failure, or "" if there is none."""
     before = [event for event in events if event.begun <= failure.ended]
     if failure.errno == errno.ESTALE and "unlinked" in failure.program:
-        return "an unlinked open file" if any(event.column in ENDS_SESSION for event in before) else ""
+        return "an unlinked open file" if any(event.column == DISMISSAL for event in before) else ""
     if failure.errno != errno.EIO:
         return ""
     recent = {event.column for event in before if failure.since <= event.ended}
@@ -58,17 +57,15 @@ def excuse(failure: Failure, events: Iterable[Event]) -> str:
     crashes = [event for event in before if event.column == OWN_CRASH]
     if sum(failure.begun - _LATE_S <= event.ended for event in crashes) > 1:
         return "a call that two crashes interrupted"
-    if failure.kind in (NAME, APPEND) and during & {DEATH, OWN_CRASH}:
+    if failure.kind in (NAME, APPEND) and OWN_CRASH in during:
         return "an append or a change of a name under way"
-    if failure.kind in (WRITE, APPEND, LOCKED) and DEATH in recent:
-        return "unsynced writes, a truncation under way, or a lost lock"
     if failure.kind in (WRITE, APPEND, LOCKED) and OWN_CRASH in recent:
         is_behind = "in kv" not in failure.program
         return "unsynced writes at a crash of the client" if is_behind else ""
-    if failure.kind == LOCKED and DISMISSAL in recent:
+    if failure.kind == LOCKED and recent & {DEATH, DISMISSAL}:  # another host may have taken it
         return "a lost lock"
-    is_draft_lost = failure.kind == MEMORY and recent & {DEATH, DISMISSAL, OWN_CRASH}
-    return "a secret that is being stored, or whose copy or lock is lost" if is_draft_lost else ""
+    is_draft_lost = failure.kind == MEMORY and recent & {DISMISSAL, OWN_CRASH}
+    return "a secret whose copy or lock is lost" if is_draft_lost else ""
 
 
 def judged(told: Iterable[Any], events: list[Event]) -> Iterator[tuple[str, str]]:
@@ -80,7 +77,7 @@ def judged(told: Iterable[Any], events: list[Event]) -> Iterator[tuple[str, str]
             text = f"{failure.program}: {failure.call} gives {errno.errorcode[failure.errno]}"
             yield text, excuse(failure, events)
         elif rest.endswith(LATE_APPEND):
-            yield rest, LATE_APPEND if any(event.column in (DEATH, OWN_CRASH) for event in events) else ""
+            yield rest, LATE_APPEND if any(event.column == OWN_CRASH for event in events) else ""
         else:  # these programs make no write that would tell them
             is_lock = (
                 rest.startswith(("holder", "first contender", "second contender")) and "ended" not in rest

@@ -17,7 +17,6 @@ from tests.support.mount.clusters import Node
 from tests.support.mount.losses import (
     DEATH,
     DISMISSAL,
-    ENDS_SESSION,
     OWN_CRASH,
     OWN_RESTART,
     RESTART,
@@ -166,7 +165,7 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
                 for path in (f"{place}/holder-in-{tree}/flock" for tree, place in places.items()):
                     taken = node.sh(f"flock -n {path} echo {path}", check=False)
                     world.expect(f"locks that {host} has lost in silence", taken, "")
-            elif all(event.column not in ENDS_SESSION for event in events):
+            elif all(event.column not in (DEATH, STOP, DISMISSAL) for event in events):
                 world.report(f"{host} has lost locks by a {events[0].column}")
         findings: Counter[str] = Counter()
         for text, excuse in (*losses.judged(told, events), *losses.judged(rivals, [])):

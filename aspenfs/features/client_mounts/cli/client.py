@@ -216,17 +216,19 @@ def revoke(settings: GlobalOptions, name: str, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def evict(settings: GlobalOptions, which: str, as_json: bool) -> None:
-    """Close a client's session, which frees its locks.
+    """Close a client's session, which frees its locks and its removed files.
 
     Its token stays valid, so it connects again at once. To keep it out, use `aspen client revoke`.
     """
     with failures(), settings.client() as control:
         found = control.call("client.evict", name=which).result
     _warn_silent(found)
-    if not found["sessions"]:
+    if not (found["sessions"] or found.get("files")):
         raise Failure(f"{which} has no session", advice="`aspen client list` shows them", name="NotFound")
     if as_json:
         print_json({**found, "sessions": [_session_json(session) for session in found["sessions"]]})
         return
     for session in found["sessions"]:
         click.echo(f"session {session['id']} of {session['client']} at {session['member']} is closed")
+    if found.get("files"):
+        click.echo(f"the open files that were kept for {which} are released: {found['files']}")

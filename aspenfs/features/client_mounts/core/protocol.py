@@ -27,6 +27,7 @@ TREE_SHIFT: Final = 48  # an inode's number on the wire is its tree's index, and
 
 SESSION_S: Final = SESSION_TTL_MS / 1000  # for which a silent client keeps its open files and locks
 CALLS_MAX: Final = 64  # of one client that are not answered yet, without those that wait for a lock
+DOUBTS_MAX: Final = 2 * CALLS_MAX  # changes whose outcome a client lacks, other than writes to files/
 LOCK_WAITS_MAX: Final = 1024
 CALL_BYTES_MAX: Final = 8 * MIB  # of those calls, and of what they read; the last one may pass it
 COPIES_MAX: Final = 4  # among those calls
@@ -59,6 +60,7 @@ ABILITIES: Final = (
     "pins",  # the notice REMOVED and the call keep
     "acls",  # with trust, ACLs are set and listed, and a user may have the bits that its umask has cleared
     "secret locks",  # secrets take locks, and can be reopened for that; the call renew
+    "slots",  # the call recover_slots; a call that has run is sent again, and only answered
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -180,13 +182,27 @@ class Receipt(NamedTuple):
     synced: tuple[int, ...]
 
 
+class SlotReport(NamedTuple):
+    """What a client's table of slots has. `table` is another number if the former one has expired. `done` are
+    the calls in doubt that have run. `written` has for each handle the number of its last write that has
+    landed, and that of the last before it that has failed.
+    """
+
+    table: int
+    done: tuple[int, ...]
+    written: tuple[tuple[int, int, int], ...]
+
+
 class Recovered(NamedTuple):
-    """The result of `recover`: this member's id, the session's name, and the former one's receipt, if any."""
+    """The result of `recover`: this member's id, the session's name, and the former one's receipt, if any.
+    That of `recover_slots` has a `SlotReport` too, if this connection has a table.
+    """
 
     member: int
     name: bytes
     receipt: Any
     is_clustered: bool
+    slots: Any = None
 
 
 _Check = Callable[[Any], bool]
@@ -314,6 +330,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "writers": _fields(_array(_fields(_U63, _bytes(NAME_BYTES_MAX), _U63), ENTRIES_MAX)),
     "commit": _fields(_array(_HANDLE, ENTRIES_MAX)),
     "recover": _fields(_bytes(ID_BYTES), _U64, _bytes(ID_BYTES)),
+    "recover_slots": _fields(_bytes(ID_BYTES), _U64, _bytes(ID_BYTES), _array(_U63, DOUBTS_MAX)),
     "settle": _fields(_HANDLE),
     "reclaim": _fields(_HANDLE, _array(_array(_fields(_HANDLE, _LOCK), LOCKS_MAX), 2)),
     "reclaimed": _fields(),

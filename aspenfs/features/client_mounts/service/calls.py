@@ -31,6 +31,7 @@ from aspenfs.features.client_mounts.service.permissions import (
 )
 from aspenfs.features.client_mounts.service.session import Opened, Session
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
+from aspenfs.features.client_mounts.tree.changes import WITH_INODE
 from aspenfs.features.files.api import allow_reserve, has_lost_change, settle_file
 from aspenfs.features.secrets.api import DraftCopy, SecretsScope, SecretsTree, SecretWriter
 from aspenfs.file_locks.parking import with_tag
@@ -126,8 +127,43 @@ class ClientCall:
         self._watched = watched
 
     def run(self) -> Awaitable[Any]:
+        if (table := self._session.slots) is not None and self._call.number in table.done:
+            name, result = table.done.pop(self._call.number)
+            if name == self._call.name or not (name or self._call.name in WITH_INODE):
+                return self._answer_again(result)
         running: Awaitable[Any] = getattr(self, self._call.name)(*self._call.arguments)
         return running
+
+    async def _answer_again(self, result: Any) -> Any:
+        """Answers a change that has run in an earlier connection, from the result in its slot."""
+        name, arguments = self._call.name, self._call.arguments
+        if name == "fsync":
+            target = self._file(arguments[0]).target
+            if isinstance(target, SecretWriter) and target.draft_size is not None:
+                target.note_stored_by(result)
+            return self._draft(target)
+        if name not in WITH_INODE:
+            return result if name == "write" else None
+        reference, entry, *_ = arguments[name == "link" :]
+        known = await self._find(reference, changes=True)
+        if name in ("open", "setattr"):
+            attr = await self._existing(known)
+        elif known.path.tree == FILES:
+            attr = await self._existing(self._cache.keep(known.path, result))
+        else:
+            await self._directory(known, SEARCH)
+            try:
+                attr = await known.scope.tree.lookup_by(known.ino, entry, self._user)
+            except errors.NotFound:
+                raise errors.Stale("what this call has made is gone again") from None
+        known = self._give(known, attr)
+        if name not in ("open", "create"):
+            return None
+        handle, flags = arguments[1:3] if name == "open" else arguments[2::2]
+        target = await self._open(
+            known, handle, flags & _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC), is_again=True
+        )
+        return target.direct_io, target.keep_cache, target.needs_flush, None
 
     def wire_entries(self) -> list[Any]:
         return [
@@ -318,13 +354,26 @@ class ClientCall:
         programs outlive their member, and are not told of its later losses.
         """
         files = self._member.files.tree
+        await self._hold_alone()
         if files.volume.delegations.nowsync or files.store.alone:
             await files.gate.sync()
 
     async def _commit_alone(self) -> None:
         """Waits for the disk of a lone member, after a change that a cluster would have committed by now."""
         if (store := self._member.files.tree.store).alone:
+            await self._hold_alone()
             await store.committed()
+
+    async def _hold_alone(self) -> None:
+        """Holds the open files without a name now, since a lone member deletes orphans at its start."""
+        if self._member.files.tree.store.alone:
+            await self._cache.keep_unnamed(keys=False)
+
+    async def _commit_file(self, opened: Opened) -> None:
+        """Waits for the commit of a change of a file's bytes that its client cannot replay."""
+        if self._session.slots is not None and opened.path.tree == FILES:
+            await self._member.files.tree.volume.delegations.wait_committed(opened.ino)
+            await self._commit_alone()
 
     async def _made(self, parent: Known, attr: Attr) -> None:
         self._give(parent, attr)
@@ -778,6 +827,8 @@ class ClientCall:
         finally:
             self._announce(opened.path.tree, opened.ino, data=True)
         if opened.path.tree == KV:
+            if self._member.kv.is_removed(opened.ino):
+                await self._cache.keep_unnamed(files=False)
             await self._commit_alone()
         return result
 
@@ -871,6 +922,7 @@ class ClientCall:
         if mode not in _ALLOCATE_MODES or not length:
             raise errors.NotSupported("this mode of fallocate(2)")
         await self._change_data(opened, opened.target.allocate(mode, offset, length, True))
+        await self._commit_file(opened)
 
     async def seek(self, handle: int, offset: int, whence: int) -> int | None:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
@@ -886,9 +938,10 @@ class ClientCall:
             raise errors.InvalidArgument("the ranges overlap")
         if length <= 0:
             return 0
-        return await self._change_data(
-            target, source.target.copy(offset, target.target, target_offset, length, True)
-        )
+        copy = source.target.copy(offset, target.target, target_offset, length, True)
+        copied = await self._change_data(target, copy)
+        await self._commit_file(target)
+        return copied
 
     async def flush(self, handle: int) -> None:
         opened = self._file(handle)
@@ -997,7 +1050,12 @@ class ClientCall:
         return [handle for handle, one in files.items() if one.fh and not has_lost_change(one.target)]
 
     async def recover(self, mount_id: bytes, member: int, name: bytes) -> protocol.Recovered:
-        return await self._member.recover(self._session, mount_id, member, name)
+        return await self._member.recover(self._session, mount_id, member, name, None)
+
+    async def recover_slots(
+        self, mount_id: bytes, member: int, name: bytes, doubts: Sequence[int]
+    ) -> protocol.Recovered:
+        return await self._member.recover(self._session, mount_id, member, name, frozenset(doubts))
 
     async def settle(self, handle: int) -> tuple[int, int]:
         opened = self._writable(handle, 0)
@@ -1057,7 +1115,7 @@ class ClientCall:
         await self._member.files.tree.gate.sync()
 
     async def detach(self) -> None:
-        self._session.outcomes = None  # nobody will ask for a receipt
+        self._session.outcomes, self._session.is_unmounted = None, True  # nobody will ask for a receipt
         await self._session.close(self._session.take_all())
 
 

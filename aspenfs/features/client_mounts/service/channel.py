@@ -9,6 +9,7 @@ import logging
 import os
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -29,6 +30,7 @@ from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.features.client_mounts.service.write_marks import WriteMarks
 from aspenfs.features.client_mounts.tree.changes import WITH_INODE, is_change
 from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
+from aspenfs.state_machine.slots import CURRENT, Slot
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +80,8 @@ class ClientChannel(PeerChannel):
         self.clock_ahead_s: float | None = None  # at least; of a client that takes confirmations
         self._login_due: tuple[str | None, float] = None, 0.0  # a token, and when calls stop waiting
         self._is_confirmed = False  # in this ping interval
+        self._has_given_up = self._is_keeping = False
+        session.slots = None  # until its recovery
 
     @property
     def is_busy(self) -> bool:
@@ -191,6 +195,7 @@ class ClientChannel(PeerChannel):
         """Cancels all calls and says goodbye."""
         if not self.is_leaving:
             self._stop_calls()
+            self._has_given_up = True
             self._tasks.start_soon(self._say, Goodbye(cause, returns, tuple(self._running), None))
         self._abandon()
 
@@ -201,6 +206,17 @@ class ClientChannel(PeerChannel):
         for opened in self.session.handles.values():
             if opened.is_changed and opened.path.tree == FILES:  # its buffered writes too
                 self.session.member.files.tree.gate.abandon(opened.ino)
+
+    def keep_unnamed(self) -> None:
+        """Begins to record the open files that have lost their last name, if there are any. Call it often."""
+        if not (self._is_keeping or self.is_leaving) and self.cache.must_keep_unnamed:
+            self._is_keeping = True
+            self._tasks.start_soon(self._keep_unnamed)
+
+    async def _keep_unnamed(self) -> None:
+        with suppress(errors.AspenError):  # the next round tries again
+            await self.cache.keep_unnamed()
+        self._is_keeping = False
 
     # --- running ---
 
@@ -221,11 +237,11 @@ class ClientChannel(PeerChannel):
                 continue
             call = self._queue.popleft()
             scope = self._running.setdefault(call.number, trio.CancelScope())
-            written = self._marks.begin(self.session, self.notify, call)
-            if call.name in protocol.ORDERED:
-                await self._run(call, scope, written)
+            written, slot = self._marks.begin(self.session, self.notify, call), self.session.slot_for(call)
+            if call.name in protocol.ORDERED or _is_of_handle(slot):
+                await self._run(call, scope, written, slot)
             else:
-                self._tasks.start_soon(self._run, call, scope, written)
+                self._tasks.start_soon(self._run, call, scope, written, slot)
             if self._queue:
                 await trio.lowlevel.checkpoint()
         self._watched.close()
@@ -244,13 +260,14 @@ class ClientChannel(PeerChannel):
             self._changed = trio.Event()
             await self._changed.wait()
 
-    async def _run(self, wire: WireCall, scope: trio.CancelScope, written: int) -> None:
+    async def _run(self, wire: WireCall, scope: trio.CancelScope, written: int, slot: Slot | None) -> None:
         call = ClientCall(self.session, self.cache, self._cursors, self._watched, wire)
         outcome: Any = errors.WouldBlock("the wait was cancelled")
         result = None
         self.cache.answered()  # the client must hear of each change during the call
         if self._is_slow(wire):
             self._slow.add(scope)
+        table, token = self.session.slots, CURRENT.set(slot)
         try:
             with scope:
                 running = call.run()
@@ -262,11 +279,19 @@ class ClientChannel(PeerChannel):
         except Exception:
             log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
             outcome = errors.Lost("the member has failed at this call; its log has the cause")
+        CURRENT.reset(token)
         if written:
             self._marks.end(written)
+        if table is None and wire.name == "reopen" and isinstance(outcome, errors.ClusterError):
+            self._is_keeping = True  # this recovery fails, and the next one needs what is kept
+        if table is not None and slot is not None:
+            table.free(slot)
+            if isinstance(outcome, errors.AspenError):
+                self._note_failure(slot)
         if self.session.writes_files and self.session.tag:
             self.session.member.reserve.report(self.session.key, self.notify)
-        if is_change(wire.name, wire.arguments) and not isinstance(outcome, ChangedSteps):
+        is_in_slot = slot is not None and (wire.name in WITH_INODE or _is_of_handle(slot))
+        if is_change(wire.name, wire.arguments) and not (is_in_slot or isinstance(outcome, ChangedSteps)):
             self._note_outcome(
                 wire, call, errors.OutcomeUnknown() if scope.cancelled_caught else outcome, result
             )
@@ -278,9 +303,16 @@ class ClientChannel(PeerChannel):
         self.has_detached |= wire.name == "detach"
         if self.is_leaving:
             self._changed.set()
-        if not self.cause and not (self.is_leaving and scope.cancelled_caught):
+        if not (self.cause or self._has_given_up or (self.is_leaving and scope.cancelled_caught)):
             self._answer(wire.number, call, outcome)
             self._check_memory()
+
+    def _note_failure(self, slot: Slot) -> None:
+        if _is_of_handle(slot) and (opened := self.session.handles.get(slot.result[0])) is not None:
+            opened.failed_write = slot.number
+        with suppress(errors.AspenError):  # this node's state is bad, so its clients are sent away anyway
+            if not slot.head.is_current:
+                self.give_up("its table of slots was taken over, or has expired", returns=True)
 
     def _note_outcome(self, wire: WireCall, call: ClientCall, outcome: Any, result: Any) -> None:
         if wire.name in WITH_INODE:  # a receipt is not sealed, and a secret's ticket has its path
@@ -355,6 +387,11 @@ class ClientChannel(PeerChannel):
         with trio.move_on_after(_LAST_WORD_S):  # a reset could take the frame from the client
             await self.over.wait()
         self.end(goodbye.cause)
+
+
+def _is_of_handle(slot: Slot | None) -> bool:
+    """Whether a call is a write to files/. Those share their handle's slot, and so must run in turn."""
+    return slot is not None and type(slot.result) is tuple
 
 
 def _failure(error: errors.AspenError) -> dict[str, Any]:

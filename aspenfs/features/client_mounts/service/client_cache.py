@@ -24,6 +24,7 @@ from aspenfs.features.client_mounts.core.protocol import (
     Reference,
 )
 from aspenfs.features.client_mounts.service import receipts
+from aspenfs.features.client_mounts.service.kept_files import Unlinked
 from aspenfs.features.client_mounts.service.session import HANDLES_MAX, Session
 from aspenfs.limits import MIB
 from aspenfs.vfs.scopes import Scope
@@ -47,6 +48,7 @@ class Known:
     ticket: bytes
     changes: int = 0
     has_left: bool = False
+    is_kept: bool = False  # it is an unlinked key, whose ticket leads to a copy (`kept_files.py`)
     given_s: float = field(default_factory=time.monotonic)
 
     def is_inside(self) -> bool:
@@ -182,8 +184,40 @@ class ClientCache:
                     self._unbind(number)
         return self._removed_bytes <= REMOVED_BYTES_MAX
 
+    @property
+    def must_keep_unnamed(self) -> bool:
+        session = self._session
+        if session.slots is None or session.kept is None:
+            return False
+        return not session.kept.is_current(session.unnamed_files(), self._unlinked_keys())
+
+    def _unlinked_keys(self) -> Unlinked:
+        keys = self._session.unlinked_keys().items()
+        return {
+            number: key for number, key in keys if number in self.known and not self.known[number].has_left
+        }
+
+    async def keep_unnamed(self, *, files: bool = True, keys: bool = True) -> None:
+        """Has the open files without a name outlast this member."""
+
+        def give_ticket(number: int, row: bytes) -> None:
+            if (known := self.known.get(number)) is not None and not known.is_kept:
+                known.is_kept, known.ticket = True, self._ticket(known.path, kv.describe_parked(row))
+                self._notify((Notice.TICKET, number, known.ticket))
+
+        session, kv = self._session, self._session.member.kv
+        if session.slots is not None and session.kept is not None:
+            if files and session.kept.held != session.unnamed_files():
+                await session.kept.hold(session.unnamed_files)
+            if keys:
+                await session.kept.copy(self._unlinked_keys, give_ticket)
+
     async def park_removed(self) -> None:
         """Gives the open ones tickets for the client's next member. Call it after the last call."""
+        if self._session.slots is not None:
+            with suppress(errors.AspenError):  # its client then gets ESTALE
+                await self.keep_unnamed()
+            return
         member, opened = self._session.member, filter(None, map(self.known.get, self._session.open_counts))
         for known in [one for one in opened if one.path.tree == KV and not one.has_left]:
             row = receipts.PREFIX + member.secrets.core.entropy.random_bytes(ID_BYTES)
@@ -247,6 +281,8 @@ class ClientCache:
         if known.path.tree != KV:  # only its inodes change their description
             return
         self.weigh(known.number)
+        if known.is_kept:
+            return
         is_inside = known.scope.contains(known.path, ino)
         ticket = self._ticket(known.path, known.scope.describe(ino) if is_inside else b"")
         known.has_left = not is_inside or (known.has_left and not ticket)

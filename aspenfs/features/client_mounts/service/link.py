@@ -369,6 +369,9 @@ class MemberLink:
                 listener.accept(pending.call, body[1])
             else:
                 error, pending.call.changed_steps = decode_error(body), body.get("steps")
+            if self._outwaits(pending.call, error):
+                connection.end("the member cannot reach a quorum")
+                return
             del self._sent[number]
             self._weight -= pending.weight
             self._lock_waits -= pending.call.name == LOCK_WAIT
@@ -391,6 +394,11 @@ class MemberLink:
             refusal = frames.decode_refusal(payload)
             self.refusal = refusal if isinstance(refusal, errors.AccessDenied) else None
             connection.refused(refusal)
+
+    def _outwaits(self, call: RemoteCall, error: errors.AspenError | None) -> bool:
+        """Whether a call that has failed stays unanswered, for the next connection."""
+        is_open = isinstance(error, errors.NoQuorum | errors.OutcomeUnknown)
+        return is_open and self.is_hard and not self._is_recovering and call.name != "statfs"
 
     def _learn(self, addresses: tuple[str, ...], authorities: tuple[bytes, ...]) -> None:
         """Adopts a member's word on the members and the CAs. An address that works stays, since it may be
@@ -584,7 +592,7 @@ class MemberLink:
             try:
                 if unknown := _unknown_outcome(pending.call):
                     raise unknown
-                if pending.call.check is not None:
+                if pending.call.check is not None and not pending.call.is_done:
                     pending.call.check()
                 pending.call.is_in_doubt = False
                 self._queue.append(pending)

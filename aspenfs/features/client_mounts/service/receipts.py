@@ -1,4 +1,5 @@
-"""Stores the receipts of ended sessions, so that a client learns at any member what became of its calls.
+"""Stores the receipts of ended sessions, so that a client without a table of slots learns at any member what
+became of its calls. Only release 0.4.0, as a client or among the members, needs that.
 
     f/a DIGEST    msgpack `Receipt`
     f/a RANDOM    an unlinked open key with a short lease, while its client changes members (`KvScope.park`)

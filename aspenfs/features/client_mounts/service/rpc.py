@@ -16,7 +16,8 @@ members (docs/dev/design/clients.md).
         result  as `client.add`, and `export`
     client.list, client.evict
         params  none; name: of a client, or the id of a session
-        result  {sessions, silent: members that gave no answer}; the list also has `clients`
+        result  {sessions, silent: members that gave no answer}; the list also has `clients`, and
+                an eviction `files`: how many open files were kept for the client
     client.revoke
         params  name
 """
@@ -154,7 +155,9 @@ class ExportControl:
 
     async def _delete(self, call: Call) -> list[str]:
         await self._resources.store.barrier()
-        return await self._registry.delete(check_name(call.params.get("name"), "an export"), _by(call))
+        clients = await self._registry.delete(check_name(call.params.get("name"), "an export"), _by(call))
+        await self._server.free_files(*clients)
+        return clients
 
     # --- clients ---
 
@@ -251,12 +254,16 @@ class ExportControl:
 
     async def _revoke(self, call: Call) -> None:
         await self._resources.store.barrier()
-        await self._registry.revoke(check_name(call.params.get("name"), "a client"), _by(call))
+        await self._registry.revoke(name := check_name(call.params.get("name"), "a client"), _by(call))
         await self._server.check_tokens()
+        await self._server.free_files(name)
 
     async def _evict(self, call: Call) -> Mapping[str, Any]:
         which = str(call.params.get("name"))
-        return await self._ask_all(EVICT, which, self._server.evict(which))
+        files = 0
+        with trio.move_on_after(_PEER_S), suppress(errors.ClusterError):  # locks are freed all the same
+            files = await self._server.free_files(which)
+        return await self._ask_all(EVICT, which, self._server.evict(which)) | {"files": files}
 
     async def _sessions_here(self, node: int, body: Any) -> Any:
         return self._server.sessions()

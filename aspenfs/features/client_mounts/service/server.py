@@ -8,7 +8,7 @@ import hmac
 import logging
 import random
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -23,7 +23,7 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.client_mounts.core import key_proof, protocol
 from aspenfs.features.client_mounts.core.credentials import ADDRESSES_MAX
-from aspenfs.features.client_mounts.core.export import FILES, check_name
+from aspenfs.features.client_mounts.core.export import FILES, SECRETS, check_name
 from aspenfs.features.client_mounts.core.protocol import (
     SESSION_S,
     Attach,
@@ -33,15 +33,19 @@ from aspenfs.features.client_mounts.core.protocol import (
     Notice,
     Receipt,
     Recovered,
+    SlotReport,
 )
+from aspenfs.features.client_mounts.service import slot_table
 from aspenfs.features.client_mounts.service.cache_reserve import CacheReserve
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.channel import ClientChannel
 from aspenfs.features.client_mounts.service.confirmations import PERIOD_S, Confirmations
 from aspenfs.features.client_mounts.service.directories import ExportedDirectories
+from aspenfs.features.client_mounts.service.kept_files import KeptFiles
 from aspenfs.features.client_mounts.service.receipts import Receipts
 from aspenfs.features.client_mounts.service.registry import Grant, Registry
 from aspenfs.features.client_mounts.service.session import Member, Opened, Session
+from aspenfs.features.client_mounts.service.slot_table import SlotTable
 from aspenfs.features.client_mounts.service.write_marks import WriteMarks
 from aspenfs.features.files import api as files
 from aspenfs.features.kv import api as kv
@@ -51,6 +55,8 @@ from aspenfs.features.snapshots.api import SnapshotsTree
 from aspenfs.file_locks.parking import make_tag
 from aspenfs.host.periodic import repeat
 from aspenfs.limits import KIB, PEER_IDLE_MS
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.slots import Head
 from aspenfs.vfs.coherence import Coherence
 
 log = logging.getLogger(__name__)
@@ -62,6 +68,7 @@ _CERTIFICATE_ROUNDS: Final = 2  # of rechecks, for one check of each certificate
 _EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's kernel to drop old names
 _HAND_OVER, _LEAVE = "clients.hand_over", "clients.leave"  # requests of other members
 _ENDING_S: Final = 8.0  # for a member to end sessions in order
+_KEEP_ALIVE_S: Final = 3600.0  # between two renewals of the lease of a table of slots
 _UNSENT_BYTES: Final = 256 * KIB
 
 
@@ -107,6 +114,9 @@ class ClientServer:
         # By key: the name, the tag, and after an orderly end the outcomes.
         self._recoverable = filesystem.inodes.table("exports.recovery")
         self._receipts, self._marks = Receipts(resources.store), WriteMarks(self.member.files)
+        self._heads = filesystem.inodes.table("exports.slots")  # by key: the fields of its `Head`
+        self._kept_alive_at: dict[bytes, float] = {}  # of the tables of slots
+        self.member.files.tree.volume.delegations.on_loss.append(self._on_loss)
         self._endings: dict[Session, trio.Event] = {}
         self._refuses_until = float("-inf")  # since this member is about to be removed
         if resources.peers is not None:
@@ -125,12 +135,18 @@ class ClientServer:
             if (session := self._sessions.get(key)) is not None:
                 session.name, session.tag, _ = self._recoverable[key] = name, tag, None
                 session.outcomes = None if outcomes is None else deque(outcomes)
+        for key, fields in list(self._heads.items()):
+            if key in self._sessions:
+                self._sessions[key].kept = KeptFiles(Head(self.resources.store, *fields), self.member.files)
+            else:
+                del self._heads[key]
         for (key, handle), record in list(self.member.records.items()):
             if not self._sessions[key].inherit(handle, record):
                 del self.member.records[key, handle]
         async with trio.open_nursery() as self._tasks:
             self._is_running.set()
             self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
+            self._tasks.start_soon(repeat, _KEEP_ALIVE_S / 60, self._keep_tables_alive)
             self._tasks.start_soon(
                 repeat, PERIOD_S, Confirmations(self.member, self._channels.values()).round
             )
@@ -270,13 +286,21 @@ class ClientServer:
 
     # --- recovery ---
 
-    async def _recover(self, session: Session, mount_id: bytes, member: int, name: bytes) -> Recovered:
-        """Gives a session its name and its tag, and fetches the receipt of the session `name` at `member`."""
+    async def _recover(
+        self, session: Session, mount_id: bytes, member: int, name: bytes, doubts: Collection[int] | None
+    ) -> Recovered:
+        """Gives a session its name and its tag, and ends the session `name` at `member`. With `doubts` it
+        takes over the client's table of slots, unless the client could meet a member that has none.
+        """
         store, grant = self.resources.store, session.grant
+
+        def digest(purpose: str) -> bytes:
+            identity = f"{purpose}\0{mount_id.hex()} {grant.stored.narrowed_at} {grant.holder}".encode()
+            return hmac.digest(grant.stored.key, identity, "sha256")
+
         if not session.name:
             session.name = self.member.secrets.core.entropy.random_bytes(protocol.ID_BYTES)
-            identity = f"locks\0{mount_id.hex()} {grant.stored.narrowed_at} {grant.holder}".encode()
-            session.tag = make_tag(hmac.digest(grant.stored.key, identity, "sha256"))
+            session.tag = make_tag(digest("locks"))
             self._recoverable[session.key] = session.name, session.tag, None
         for ending in [over for one, over in self._endings.items() if one.tag == session.tag]:
             await ending.wait()
@@ -287,7 +311,55 @@ class ClientServer:
                 await (self._hand_over(0, name) if member == store.node_id else self._ask(member, body=name))
                 await store.barrier()
             receipt = self._receipts.find(name)
-        return Recovered(store.node_id, session.name, receipt, not store.is_only_member)
+        report, export = None, grant.stored.export
+        is_needed = export.is_writable or any(path.tree != SECRETS for path in export.paths)
+        if doubts is not None and is_needed and (store.is_only_member or store.level >= levels.CLIENT_SLOTS):
+            report = await self._take_slots(session, digest("slots")[: protocol.ID_BYTES], doubts)
+        return Recovered(store.node_id, session.name, receipt, not store.is_only_member, report)
+
+    async def _take_slots(self, session: Session, name: bytes, doubts: Collection[int]) -> SlotReport | None:
+        if session.slots is not None:
+            raise errors.InvalidArgument("this connection has its table of slots already")
+        await self._commit_accepted()
+        try:
+            head = await slot_table.take_over(self.resources.store, name, session.grant.client)
+        except errors.NoSpace:  # it can still read and delete
+            return None
+        session.kept, self._heads[session.key] = KeptFiles(head, self.member.files), head[1:]
+        if session.needs_replay:
+            raise errors.OutcomeUnknown("writes of this session were lost since it was resumed")
+        answered = ((number, value) for number, failure, value in session.outcomes or () if not failure)
+        session.slots = SlotTable(head, doubts, answered)
+        self._kept_alive_at.pop(session.key, None)
+        return session.slots.report()
+
+    async def _commit_accepted(self) -> None:
+        """Call it before a table is taken over. A fence that fails would end this node's writer epoch."""
+        with suppress(errors.Lost, errors.LockLost, errors.NoSpace):
+            await self.member.files.tree.gate.sync()
+
+    def _on_loss(self, loss: object) -> None:
+        """Sends the clients away that can find out which of their changes are lost, and repeat those."""
+        for channel in self._channels.values():
+            if channel.session.slots is not None:
+                channel.give_up("the member has lost changes", returns=True)
+
+    async def _keep_tables_alive(self) -> None:
+        now = trio.current_time()
+        self._kept_alive_at = {key: at for key, at in self._kept_alive_at.items() if now - at < _KEEP_ALIVE_S}
+        for key, channel in list(self._channels.items()):
+            if (table := channel.session.slots) is not None and key not in self._kept_alive_at:
+                with suppress(errors.LeaseNotFound):  # its next change ends the connection
+                    await self.resources.store.lease_keepalive(table.head.lease)
+                self._kept_alive_at[key] = now
+
+    async def free_files(self, *clients: str) -> int:
+        """Lets the files go that are kept for the absent mounts of clients. Returns their number."""
+        count = 0
+        for head in slot_table.heads_of(self.resources.store, clients):
+            with suppress(errors.OutcomeUnknown):  # it has just connected again
+                count += await KeptFiles(head, self.member.files).free()
+        return count
 
     async def _ask(self, member: int, kind: str = _HAND_OVER, body: Any = None) -> None:
         if self.resources.peers is not None:
@@ -438,6 +510,8 @@ class ClientServer:
             self._end(key)
 
     async def _expire(self) -> None:
+        for channel in self._channels.values():
+            channel.keep_unnamed()
         for key in [key for key, end in self._ends_at.items() if end <= trio.current_time()]:
             self._counts["expired_total"] += 1
             self._end(key, has_grace=False)
@@ -453,22 +527,38 @@ class ClientServer:
         session.take_all()
         del self._records[key]
         self._recoverable.pop(key, None)
+        self._heads.pop(key, None)
         return self._endings[session]
 
     async def _close(self, session: Session, opened: Mapping[int, Opened], has_grace: bool) -> None:
+        inos = {one.ino for one in opened.values() if one.path.tree == FILES}
+        await session.leave_locks(opened.values(), has_grace=has_grace)
+        if session.kept is None:
+            await self._leave_receipt(session, opened, inos if has_grace and session.may_reclaim else set())
+        else:
+            with trio.move_on_after(_ENDING_S), suppress(errors.AspenError):  # its client may then get ESTALE
+                await self._leave_table(session, session.kept, inos)
+        await session.close(opened.values())
+        self._endings.pop(session).set()
+
+    async def _leave_table(self, session: Session, kept: KeptFiles, inos: set[int]) -> None:
+        await self._commit_accepted()
+        if session.is_unmounted:
+            await self.resources.store.lease_revoke(kept.head.lease)
+        elif session.may_reclaim:
+            await kept.hold(lambda: inos)
+        else:
+            await kept.free()
+
+    async def _leave_receipt(self, session: Session, opened: Mapping[int, Opened], parked: set[int]) -> None:
         synced: list[int] = []
         may_write = not session.is_admitted or session.grant.stored.export.is_writable
-        await session.leave_locks(opened.values(), has_grace=has_grace)
         if session.name and session.outcomes is not None and may_write:
             with trio.move_on_after(_ENDING_S), suppress(errors.AspenError):  # its client then has none
                 await session.commit(opened, synced, uploads=False)
                 await self._receipts.keep(session.name, Receipt(tuple(session.outcomes), tuple(synced)))
-        if has_grace and session.may_reclaim:
-            inos = {one.ino for one in opened.values() if one.path.tree == FILES}
-            with trio.move_on_after(_ENDING_S), suppress(errors.AspenError):  # its client then gets ESTALE
-                await self.member.files.tree.orphans.park(inos, int(SESSION_S * 1000))
-        await session.close(opened.values())
-        self._endings.pop(session).set()
+        with trio.move_on_after(_ENDING_S), suppress(errors.AspenError):  # its client then gets ESTALE
+            await self.member.files.tree.orphans.park(parked, int(SESSION_S * 1000))
 
     async def drain(self, hands_over: bool) -> None:
         """Sends all clients away in order. For a successor their sessions stay."""

@@ -9,25 +9,35 @@ import hashlib
 import logging
 import os
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors, limits
 from aspenfs.access.core.router import CallerCredentials
-from aspenfs.features.client_mounts.core.export import FILES, SECRETS, ExportPath
-from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, SMALL_SECRET_BYTES, Recovered, ino_of
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, ExportPath
+from aspenfs.features.client_mounts.core.protocol import (
+    CALLS_MAX,
+    SMALL_SECRET_BYTES,
+    Recovered,
+    WireCall,
+    ino_of,
+)
 from aspenfs.features.client_mounts.service.cache_reserve import CacheReserve
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.empty_directories import SessionDirectories
+from aspenfs.features.client_mounts.service.kept_files import KeptFiles, Unlinked
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
+from aspenfs.features.client_mounts.service.slot_table import SlotTable
+from aspenfs.features.client_mounts.tree.changes import WRITES, is_change
 from aspenfs.features.files.api import FilesScope, commit_file, has_lost_change
 from aspenfs.features.kv.api import KvScope
 from aspenfs.features.secrets.api import SecretsScope, SecretsTree, SecretWriter
 from aspenfs.features.snapshots.api import SnapshotsScope, SnapshotsTree
 from aspenfs.seams import Clock
+from aspenfs.state_machine.slots import Slot
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.lock_table import Table
@@ -59,7 +69,7 @@ class Member(NamedTuple):
     has_locks: bool  # otherwise the member's kernel keeps its locks to itself
     changes: ChangeFeed
     reserve: CacheReserve
-    recover: Callable[["Session", bytes, int, bytes], Awaitable[Recovered]]
+    recover: Callable[["Session", bytes, int, bytes, Collection[int] | None], Awaitable[Recovered]]
 
 
 @dataclass(slots=True)
@@ -76,6 +86,7 @@ class Opened:
     pid: int = 0  # on the client, of the last process that took a lock through it
     is_changed: bool = False  # since it was opened
     failure: errors.AspenError | None = None  # of a write that the client has not waited for
+    failed_write: int = 0  # the number of the last one
     sync_failure: errors.AspenError | None = None  # the loss that its last fsync has reported
     is_resumed: bool = False  # since that fsync, whose answer may have been lost with its connection
     uses: int = 0  # by calls under way
@@ -91,7 +102,7 @@ class Session:
     `revision` is that of the export's row. A session that was inherited has no grant until `admit`.
 
     It has a `name`, and its locks have a `tag`, once its client has called `recover`. `outcomes` is as in
-    `Receipt`, or None after a crash.
+    `Receipt`, or None after a crash. With `slots` it has only the changes that may not have needed a commit.
     """
 
     grant: Grant
@@ -101,6 +112,9 @@ class Session:
     writes_files = False  # whether it has ever had one of files/ open for writing
     scopes: tuple[Scope, ...]
     paths: dict[bytes, tuple[ExportPath, ExportPath]]  # by id: that of a ticket, and the one that has it now
+    slots: SlotTable | None = None  # of its last connection
+    kept: KeptFiles | None = None  # if it has had slots, also under the previous daemon
+    is_unmounted = False
     _secrets: SecretsScope
 
     def __init__(self, member: Member, key: bytes, salt: bytes, revision: int) -> None:
@@ -213,8 +227,40 @@ class Session:
             return True
         if not self.tag or self.member.files.tree.store.is_only_member:  # it could not keep unlinked files
             return False
+        if self.kept is not None:  # no open file may report a loss that the replay makes up for
+            return any(
+                has_lost_change(one.target) or isinstance(one.failure, errors.ClusterError | errors.Lost)
+                for one in self.handles.values()
+            )
         written = (one for one in self.handles.values() if one.is_changed and one.flags & os.O_ACCMODE)
         return any(has_lost_change(opened.target) for opened in written)
+
+    def slot_for(self, call: WireCall) -> Slot | None:
+        """Returns the slot of a call that is about to begin, if it changes anything."""
+        if (table := self.slots) is None or not (
+            is_change(call.name, call.arguments) or call.name == "fsync"
+        ):
+            return None
+        if call.name == "copy":
+            return table.unrecorded(call)
+        if call.name in WRITES or call.name == "fsync":
+            opened = self.handles.get(handle := call.arguments[0])
+            if opened is None or (call.name == "fsync" and opened.path.tree != SECRETS):
+                return table.unrecorded(call)
+            if opened.path.tree == FILES:
+                return table.for_write(call, handle, opened.failed_write)
+        return table.for_call(call)
+
+    def unnamed_files(self) -> set[int]:
+        """Returns the open inodes of files/ that have no name."""
+        orphans = self.member.files.tree.orphans.openable
+        fewer, more = sorted((orphans.keys(), self.open_counts.keys()), key=len)
+        return {ino for ino in fewer if ino in more}
+
+    def unlinked_keys(self) -> Unlinked:
+        content = self.member.kv.removed_content
+        keys = ((handle, one) for handle, one in reversed(self.handles.items()) if one.path.tree == KV)
+        return {one.number: (handle, record) for handle, one in keys if (record := content(one.ino))}
 
     def file(self, handle: int) -> Opened:
         if handle not in self.handles:
@@ -271,6 +317,8 @@ class Session:
     def _remove(self, handle: int) -> Opened | None:
         if (opened := self.handles.pop(handle, None)) is not None:
             self.member.records.pop((self.key, handle), None)
+            if self.slots is not None:
+                self.slots.released(handle)
         return opened
 
     async def release(self, handle: int, *, stores: bool) -> None:

@@ -1,4 +1,5 @@
-"""Reports to a client the states through which its writes take a file, each before it can be committed.
+"""Reports to a client without a table of slots the states through which its writes take a file, each before
+it can be committed. Only release 0.4.0, as a client or among the members, needs that.
 
 A state is named by the file's ctime. After this member's death the client finds by them which of its writes
 are committed, and whether anybody else has changed the file (`tree/kept_writes.py`).
@@ -30,7 +31,7 @@ class WriteMarks:
     def begin(self, session: Session, notify: Notify, call: WireCall) -> int:
         """Call it for each call in their order. Returns the inode for `end`, or 0."""
         opened = session.handles.get(changed_handle(call.name, call.arguments))
-        if opened is None or opened.path.tree != FILES or not session.tag:
+        if opened is None or opened.path.tree != FILES or not session.tag or session.slots:
             return 0
         ino = opened.ino
         self._writers[ino] = session, notify

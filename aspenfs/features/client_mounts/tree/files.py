@@ -35,7 +35,7 @@ from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks, same_owner, with_lock, without_range
-from aspenfs.vfs.tree import OpenFile, SetAttr
+from aspenfs.vfs.tree import Attr, OpenFile, SetAttr
 
 log = logging.getLogger(__name__)
 
@@ -93,6 +93,15 @@ class RemoteFiles:
         self._committing: dict[RemoteCall, Signal] = {}
         self._lock_changed = link.event()
 
+    @property
+    def slots(self) -> int:
+        """The table of slots of the last recovery, or 0."""
+        return int(self._facts.get("slots", 0))
+
+    @slots.setter
+    def slots(self, table: int) -> None:
+        self._facts["slots"] = table
+
     def new_number(self) -> int:
         self._last_number += 1
         return self._last_number
@@ -123,6 +132,25 @@ class RemoteFiles:
         if inode.table.tree != SECRETS:
             for file in self.by_inode.get(inode, ()):
                 file.drop_content()
+
+    def resized(self, inode: RemoteInode, call: RemoteCall) -> None:
+        """Records the end of a truncation."""
+        self.data_changed(inode)
+        if call.error is None and inode in self.kept:
+            self.kept[inode].resized_by = call.order
+
+    def set_contents_aside(self) -> None:
+        """Keeps what readers have of their files, in case a new member finds those removed."""
+        for file in self.by_number.values():
+            if file.content is not None and file.key[0] != SECRETS and not file.flags & os.O_ACCMODE:
+                file.last_content = file.content
+
+    def last_attr(self, inode: RemoteInode) -> Attr | None:
+        """Returns the attributes of an inode that is left only in an open file."""
+        for file in self.by_inode.get(inode, ()):
+            if file.is_gone and file.attr is not None:
+                return file.attr._replace(nlink=0, size=len(file.content or b""))
+        return None
 
     def note_loss(self, kind: str, inode: RemoteInode) -> None:
         self.losses[kind] = self.losses.get(kind, 0) + 1
@@ -479,6 +507,9 @@ class RemoteFile(OpenFile):
     write(2) and close(2); after `end` every call fails.
     """
 
+    attr: Attr | None = None  # at its open
+    last_content: bytes | None = None  # from before this connection, until the file is open again
+    is_gone = False  # it was removed while this client was away, and `content` is all that is left
     has_handle = True  # one that was opened from the cache gets it when it first needs it
     draft: KeptDraft | None = None  # of a secret, as long as it is known to equal the member's
     # The ticket of the path that a rename has given its secret; empty if the secret was removed or replaced.
@@ -584,7 +615,8 @@ class RemoteFile(OpenFile):
         self.note_synced(self.accepted_by)
 
     def drop_content(self) -> None:
-        self.content = None
+        if not self.is_gone:
+            self.content = None
         self._files.with_content.pop(self, None)
 
     def sharers(self) -> list["RemoteFile"]:
@@ -616,6 +648,10 @@ class RemoteFile(OpenFile):
             raise error
 
     def reopened(self, call: RemoteCall) -> None:
+        if isinstance(call.error, errors.NotFound | errors.Stale) and self.last_content is not None:
+            self.content, self.is_gone = self.last_content, True
+        if not isinstance(call.error, errors.ClusterError):
+            self.last_content = None
         if isinstance(call.error, errors.NotFound):
             self.end = errors.Stale("this file was removed before another member could open it")
         elif call.error is not None and not isinstance(call.error, errors.ClusterError):
@@ -686,7 +722,7 @@ class RemoteFile(OpenFile):
                 self._files.uploads.started(call.order, len(call.arguments[2]), over)
             if call.name in WRITES and self.key[0] == FILES and self._link.knows("recovery"):
                 self._files.keep(inode, call)
-            else:
+            elif not (self._files.slots and self.key[0] == FILES):  # or its answer waits for its commit
                 self.unkept_by = call.order
                 if inode in self._files.kept:
                     self._files.kept[inode].drop(call.order, has_landed=False)
@@ -707,6 +743,8 @@ class RemoteFile(OpenFile):
         self._files.uploads.ended(call.order)
         if call.error is None:
             self.accepted_by = max(self.accepted_by, call.order)
+            if call.name not in WRITES and not self._files.slots:
+                self.unkept_by = max(self.unkept_by, call.order)
             if self.key[0] != SECRETS:  # which changes only when its draft is stored
                 self._files.written(self.inode)
             return
@@ -743,7 +781,12 @@ class RemoteFile(OpenFile):
             return self.content[offset : offset + size]
         if self.key[0] not in (KV, SECRETS):
             await self._link.wait_for_slow_room(reads=True)
-        data: bytes = (await self.call("read", offset, min(size, DATA_BYTES_MAX))).result
+        try:
+            data: bytes = (await self.call("read", offset, min(size, DATA_BYTES_MAX))).result
+        except errors.Stale:
+            if not self.is_gone:
+                raise
+            return await self.read(offset, size)
         if len(data) == DATA_BYTES_MAX < size:
             return data + await self.read(offset + len(data), size - len(data))
         return data
@@ -812,13 +855,13 @@ class RemoteFile(OpenFile):
 
     async def copy_from(self, source: "RemoteFile", offset: int, target_offset: int, length: int) -> int:
         self._raise_late_error()
-        if not source.has_handle:
+        if source.is_gone or not source.has_handle:
             raise errors.NotSupported("the kernel copies a file from the cache")
         arguments = source.number, offset, self.number, target_offset, min(length, FILE_BYTES_MAX)
         return int(await self._run_change(self._change("copy", arguments)))
 
     async def seek(self, offset: int, whence: int) -> int | None:
-        if not self.has_handle:
+        if self.is_gone or not self.has_handle:
             return None
         if any(file.flags & os.O_ACCMODE == os.O_RDWR for file in self._files.by_inode[self.inode]):
             await self.inode.table.mount.write_back(self.inode.ino, offset, FILE_BYTES_MAX)  # of mappings

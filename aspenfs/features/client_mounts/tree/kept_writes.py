@@ -1,10 +1,10 @@
-"""The writes to one file whose commit a client has not heard of, and the states that they may have left.
+"""The writes to one file whose commit a client has not heard of.
 
-A state is named by the file's ctime. One that is not recorded here is somebody else's work, and nothing is
-replayed over it. `service/write_marks.py` reports the states.
+Without a table of slots it also records the states that they may have left (`receipts.py`). A state is named
+by the file's ctime. One that is not recorded here is somebody else's work, and nothing is replayed over it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs.features.client_mounts.tree.link import RemoteCall
@@ -29,7 +29,7 @@ class KeptWrites:
         self.calls: dict[int, tuple[RemoteCall, int]] = {}  # by order, each with the bytes appended before it
         self._states: dict[int, _State] = {}
         self._count, self._appended = count, 0
-        self._last_dropped = 0
+        self._last_dropped = self.resized_by = 0  # the orders of calls
         self._only_appends = True  # and none has failed, so the file's size counts them
 
     def add(self, call: RemoteCall) -> None:
@@ -60,6 +60,16 @@ class KeptWrites:
         self._states[ctime] = state
         while len(self._states) > 2 * len(self.calls) + 16:
             del self._states[next(iter(self._states))]
+
+    def unwritten(self, written: Mapping[int, Sequence[int]]) -> list[RemoteCall] | None:
+        """Returns the writes to repeat by a table of slots, or None if they would leave a gap or undo a later
+        change. `written` is by handle, as in `SlotReport`.
+        """
+        if any(failed in self.calls for _, failed in written.values()):
+            return None
+        calls = (call for call, _ in self.calls.values())
+        later = [call for call in calls if call.order > written.get(call.arguments[0], (0,))[0]]
+        return None if later and later[0].order < self.resized_by else later
 
     def missing(self, ctime: int, size: int) -> list[RemoteCall] | None:
         """Returns the writes to repeat on a file in this state, or None if that cannot be known."""

@@ -39,6 +39,7 @@ class RemoteCall:
     changed_steps: Sequence[int] | None = None  # of `path`, if that or `notices` is why it has failed
     notices: int | None = None  # as in `protocol.WireCall`
     is_in_doubt: bool = False
+    is_done: bool = False  # according to the table of slots; it is sent again only for its answer
     truncates_at: int | None = None  # of a truncation: a ctime that its file had before, or 0 if unknown
     user: WireUser | WireMaker | None = field(default_factory=CALLING_USER.get)
 

@@ -4,35 +4,43 @@ docs/dev/design/clients.md, "Recovery", has the steps. The connection may end at
 then begins again.
 
 A client keeps up to 32 MiB of writes to `files/`. It calls `commit` after 8 MiB, within a second of a write,
-and before its own restart. An open that creates or truncates a file waits for its commit, as in NFS, because
-a lost inode cannot be replayed. Before each write the member reports the file's ctime and size, and before
-each transaction the next ctime. The ctime from `settle` then shows which writes have landed, and among
-appends the size does. One that was never reported is another change, and the writes count as lost.
-
-Without a receipt, a truncation is repeated only if its file is absent or has the ctime from before the call.
-An open with O_TRUNC that finds the file empty opens it as it is. All others give EIO.
+and before its own restart. Every other change waits for its commit, as in NFS. The table of slots shows which
+writes have landed, and the others are sent again. So are all unanswered calls: the member runs those that the
+table lacks, and only answers the rest. `receipts.py` stands in where the last connection had no table.
 
 With the ability `drafts`, the answers to `open`, `create` and `fsync` have the draft and the version that it
 is based on. The client applies each answered change to this copy, which a handover passes on outside the
 ledger. `restore_draft` checks the policies as a creation does, and stores nothing. The client drops the copy
-after a failed change, an `fsync` in doubt, a refused token or a narrowing. A sealed member begins no call of
+after a failed change, a refused token or a narrowing. A sealed member begins no call of
 a session with a draft, and sends its client away.
 """
 
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
-from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, LOCK_WAIT, Receipt, Recovered
-from aspenfs.features.client_mounts.tree.changes import WITH_INODE, WRITES, changed_handle, is_change
+from aspenfs.features.client_mounts.core.protocol import (
+    DOUBTS_MAX,
+    ENTRIES_MAX,
+    LOCK_WAIT,
+    Receipt,
+    Recovered,
+    SlotReport,
+)
+from aspenfs.features.client_mounts.tree.changes import WRITES, changed_handle, is_change
 from aspenfs.features.client_mounts.tree.files import RemoteFile, RemoteFiles, lock_fields
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.features.client_mounts.tree.receipts import (
+    Missing,
+    decide_truncations,
+    read_receipt,
+    settle_writes,
+)
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, with_lock, with_request_undone, without_range
-from aspenfs.vfs.values.files import O_DRAFT
 
 K = TypeVar("K")
 Release = Callable[[Table], Table]
@@ -47,8 +55,13 @@ class Recovery:
         Raises a ClusterError if this member cannot decide.
         """
         files, link, began_s = self._files, self._link, self._link.now_s()
+        for call in link.waiting():
+            call.is_in_doubt |= call.is_done
         has_doubt = any(file.is_unsynced for file in files.by_number.values()) or any(self._in_doubt())
         first = RemoteCall("recover", (mount_id, *(former if has_doubt else (0, b""))))
+        if link.knows("slots"):
+            doubts = sorted(call.order for call in self._doubts())[:DOUBTS_MAX]
+            first = RemoteCall("recover_slots", (*first.arguments, doubts))
         await self._ask({0: first})
         if first.error is not None:
             raise first.error
@@ -57,17 +70,23 @@ class Recovery:
                 raise error
         found = Recovered(*first.result[: len(Recovered._fields)])
         files.uploads.connected(link.now_s() - began_s)
-        if found.receipt is not None:
-            self._read(Receipt(*found.receipt[: len(Receipt._fields)]))
-        missing = await self._find_missing(has_waited=bool(former[1]) or found.is_clustered)
+        slots = found.slots and SlotReport(*found.slots[: len(SlotReport._fields)])
+        report = slots if slots and slots.table == files.slots else None  # it knows the last connection
+        if found.receipt is not None and not files.slots:
+            read_receipt(files, Receipt(*found.receipt[: len(Receipt._fields)]), self._in_doubt())
+        missing = await self._find_missing(report, has_waited=bool(former[1]) or found.is_clustered)
         has_all_locks = await self._reclaim(missing, are_untagged=not former[1])
         if former[1] not in (b"", found.name):
             await self._ask({0: RemoteCall("reclaimed", ())})
-        await self._decide_truncations()
-        await self._restore_drafts(has_all_locks=has_all_locks)
+        if report is None:
+            await decide_truncations(files, self._in_doubt(), self._ask)
+        await self._restore_drafts(report, has_all_locks=has_all_locks)
+        if report is not None:
+            self._read_slots(report)
         self._replay(missing, has_all_locks=has_all_locks)
         files.lock_waits.intersection_update(link.waiting())
         files.moved.clear()
+        files.slots = slots.table if slots else 0
         return found.member, found.name
 
     async def _ask(self, calls: Mapping[K, RemoteCall]) -> Mapping[K, RemoteCall]:
@@ -83,46 +102,24 @@ class Recovery:
     def _in_doubt(self) -> list[RemoteCall]:
         return [one for one in self._link.waiting() if one.is_in_doubt and is_change(one.name, one.arguments)]
 
-    def _read(self, receipt: Receipt) -> None:
-        outcomes = {order: outcome for order, *outcome in receipt.outcomes}
-        for call in self._in_doubt():
-            if call.order not in outcomes:
-                call.is_in_doubt = False
-                continue
-            failure, value = outcomes[call.order]
-            if failure:
-                kind = getattr(errors, failure, errors.Lost)
-                if not issubclass(kind, errors.ClusterError):
-                    self._link.conclude(call, kind.__new__(kind, f"the member reports {failure}"))
-            elif call.name not in WITH_INODE:
-                call.result = value
-                self._link.conclude(call, None)
-            elif value:
-                _fetch_result(call, value)
-            elif call.name == "setattr" and call.truncates_at is not None:  # no receipt has a secret's ticket
-                _fetch_result(call, call.arguments[0].ticket)
-        self._files.committed(set(receipt.synced))
+    def _doubts(self) -> list[RemoteCall]:
+        """Returns the calls in doubt that have a slot of their own."""
+        files, calls = self._files.by_number, self._link.waiting()
+        syncs = (
+            one for one in calls if one.is_in_doubt and one.name == "fsync" and one.arguments[0] in files
+        )
+        changes = (one for one in self._in_doubt() if not self._is_write(one))
+        return [*changes, *(one for one in syncs if files[one.arguments[0]].key[0] == SECRETS)]
 
-    async def _decide_truncations(self) -> None:
-        """Lets a truncation without a receipt run again only if its file is unchanged or absent."""
-        looks = {
-            call: RemoteCall("lookup", call.arguments[:2])
-            if call.name == "create"
-            else RemoteCall("getattr", call.arguments[:1])
-            for call in self._in_doubt()
-            if call.truncates_at is not None
-        }
-        for call, look in (await self._ask(looks)).items():
-            inode, attr = look.entries[0] if look.entries else (None, None)
-            if isinstance(look.error, errors.NotFound) or (attr and attr.ctime_ns == call.truncates_at):
-                continue
-            if call.name == "setattr":
-                call.is_repeatable = False
-            elif inode and attr and not attr.size:
-                _fetch_result(call, inode.ticket)
-            else:
-                call.is_repeatable = False
-                self._discard(call.arguments[1 if call.name == "open" else 2])
+    def _is_write(self, call: RemoteCall) -> bool:
+        inode = self._inode_of(call)
+        return call.name in WRITES and inode is not None and inode.table.tree == FILES
+
+    def _read_slots(self, report: SlotReport) -> None:
+        for call in self._doubts():
+            call.is_done = call.order in report.done
+            if call.name != "fsync":
+                call.is_in_doubt = False
 
     def _discard(self, handle: int) -> None:
         self._link.start(RemoteCall("discard", (handle,)), is_first=True)
@@ -136,19 +133,22 @@ class Recovery:
             {at: RemoteCall("restore_directories", (items[at : at + ENTRIES_MAX],)) for at in starts}
         )
 
-    async def _restore_drafts(self, *, has_all_locks: bool) -> None:
-        """Gives the member the drafts that it lacks, except those that may be stored already."""
+    async def _restore_drafts(self, report: SlotReport | None, *, has_all_locks: bool) -> None:
+        """Gives the member the drafts that it lacks, except those of which nobody knows what is stored."""
         files, calls = self._files, dict[RemoteFile, RemoteCall]()
-        storing = {
-            one.arguments[0] for one in self._link.waiting() if one.is_in_doubt and one.name == "fsync"
-        }
+        storing = {one.arguments[0]: one for one in self._doubts() if one.name == "fsync"}
         writers = [
             one for one in files.by_number.values() if one.key[0] == SECRETS and one.flags & os.O_ACCMODE
         ]
         for file in writers:
-            if file.draft and file.number in storing and (file.draft.is_changed or file.unanswered):
-                file.draft = None
-            if file.draft and file.number in files.moved and has_all_locks and file.end is None:
+            is_lacking = file.number in files.moved
+            if (sync := storing.get(file.number)) and report and not file.unanswered:
+                is_lacking = True  # the member's own may have been spoilt by an attempt to store it
+            elif sync and (report is None or sync.order in report.done):
+                sync.is_repeatable = report is None
+                if file.draft and (file.draft.is_changed or file.unanswered):
+                    file.draft = None
+            if file.draft and is_lacking and has_all_locks and file.end is None:
                 place, fields = file.inode if file.home is None else (0, file.home), file.draft.fields()
                 if file.home != b"":
                     calls[file] = RemoteCall("restore_draft", (place, file.number, file.flags, fields))
@@ -172,12 +172,14 @@ class Recovery:
         file = self._files.by_number.get(changed_handle(call.name, call.arguments))
         return None if file is None else file.inode
 
-    async def _find_missing(self, *, has_waited: bool) -> dict[RemoteInode, list[RemoteCall] | None]:
-        """Returns the writes that each file lacks for which no member has vouched; None if it is unknown.
-        `has_waited` is False after a session with release 0.3.0, whose lone member answers before its sync.
+    async def _find_missing(self, report: SlotReport | None, *, has_waited: bool) -> Missing:
+        """Returns the writes that each file lacks for which no member has vouched. `has_waited` is False
+        after a session with release 0.3.0, whose lone member answers before its sync.
         """
         files = self._files
-        unsure = {self._inode_of(call) for call in self._in_doubt() if call.name in WRITES}
+        unsure = {
+            inode for call in self._in_doubt() if self._is_write(call) and (inode := self._inode_of(call))
+        }
         for file in files.by_number.values():
             if file.number in files.moved and file.is_unsynced:
                 if file.key[0] == FILES:
@@ -186,18 +188,16 @@ class Recovery:
                     file.note_synced(file.accepted_by)
                 elif file.key[0] != SECRETS:
                     file.lose_changes()
-        calls = {
-            inode: RemoteCall("settle", (file.number,))
-            for inode in unsure
-            if inode is not None and inode.table.tree == FILES
-            for file in files.by_inode[inode]
-            if file.flags & os.O_ACCMODE
-        }
-        missing: dict[RemoteInode, list[RemoteCall] | None] = dict.fromkeys(await self._ask(calls))
-        for inode, call in calls.items():
-            is_whole = all(file.is_replayable for file in files.by_inode.get(inode, ()))
-            if is_whole and call.error is None and inode in files.kept:
-                missing[inode] = files.kept[inode].missing(*call.result)
+        if report is None:
+            return await settle_writes(files, unsure, self._ask)
+        written = {handle: numbers for handle, *numbers in report.written}
+        missing: Missing = dict.fromkeys(unsure)
+        for inode in unsure:
+            if all(file.is_replayable for file in files.by_inode[inode]):
+                own = {
+                    one.number: written[one.number] for one in files.by_inode[inode] if one.number in written
+                }
+                missing[inode] = files.kept[inode].unwritten(own) if inode in files.kept else []
         return missing
 
     def _replay(self, missing: Mapping[RemoteInode, list[RemoteCall] | None], *, has_all_locks: bool) -> None:
@@ -279,14 +279,3 @@ def _released_by(call: RemoteCall, table: Table) -> Table:
     if call.name in ("unlock", "close_locks") or (is_flock and is_exclusive):
         return without_range(table, lock, start, end)
     return with_request_undone(with_lock(table, lock), lock, table)
-
-
-def _fetch_result(call: RemoteCall, ticket: bytes) -> None:
-    """Turns a change that has run into a call that has the same answer, and changes nothing."""
-    arguments: tuple[Any, ...] = ()
-    if call.name in ("open", "create"):
-        handle, flags = call.arguments[1:3] if call.name == "open" else call.arguments[2::2]
-        arguments = handle, flags if flags & O_DRAFT else flags & ~os.O_TRUNC, False
-    call.name, call.arguments = "open" if arguments else "getattr", ((0, ticket), *arguments)
-    call.path, call.check, call.is_in_doubt, call.is_repeatable = (), None, False, True
-    call.truncates_at = call.notices = None

@@ -319,6 +319,8 @@ class RemoteExport:
         """Starts anew with a member that has told this connection nothing yet."""
         may_reclaim = export.includes(self.export)
         is_changed, self.export = export != self.export, export
+        if may_reclaim:
+            self.files.set_contents_aside()
         self._secrets_revision = None
         self.cache.connected(export)
         if is_changed:

@@ -232,7 +232,9 @@ class RemoteTree(Tree):
 
         try:
             attr: Attr = await self._read(inode, GETATTR, fetch, is_due=True)
-        except errors.NotFound:
+        except (errors.NotFound, errors.Stale):
+            if (last := self._files.last_attr(inode)) is not None:
+                return last
             if inode in self._files.by_inode and self.checks_paths:
                 raise errors.Stale("this file was removed before another member could open it") from None
             raise
@@ -417,7 +419,7 @@ class RemoteTree(Tree):
         def done(call: RemoteCall) -> None:
             self._remote.changing(call, inode)
             if wanted.size is not None:
-                self._files.data_changed(inode)
+                self._files.resized(inode, call)
                 for file in self._files.by_inode.get(inode, ()):
                     file.draft = None  # the member may have resized its own
 
@@ -588,7 +590,7 @@ class RemoteTree(Tree):
             return opened[0]
         file = self._file_type(self._files, inode, self._files.new_number(), flags)
         file.content, file.direct_io, file.keep_cache = content.data, content.direct_io, True
-        file.has_handle = file.needs_flush = False
+        file.has_handle, file.needs_flush, file.attr = False, False, content.attr
         if isinstance(file, RemoteKey):
             file.origin = content.origin
         self._files.add(file)
@@ -622,7 +624,7 @@ class RemoteTree(Tree):
         def done(call: RemoteCall) -> None:
             if flags & os.O_TRUNC:
                 self._remote.changing(call, inode)
-                self._files.data_changed(inode)
+                self._files.resized(inode, call)
             if call.error is None and is_given_up:
                 self._link.start(RemoteCall("discard", (arguments[1],)))
             elif call.error is None:
@@ -652,6 +654,7 @@ class RemoteTree(Tree):
         if isinstance(file, RemoteKey) and call.entries:  # with another origin, no content comes along
             file.origin = call.entries[0][1].mtime_ns
         file.direct_io, file.keep_cache, file.needs_flush, content = call.result
+        file.attr = call.entries[0][1] if call.entries else None
         if isinstance(content, tuple):
             file.draft = KeptDraft(*content) if flags & os.O_ACCMODE else None
         elif call.order >= inode.changed_by or not self.checks_paths:

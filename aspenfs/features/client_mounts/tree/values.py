@@ -54,6 +54,10 @@ class RemoteKey(RemoteValue, KeyFile):
         try:
             self._check_member()
             value: Value = (await self.call("load", check=self._check_member, done=done)).result
+        except errors.Stale:
+            if not self.is_gone:
+                raise
+            return await self.load()
         except errors.UpgradeNeeded:
             value = (await self.call("read", 0, DATA_BYTES_MAX, done=done)).result
         return value

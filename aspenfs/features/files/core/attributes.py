@@ -24,6 +24,7 @@ from aspenfs.features.files.core.layout import (
 )
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.limits import XATTR_BYTES_MAX, XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
@@ -139,6 +140,7 @@ class AttributeOperations:
             operations = [
                 merge(key, *row_edits(inode, timed)),
                 *acl_operations(self.store, ino, inode, timed),
+                *slots.outcome(),
             ]
             result = await self.volume.txn(
                 (compare_mod_revision(key, EQUAL, record.mod_revision),), operations
@@ -247,7 +249,7 @@ class AttributeOperations:
                 edits.append(patch(FLAGS, bytes([inode.flags | HAS_XATTRS])))
             result = await self.volume.txn(
                 [compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision)],
-                [put(key, value) if keep else delete(key), merge(inode_key(ino), *edits)],
+                [put(key, value) if keep else delete(key), merge(inode_key(ino), *edits), *slots.outcome()],
             )
             if result.succeeded:
                 return
@@ -271,9 +273,10 @@ class AttributeOperations:
         retry = Retry()
         while retry.attempt():
             self.get(ino, name)
+            touch = merge(inode_key(ino), patch(CTIME, I64(self.volume.now())))
             result = await self.volume.txn(
                 [exists(inode_key(ino)), exists(xattr_key(ino, name))],
-                [delete(xattr_key(ino, name)), merge(inode_key(ino), patch(CTIME, I64(self.volume.now())))],
+                [delete(xattr_key(ino, name)), touch, *slots.outcome()],
             )
             if result.succeeded:
                 return

@@ -39,6 +39,7 @@ from aspenfs.limits import (
     SMALL_CHUNK_BYTES,
     TXN_OPS_MAX,
 )
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
@@ -270,9 +271,8 @@ class FileContent:
             references = References()
             step = plan(inode, offset, references)
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            result = await self.volume.write(
-                ino, same, step.operations, growth_charges(inode, -step.freed), fence
-            )
+            then = [*step.operations, *slots.outcome(ino)] if step.reached == goal else step.operations
+            result = await self.volume.write(ino, same, then, growth_charges(inode, -step.freed), fence)
             if not result.succeeded:
                 retry.attempt()
                 continue

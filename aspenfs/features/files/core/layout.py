@@ -5,7 +5,7 @@
     f/x <id> name       xattr     value
     f/e <id> <offset>   extent    kind u8; inline: the bytes; chunk: length u32, offset in it u32, digest
     f/o <id>            orphan    inode without a name that may still be open: nothing, or 1 during deletion
-    f/h <id> <host>     hold      the host uses this orphan; attached to the lease of its session
+    f/h <id> <host>     hold      the host or client uses this file; attached to the lease of its session
     f/s <host>          session   the host has files/ mounted; the revision up to which it has
                                   acknowledged orphans, i64
     f/l <id> <host>     locks     the host's held and requested locks on this file (`file_locks/rows.py`)
@@ -13,6 +13,7 @@
     f/j                 timeout   how long an absent host keeps its locks (`file_locks/timeout.py`)
     f/g <number>        grant     the holder of the inodes with this delegation id (`delegations/grants.py`)
     f/w <host>          writer    how much of the node's work is committed (`speculative/writers.py`)
+    f/m, f/y <table>    slots     the outcomes of a client's last calls (`state_machine/slots.py`)
     f/b digest          chunk     its reference count (`chunks/core/rows.py`)
     f/n                 counter   the last inode id handed out to a host, i64
     f/u                 usage     number of inodes, i64

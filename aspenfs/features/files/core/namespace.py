@@ -47,6 +47,7 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import UNKNOWN_REMOVER, Remover
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.limits import LINKS_MAX, NAME_BYTES_MAX, SYMLINK_BYTES_MAX
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
@@ -214,6 +215,7 @@ class Namespace:
             merge(parent_key, *parent_edits(1, 1 if kind == DIRECTORY else 0, now)),
             merge(USAGE_KEY, add(0, 1)),
             *inherited,
+            *slots.outcome(ino),
         )
         return Inode(*fields), (absent(name_key), *compares), then
 
@@ -298,6 +300,7 @@ class Namespace:
             now = self.volume.now()
             change = Transaction()
             self.add_name(change, parent, name, ino, inode, now)
+            change.then += slots.outcome(ino)
             if await change.apply(self.volume):
                 return inode._replace(nlink=inode.nlink + 1, ctime=now)
 
@@ -410,7 +413,9 @@ class Namespace:
             return UnlinkedInode(ino, inode._replace(nlink=inode.nlink - 1, ctime=now), False)
         after = inode._replace(nlink=0, ctime=now)
         released = None
-        if self.store.alone and not (keep or self.in_use(ino) or self.is_known(ino)):
+        if self.store.alone and not (
+            keep or self.in_use(ino) or self.is_known(ino) or self.volume.is_held(ino)
+        ):
             released = (
                 self.content.release_operations(ino, inode.size) if inode.allocated else ([], References())
             )
@@ -430,6 +435,7 @@ class Namespace:
         """Runs `Transaction.apply` under the locks that guard the call, and lists the inode that it deletes
         in `deleting` while it is in flight.
         """
+        change.then += slots.outcome()
         self.deleting.add(change.deleting)
         try:
             return await change.apply(self.volume, LOCK_CHECK.get()())

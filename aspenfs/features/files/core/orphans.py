@@ -15,8 +15,9 @@ orphan first, and these rules delete it (docs/dev/design/files.md):
    revision. The deleting transaction compares all that.
 4. A node's hold rows are attached to its session's lease. A node whose session has ended may lose its
    orphans.
-5. When a client mount changes members, the former *parks* its open orphans: it writes hold rows that belong
-   to no node, with a short lease. The next one holds them anew, if their deletion has not begun.
+5. A client mount has hold rows of its own, which outlast its member. For a client without a table of slots,
+   a member that it leaves *parks* the open orphans: it writes hold rows of no node, with a short lease. The
+   next member holds them anew, if their deletion has not begun.
 
 Sessions are in `session.py`, unlinking in `namespace.py`.
 """
@@ -26,6 +27,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
+from aspenfs import errors
 from aspenfs.chunks.core.references import References
 from aspenfs.features.files.core.content import EXTENTS_A_STEP, INLINE_BYTES_A_STEP, OPS_ROOM, FileContent
 from aspenfs.features.files.core.layout import (
@@ -204,11 +206,22 @@ class Orphans:
             for at in range(0, len(holds), HOLDS_A_STEP):
                 await self.volume.txn([], holds[at : at + HOLDS_A_STEP])
 
+    async def hold_for(self, holder: int, inos: Iterable[int], released: Iterable[int], lease: int) -> None:
+        """Writes a client's hold rows for inodes that are open here, and deletes those of `released`."""
+        keys = (hold_key(ino, holder) for ino in inos)
+        operations = [put(key, b"", lease) for key in keys if self.store.get(key) is None]
+        operations += [delete(hold_key(ino, holder)) for ino in released]
+        for at in range(0, len(operations), HOLDS_A_STEP):
+            if not (await self.volume.txn([], operations[at : at + HOLDS_A_STEP])).succeeded:
+                raise errors.OutcomeUnknown("this client has gone on in another connection")
+
     async def hold_anew(self, ino: int) -> None:
         """Lets this node open an orphan that it has given up, if that is still whole. Open it at once."""
         key, session = orphan_key(ino), self.session
-        if self.store.get(key) is None or self.may_open(ino) or not session.created:
+        if self.store.get(key) is None or self.may_open(ino):
             return
+        if not session.created:
+            raise errors.NoQuorum("this node has no session yet, and so cannot hold a file without a name")
         self._letting_go.discard(ino)
         try:
             compares = [session.is_ours, compare_value(key, EQUAL, ORPHAN_LIVE)]
@@ -331,7 +344,7 @@ class Orphans:
         others, ended = self.session.others(), 0
         looked_at = list(islice(self.to_delete, most))
         has_holds = bool(looked_at and self.store.range(HOLD_PREFIX, prefix_end(HOLD_PREFIX), limit=1))
-        held = set(filter(self._is_held, looked_at)) if has_holds else set()
+        held = set(filter(self.volume.is_held, looked_at)) if has_holds else set()
         ready = [ino for ino in looked_at if self._is_free(ino, others, held)]
         if len(ready) < most < len(self.to_delete):
             # Orphans in use move to the end. The others stay in the order in which they become free.
@@ -357,8 +370,10 @@ class Orphans:
         at = row.create_revision
         return ino not in held and all(other.acknowledged >= at or other.created > at for other in others)
 
-    def _is_held(self, ino: int) -> bool:
-        return bool(self.store.range(hold_prefix(ino), hold_prefix(ino + 1), limit=1))
+    @property
+    def has_deletions(self) -> bool:
+        """Whether an orphan waits for its deletion, other than one that an absent client holds."""
+        return not all(map(self.volume.is_held, self.to_delete))
 
     def _batch(self, ready: list[int], others: list[PeerSession]) -> tuple[Transaction, list[int]]:
         """Pops as many orphans from `ready` as one transaction can delete. Returns the transaction and those

@@ -88,11 +88,11 @@ class MountSession:
         if self.created and not self.store.alone:
             await self._move(max(HANDOVER_TTL_MS, self._timeout_ms))
 
-    def held(self) -> list[int]:
-        """Returns the orphans for which this node has hold rows."""
+    def held(self, holder: int = 0) -> list[int]:
+        """Returns the inodes for which this node, or another holder, has hold rows."""
         rows = self.store.scan(HOLD_PREFIX, prefix_end(HOLD_PREFIX))
         inos = ((key, int.from_bytes(key[3:11], "big")) for key, _ in rows)
-        return [ino for key, ino in inos if key == hold_key(ino, self.store.node_id)]
+        return [ino for key, ino in inos if key == hold_key(ino, holder or self.store.node_id)]
 
     def _began(self, created: int, lease: int, ttl_ms: int, now_ns: int) -> None:
         self.created, self.lease, self._ttl_ms = self._record["session"] = created, lease, ttl_ms

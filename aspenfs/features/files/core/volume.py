@@ -21,6 +21,7 @@ from aspenfs.features.files.core.quotas.accounting import QuotaAccounting
 from aspenfs.features.files.core.quotas.rows import NO_CHARGES, Charges
 from aspenfs.file_locks.ports import Fence
 from aspenfs.seams import Clock, PeerRequests
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -179,6 +180,7 @@ class Volume:
         if charges:
             run = partial(self.txn, compares, fences=fences, is_maintenance=is_maintenance)
             return self.quota_accounting.txn(run, then, charges, allowance)
+        fences = (*fences, *slots.fence())
         if not self.store.alone:
             return self.delegations.txn(compares, then, fences=fences, is_maintenance=is_maintenance)
         if self.chunks.replicas.is_clustered:
@@ -235,6 +237,10 @@ class Volume:
         if row is None or row.create_revision != created:
             raise errors.LockLost(f"the locks on inode {ino} were lost while this host was cut off")
         return [compare_create_revision(key, EQUAL, created)]
+
+    def is_held(self, ino: int) -> bool:
+        """Whether a node or a client has a hold row for an inode (`orphans.py`)."""
+        return bool(self.store.range(layout.hold_prefix(ino), layout.hold_prefix(ino + 1), limit=1))
 
     def inode_count(self) -> int:
         record = self.store.get(layout.USAGE_KEY)

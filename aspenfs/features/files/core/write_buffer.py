@@ -23,6 +23,7 @@ from aspenfs import errors
 from aspenfs.features.files.core.writer import FileWriter, WritePiece
 from aspenfs.file_locks.ports import Fence
 from aspenfs.limits import CHUNK_BYTES_MAX, CHUNK_SEGMENT_BYTES, FILE_BYTES_MAX, KIB, WAL_SEGMENT_BYTES
+from aspenfs.state_machine import slots
 from aspenfs.vfs.tasks import Tasks
 
 PAGE_BYTES: Final = 4096  # the kernel's
@@ -45,6 +46,7 @@ class _Run:
     ) -> None:
         self.ino, self.start, self.end, self.appends = ino, start, start, appends
         self.fence, self.quota = fence, quota
+        self.slot = slots.CURRENT.get()  # of its last write, if that is a client's
         self.reserved_bytes = 0  # in the quota: all of its bytes once it is answered
         self.due, self.written = tasks.event(), tasks.event()
         self.end_max = start + (SHARED_RUN_BYTES if is_shared else CHUNK_BYTES_MAX)
@@ -61,7 +63,12 @@ class _Run:
 
     def can_take(self, offset: int, size: int, appends: bool, fence: Fence) -> bool:
         fits = offset + size <= self.end_max and fence == self.fence
-        return self.is_open and offset == self.end and appends == self.appends and fits
+        is_same = (slot := slots.CURRENT.get()) is self.slot or _is_same_slot(slot, self.slot)
+        return self.is_open and offset == self.end and appends == self.appends and fits and is_same
+
+
+def _is_same_slot(one: slots.Slot | None, other: slots.Slot | None) -> bool:
+    return one is not None and other is not None and (one.head, one.key) == (other.head, other.key)
 
 
 def _may_be_split(offset: int, size: int) -> bool:
@@ -125,7 +132,7 @@ class WriteBuffer:
         elif run.end - run.parts_start >= CHUNK_BYTES_MAX:
             self._cut_piece(run)
         run.parts.append(data)
-        run.end += len(data)
+        run.end, run.slot = run.end + len(data), slots.CURRENT.get()
         is_splittable = appends and cached
         run.is_split = is_splittable and _may_be_split(offset, len(data))
         is_full = run.end_max - run.end <= (SPLIT_ROOM_BYTES if is_splittable else 0)
@@ -217,10 +224,11 @@ class WriteBuffer:
             while run.parts_start < run.end:
                 self._cut_piece(run)
             starts: list[int] = []
-            while len(starts) < len(run.pieces):
-                starts += await self._writer.write_some(
-                    run.ino, run.pieces[len(starts) :], run.fence, is_reserved=run.reserved_bytes > 0
-                )
+            with slots.using(run.slot):  # any task may write a run
+                while len(starts) < len(run.pieces):
+                    starts += await self._writer.write_some(
+                        run.ino, run.pieces[len(starts) :], run.fence, is_reserved=run.reserved_bytes > 0
+                    )
             start = starts[0] if starts else run.start
         except errors.AspenError as error:
             failure = error

@@ -10,6 +10,7 @@ when to write.
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -40,6 +41,7 @@ from aspenfs.limits import (
     INLINE_WRITE_BYTES_MAX,
     MIB,
 )
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -207,7 +209,8 @@ class FileWriter:
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
             plan = self._plan(ino, inode, pieces) if len(pieces) > 1 else self._single(ino, inode, pieces[0])
             if plan is None:
-                return [await self._write_halves(ino, inode, pieces[0], fence, is_reserved)]
+                with slots.preparing() if len(pieces) > 1 else nullcontext():
+                    return [await self._write_halves(ino, inode, pieces[0], fence, is_reserved)]
             starts, operations, references, allocated, size, sealed = plan
             # After the last change, so that a search for newer files and a replay notice this write.
             written = max(pieces[len(starts) - 1].time, inode.ctime + 1)
@@ -219,6 +222,8 @@ class FileWriter:
             if references.deltas:
                 operations += references.operations()
             operations.append(merge(key, *edits))
+            if len(starts) == len(pieces):
+                operations += slots.outcome()
             charges = growth_charges(inode, allocated)
             try:
                 for check in self.before_txn:
@@ -240,8 +245,10 @@ class FileWriter:
         self, ino: int, inode: Inode, piece: WritePiece, fence: Fence, is_reserved: bool
     ) -> int:
         start = inode.size if piece.offset is None else piece.offset
-        for half in piece.halves(start):
-            await self.write_some(ino, (half,), fence, is_reserved=is_reserved)
+        first, second = piece.halves(start)
+        with slots.preparing():
+            await self.write_some(ino, (first,), fence, is_reserved=is_reserved)
+        await self.write_some(ino, (second,), fence, is_reserved=is_reserved)
         return start
 
     # --- planning ---

@@ -93,7 +93,7 @@ async def run(resources: Resources, tree: FilesTree) -> None:
 async def _reap(tree: FilesTree) -> float | None:
     most = 2 * BATCH if tree.store.alone else 8 * BATCH  # a node alone does not suspend between batches
     # With other nodes, orphans that are held somewhere are looked at again only now and then.
-    if await tree.reap(most) or (tree.store.alone and tree.orphans.to_delete):
+    if await tree.reap(most) or (tree.store.alone and tree.orphans.has_deletions):
         return REAP_AGAIN_S
     return None
 
@@ -101,7 +101,7 @@ async def _reap(tree: FilesTree) -> float | None:
 async def wait_reaped(tree: FilesTree) -> None:
     """Gives a single node time to delete the files that were removed and that nothing uses."""
     with trio.move_on_after(STEP_MAX_S):
-        while tree.store.alone and tree.orphans.to_delete:  # noqa: ASYNC110 – the core has no events
+        while tree.store.alone and tree.orphans.has_deletions:  # noqa: ASYNC110 – the core has no events
             await trio.sleep(REAP_AGAIN_S)
 
 

@@ -19,11 +19,17 @@ from aspenfs.features.files.core.write_buffer import WriteBuffer
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.file_locks.ports import Fence
 from aspenfs.limits import LOST_INODES_MAX
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.speculative.writes import EpochEnd
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile
 
 _INHERITED: Final = "a change that had returned was lost, or may have been lost, under the previous daemon"
+
+
+def _is_replaying_client() -> bool:
+    """Whether the call is that of a client, which has replayed or reported its own lost changes."""
+    return slots.CURRENT.get() is not None
 
 
 class WriteBarrier:
@@ -272,7 +278,7 @@ class WriteBarrier:
         that writes a temporary file and then gives it its name would otherwise replace a good file with an
         incomplete one.
         """
-        if ino in self._unsynced and ino not in self._renamable:
+        if ino in self._unsynced and ino not in self._renamable and not _is_replaying_client():
             self.allow_rename(ino)
             raise self._unsynced[ino].with_traceback(None)
 
@@ -301,7 +307,7 @@ class WriteBarrier:
         """Returns the error for fsync(2): that of `find_error`, or an earlier one of the inode that no
         fsync(2) has reported. Programs open a file or directory just to sync it.
         """
-        if error := self._unsynced.pop(ino, None):
+        if not _is_replaying_client() and (error := self._unsynced.pop(ino, None)):
             self._is_record_old = True
             return error.with_traceback(None)
         return self.find_error(ino, since)

@@ -35,6 +35,7 @@ from aspenfs.features.kv.tree.recent_edits import RecentEdits
 from aspenfs.features.kv.tree.watched import WatchedDirectories
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from aspenfs.seams import Clock
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.state import size_of
 from aspenfs.state_machine.store import Store
@@ -537,11 +538,12 @@ class KeySpace:
             self.inodes.orphan(key, previous)
 
     async def commit(self, change: TxnPart) -> TxnResult | None:
-        """Runs a transaction and returns its result. Returns None if a compare failed; the caller then reads
-        again and retries.
+        """Runs the transaction that completes a call, and returns its result. Returns None if a compare
+        failed; the caller then reads again and retries.
         """
         try:
-            result = await self.store.txn(change.compares, change.operations, origin=self.origin)
+            compares, then = [*change.compares, *slots.fence()], [*change.operations, *slots.outcome()]
+            result = await self.store.txn(compares, then, origin=self.origin)
         finally:
             self.changes += 1
         return result if result.succeeded else None

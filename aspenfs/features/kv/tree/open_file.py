@@ -24,6 +24,7 @@ from aspenfs.features.kv.tree.attributes import (
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart
 from aspenfs.limits import KIB, VALUE_BYTES_MAX
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.levels import SHARED_VALUES
 from aspenfs.state_machine.merge import apply_edits
@@ -125,7 +126,8 @@ async def truncate(space: KeySpace, inode: FileInode, request: int) -> None:
 async def create_now(space: KeySpace, inode: FileInode) -> None:
     """Creates the key of a provisional file without a value, for a call that needs it in the store."""
     if inode.plan is not None and space.record(inode) is None:
-        await edit(space, inode, 0, {}, append(b""))
+        with slots.preparing():
+            await edit(space, inode, 0, {}, append(b""))
 
 
 class KVFile(KeyFile):
@@ -211,6 +213,7 @@ class KVFile(KeyFile):
                 raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
             data = data[:room]
         written = append(data) if appends else patch(offset, data)
+        slots.set_result(len(data))
         revision = await edit(
             space, inode, self.request, edit_stamp(space.clock.time_ns()), written, appends=appends
         )

@@ -19,7 +19,7 @@ from aspenfs.vfs.tree import Attr, Invalidation, Step, Tree
 class KvScope:
     """A directory of kv/ is described by its prefix, a file by its key and the creation of that key. A
     provisional file is described by its plan and its owner, so that another member can create the key. An
-    unlinked file has no description, unless it is *parked*: then a row with a short lease has its content.
+    unlinked file has no description, unless it is *parked*: then a row with a lease has its content.
 
     It is also a `Front` that holds the directories above the exported ones, since the tree finds the
     invalidations of a key by a walk from its root.
@@ -81,6 +81,9 @@ class KvScope:
         inode = self._space.inodes.by_ino.get(ino)
         return isinstance(inode, FileInode) and inode.orphan is not None and not (inode.key or inode.plan)
 
+    def removed_content(self, ino: int) -> Record | None:
+        return self._space.file(ino).orphan if self.is_removed(ino) else None
+
     def removed_bytes(self, ino: int) -> int:
         """Returns the size of a removed key, whose last content stays in memory while its inode is used."""
         inode = self._space.inodes.by_ino.get(ino)
@@ -118,11 +121,13 @@ class KvScope:
         """Keeps an unlinked file for `ttl_ms` under the new key `row`, so that another member can open it.
         Returns its description, or nothing for any other inode.
         """
-        inode, store = self._space.inodes.by_ino.get(ino), self._space.store
-        if not isinstance(inode, FileInode) or inode.key or inode.plan or inode.orphan is None:
+        if (record := self.removed_content(ino)) is None:
             return b""
-        record, lease = inode.orphan, await store.lease_grant(ttl_ms)
-        await store.txn([], [put(row, record.value, lease, dict(record.attributes))])
+        lease = await self._space.store.lease_grant(ttl_ms)
+        await self._space.store.txn([], [put(row, record.value, lease, dict(record.attributes))])
+        return self.describe_parked(row)
+
+    def describe_parked(self, row: bytes) -> bytes:
         return b"u" + row
 
     def _unpark(self, description: bytes) -> int:

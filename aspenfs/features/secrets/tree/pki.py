@@ -36,6 +36,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     public_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
+from aspenfs.state_machine import slots
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
@@ -161,7 +162,8 @@ class PkiView(EngineView):
                     raise errors.AlreadyExists(path)
                 made = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", {"common_name": name})
                 try:
-                    await self._storage.commit({row: self._packed(who, made)}, {row: 0})
+                    with slots.completing():
+                        await self._storage.commit({row: self._packed(who, made)}, {row: 0})
                 except errors.Conflict:  # a program may have read the key of the other mkdir(1) already
                     raise errors.AlreadyExists(path) from None
             case _:

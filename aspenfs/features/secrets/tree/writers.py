@@ -368,6 +368,11 @@ class SecretWriter(DraftFile):
         self.buffer.appended_from, self.tail = copy.appended_from, b"" if seen is None else None
         self.version = -1 if copy.seen is None else copy.seen
 
+    def note_stored_by(self, version: int) -> None:
+        """Notes that an fsync(2) whose answer was lost has stored the buffer as `version`."""
+        self._note_stored(version if self.buffer.appended_from is None else -1)
+        self.buffer.appended_from, self._is_changed = len(self.buffer), False
+
     # --- takeover ---
 
     def describe(self) -> str:

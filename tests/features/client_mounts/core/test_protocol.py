@@ -47,6 +47,7 @@ CALLS = {
     "writers": (((1, b"x", 5),),),
     "commit": ((1,),),
     "recover": (b"mount", 1, b"session"),
+    "recover_slots": (b"mount", 1, b"session", (7,)),
     "restore_draft": (INODE, 1, 1, (b"data", True, 1, 1, 1, False)),
     "restore_directories": ((("table", "a/b", True),),),
     "keep": ((INODE,),),

@@ -26,7 +26,7 @@ def test_a_reopen_without_a_quorum_is_repeated_and_costs_no_lock() -> None:
         elif call.name == "reclaim" and reopens:
             call.error = errors.BadHandle("not open")
         else:
-            call.result = (2, b"new", None, True) if call.name == "recover" else 0
+            call.result = (2, b"new", None, True) if call.name == "recover_slots" else 0
         return Mock(wait=trio.lowlevel.checkpoint)
 
     def connect():

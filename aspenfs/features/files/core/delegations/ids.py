@@ -19,6 +19,7 @@ from aspenfs.features.files.core.layout import (
     delegation_id_of,
     inode_key,
 )
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
     DELETE,
@@ -48,7 +49,7 @@ class Footprint(NamedTuple):
     existing: list[int]  # those that it compares or changes, and does not create
     created: list[int]
     deleted: list[int]
-    is_coverable: bool  # besides these it only adds to counters
+    is_coverable: bool  # besides these it only adds to counters, or writes a slot
     may_name_chunks: bool
 
 
@@ -74,7 +75,7 @@ def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footpri
             elif kind == layout.EXTENT_PREFIX and code == PUT:  # cutting an extent changes no count
                 may_name_chunks = True
         elif code != MERGE or kind not in layout.COUNTER_PREFIXES:
-            is_coverable = False
+            is_coverable &= kind == slots.SLOT_PREFIX
         elif kind == CHUNK_PREFIX:
             may_name_chunks = True
     if not inodes:

@@ -31,6 +31,7 @@ from aspenfs.features.secrets.core.kv.rows import (
 )
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.retry import Retry
 
 TIDIED_MAX: Final = 1_000  # versions by one call
@@ -303,7 +304,8 @@ class VersionStore:
                 return
             changes = _without_secret(path, SecretMetadata.unpacked(entry.value))
             try:
-                await self.storage.commit(changes, {METADATA + path: entry.revision})
+                with slots.completing():
+                    await self.storage.commit(changes, {METADATA + path: entry.revision})
                 return
             except errors.Conflict:
                 continue
@@ -336,11 +338,12 @@ class VersionStore:
             packed = metadata.packed()
             more, expected = await also() if also else ({}, {})
             try:
-                revision = await self.storage.commit(
-                    {row: packed, **others, **more},
-                    {row: entry.revision if entry is not None else 0, **expected},
-                    *fence(),
-                )
+                with slots.completing(metadata.stamp):
+                    revision = await self.storage.commit(
+                        {row: packed, **others, **more},
+                        {row: entry.revision if entry is not None else 0, **expected},
+                        *fence(),
+                    )
             except errors.Conflict:
                 continue
             return self._keep(path, StorageEntry(packed, revision), metadata)

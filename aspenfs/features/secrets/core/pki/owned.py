@@ -20,6 +20,7 @@ from aspenfs.access.core.request import DONE, SecretsRequest, SecretsResponse
 from aspenfs.features.secrets.core.pki import revocation
 from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
 from aspenfs.features.secrets.core.pki.state import from_known_fields
+from aspenfs.state_machine import slots
 
 ROWS: Final = "files/"
 SIGNED: Final = "signed/"
@@ -94,7 +95,8 @@ async def give_up(mount: PkiMount, row: str) -> None:
         owned, revision = await load(mount, row)
         for certificate in owned.certificates():
             await revocation.revoke_issued(mount, certificate)
-        await mount.storage.commit({row: None}, {row: revision})
+        with slots.completing():
+            await mount.storage.commit({row: None}, {row: revision})
 
     await retry_on_conflict(attempt)
 

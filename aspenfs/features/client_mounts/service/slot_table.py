@@ -1,0 +1,119 @@
+"""Assigns the slots of one connection's calls, and reads what the calls of earlier connections have done.
+
+`state_machine/slots.py` has the rows. A table belongs to one mount of a client, and lasts until that is
+unmounted or has been away for LIFE_MS.
+
+A call that changes a name, a key or a secret has a slot until its answer, and for the next CALLS_MAX calls
+too, since that answer may still be on its way. The writes to files/ through one handle share a slot, because
+they land in their order. Its result is the handle, and the number of the last of them that has failed.
+"""
+
+from collections import deque
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, DOUBTS_MAX, SlotReport, WireCall
+from aspenfs.file_locks.parking import KEPT_NS
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.slots import HEAD_PREFIX, SLOT_PREFIX, Head, Slot
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, prefix_end, put
+
+LIFE_MS: Final = KEPT_NS // 10**6
+TABLES_MAX: Final = 16_384  # of a cluster; then the one that has been unused for longest is deleted
+_CALL_SLOTS: Final = 2 * CALLS_MAX + DOUBTS_MAX  # those of handles follow
+
+
+async def take_over(store: Store, name: bytes, client: str) -> Head:
+    """Makes or takes the table `name` for a new connection. No call of an earlier one lands after that."""
+    key, retry = HEAD_PREFIX + name, Retry()
+    while retry.attempt():
+        if (row := store.get(key)) is None:
+            await _make_room(store)
+        lease = row.lease if row else await store.lease_grant(LIFE_MS)
+        same = compare_mod_revision(key, EQUAL, row.mod_revision if row else 0)
+        result = await store.txn([same], [put(key, client.encode(), lease)])
+        if result.succeeded:
+            await store.committed(result.revision)
+            return Head(store, key, result.revision, lease)
+        if row is None:
+            await store.lease_revoke(lease)
+
+
+async def _make_room(store: Store) -> None:
+    heads = store.range(HEAD_PREFIX, prefix_end(HEAD_PREFIX), keys_only=True)
+    if len(heads) >= TABLES_MAX:
+        left_ms = {lease: left_ms for lease, _, left_ms in store.leases()}
+        with suppress(errors.LeaseNotFound):
+            await store.lease_revoke(min((row.lease for _, row in heads), key=left_ms.__getitem__))
+
+
+def heads_of(store: Store, clients: Iterable[str]) -> list[Head]:
+    names, rows = set(map(str.encode, clients)), store.scan(HEAD_PREFIX, prefix_end(HEAD_PREFIX))
+    return [Head(store, key, row.mod_revision, row.lease) for key, row in rows if row.value in names]
+
+
+def prefix_of(head: Head, kind: bytes) -> bytes:
+    """Returns how the keys of a table's slots (`s`) or of its unlinked keys (`k`) begin."""
+    return SLOT_PREFIX + head.key.removeprefix(HEAD_PREFIX) + kind
+
+
+class SlotTable:
+    """`doubts` are the numbers of the calls whose outcome the client lacks. `answered` has the results of
+    calls that have only changed this member's memory, if the session was resumed.
+    """
+
+    def __init__(self, head: Head, doubts: Collection[int], answered: Iterable[tuple[int, Any]]) -> None:
+        self.head, self._prefix = head, prefix_of(head, b"s")
+        # By number: the call's name, or "" for any that returns no inode; and its result.
+        self.done = {number: ("", result) for number, result in answered if number in doubts}
+        self._written: dict[int, tuple[int, int]] = {}
+        taken = set[bytes]()
+        for key, row in head.store.scan(self._prefix, prefix_end(self._prefix)):
+            number, name, result = msgpack.unpackb(row.value, use_list=False)
+            if type(result) is tuple:
+                handle, failed = result
+                self._written[handle] = max((number, failed), self._written.get(handle, (0, 0)))
+            elif number in doubts:
+                self.done[number] = name, result
+                taken.add(key)  # until the next connection: this one may end before the call is repeated
+        self._free = deque(key for key in map(self._key, range(_CALL_SLOTS)) if key not in taken)
+        self._of_handles: dict[int, bytes] = {}
+        self._free_of_handles, self._unused = list[bytes](), count(_CALL_SLOTS)
+
+    def _key(self, index: int) -> bytes:
+        return self._prefix + index.to_bytes(2, "big")
+
+    def report(self) -> SlotReport:
+        self.head.fence()
+        row = self.head.store.get(self.head.key)
+        assert row is not None
+        written = tuple((handle, *numbers) for handle, numbers in self._written.items())
+        return SlotReport(row.create_revision, tuple(self.done), written)
+
+    def for_call(self, call: WireCall) -> Slot:
+        """Returns a slot of its own. Pass it to `free` when the call is answered."""
+        return Slot(self.head, self._free.popleft(), call.number, call.name)
+
+    def free(self, slot: Slot) -> None:
+        if slot.key and type(slot.result) is not tuple:
+            self._free.append(slot.key)
+
+    def for_write(self, call: WireCall, handle: int, failed: int) -> Slot:
+        if (key := self._of_handles.get(handle)) is None:
+            spare = self._free_of_handles
+            key = self._of_handles[handle] = spare.pop() if spare else self._key(next(self._unused))
+        return Slot(self.head, key, call.number, call.name, (handle, failed))
+
+    def released(self, handle: int) -> None:
+        if (key := self._of_handles.pop(handle, None)) is not None:
+            self._free_of_handles.append(key)
+
+    def unrecorded(self, call: WireCall) -> Slot:
+        """Returns a slot that only fences, for a call that can be repeated."""
+        return Slot(self.head, b"", call.number, call.name)
