@@ -29,10 +29,11 @@ The kernel remembers two answers as long as the mount lives, both given only on 
   GETATTR of a directory runs the barrier.
 """
 
+import math
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, NamedTuple, Protocol
 
-from aspenfs.vfs.ageing import SHORT_TICKS, Ageing
+from aspenfs.vfs.ageing import SHORT_TICKS, WALK_TICKS, Ageing
 from aspenfs.vfs.kernel_inodes import SETTLING, KernelCache, KernelInodes
 from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.tree import Tree
@@ -148,13 +149,14 @@ class Coherence:
         can join this one while it is mounted. `table` returns tables of the ledger.
         """
         self.store, self.mode = store or SingleNodeReads(), mode
-        self.has_network, self._has_writing_clients = has_network, False
-        self.outage = outage
+        self.has_network, self.outage = has_network, outage
         self.kernel: KernelCache = kernel or NoKernel()
         self._facts = facts = table("coherence")
-        # A successor starts as alone while the kernel may have long timeouts, and so notices the others.
-        self.alone = facts["has long timeouts"] = facts.get("has long timeouts") or self.store.alone
         self.ageing = Ageing()
+        # The tick until which clients may write. Those of a predecessor have left outdated names, and return.
+        self._clients_until: float = WALK_TICKS if facts.get("has writing clients") else 0
+        # A successor starts as alone while the kernel may have long timeouts, and so notices the others.
+        self.alone = facts["has long timeouts"] = facts.get("has long timeouts") or self._is_only_writer
         self.inodes = KernelInodes(self.kernel, self.ageing, pause)
         # Whether an OPENDIR, or the OPEN of a file that may be written, was answered so that the kernel
         # leaves out OPENDIR (FLUSH) from then on. It does so until the unmount.
@@ -165,11 +167,11 @@ class Coherence:
 
     @property
     def _is_only_writer(self) -> bool:
-        return self.store.alone and not self._has_writing_clients
+        return self.store.alone and self.ageing.now >= self._clients_until
 
     def admit_writing_clients(self) -> None:
         """Makes a single node cache like one of several from now on, because clients may change its files."""
-        self._has_writing_clients = True
+        self._clients_until, self._facts["has writing clients"] = math.inf, True
 
     @property
     def has_long_timeouts(self) -> bool:
@@ -367,7 +369,7 @@ class Coherence:
             return False
         self.alone, self._uncached_ticks = alone, 0
         if alone:
-            self._facts.update({"has long timeouts": True, "uncached by": None})
+            self._facts.update({"has long timeouts": True, "uncached by": None, "has writing clients": False})
         self._timeouts.clear()
         return True
 

@@ -4,6 +4,7 @@ docs/dev/design/coherence.md, "Names", has the table of them. `path_tracker.py` 
 refuses. Names of files are recorded only while other hosts can change them. Inode numbers are the kernel's.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -37,6 +38,7 @@ class Entry(Record):
     bypassers: frozenset[int] = frozenset()  # the threads that have since looked up the directory's new name
     # Of a directory:
     expires_ns: int = 0  # when the kernel's timeout ends; 0: unknown
+    expired_until_ns: int = 0  # when it was last given a timeout after the earlier one had ended
     wanted_until: int = 0  # the tick until which a rename needs it to have a timeout
     renaming: Signal | None = None  # is set when this kernel's RENAME of it ends
     moves: int = 0  # counts those that have succeeded
@@ -57,6 +59,7 @@ class KernelNames:
         # The ledger's tables. While the kernel has long timeouts, the last two have the ABSENT names if other
         # nodes can join, and the names whose invalidation may be unfinished, each with its batch.
         self.directories: dict[int, Name] = table("paths.directories")
+        self.subdirectory_counts = Counter(parent for parent, _ in self.directories.values())
         self._long_absent: dict[Name, None] = table("absent")
         self._invalidating: dict[Name, int] = table("invalidating")
         self._batch = 0  # the earlier ones are finished with `_batch_mark`
@@ -126,6 +129,7 @@ class KernelNames:
             self.invalidate_former(name, inode)
             self._leave(inode)
             self.directories[inode] = name
+            self.subdirectory_counts[name[0]] += 1
         return entry
 
     def cache(self, entry: Entry, ticks: int = WALK_TICKS) -> None:
@@ -183,7 +187,7 @@ class KernelNames:
             self.dropped(name)
         elif entry.state != DORMANT:
             self.contend(entry)
-            if entry.state == CACHED:
+            if entry.state == CACHED and not self._coherence.is_uncached:  # or its timeout has run out
                 self.outdate(entry, self._ageing.next_change() if is_certain else 0)
 
     def all_changed(self, directory: int | None = None) -> None:
@@ -223,8 +227,11 @@ class KernelNames:
 
     def _leave(self, inode: int) -> None:
         """Records that the kernel has no name for a directory any more."""
-        name = self.directories.pop(inode, None)
-        if name is not None and (entry := self.get(name)) is not None and entry.state == DORMANT:
+        if (name := self.directories.pop(inode, None)) is None:
+            return
+        if (left := self.subdirectory_counts.pop(name[0]) - 1) > 0:
+            self.subdirectory_counts[name[0]] = left
+        if (entry := self.get(name)) is not None and entry.state == DORMANT:
             self._remove(entry)
 
     def _remove(self, entry: Entry) -> None:

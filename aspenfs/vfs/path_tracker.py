@@ -29,7 +29,7 @@ from aspenfs.vfs.values.host import ValueHost
 Result = TypeVar("Result")
 
 _SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
-_RENAME_NS: Final = 50_000_000  # for which a directory's entry must still be valid when its RENAME begins
+_RENAME_NS: Final = 50_000_000  # for which a directory's entry must be valid before and after its RENAME
 _EVERY_BIT: Final = os.R_OK | os.W_OK | os.X_OK
 
 # While a request runs on a remote tree: the cached names through which its call may have come, with the
@@ -107,6 +107,7 @@ class PathTracker:
         if self._coherence.alone and not is_directory:
             names.dropped(name)
             return timeouts
+        is_revalidated = is_directory and names.directories.get(inode) == name
         entry = names.given(name, inode, is_directory=is_directory)
         is_cached = names.may_cache(name, inode)
         if stat.S_ISLNK(mode):  # the kernel caches its target, so no request would show that a walk used it
@@ -128,7 +129,10 @@ class PathTracker:
         if timeouts.entry_timeout_s:
             names.cache(entry)
         if is_directory:
-            entry.expires_ns = self._host.clock.time_ns() + int(timeouts.entry_timeout_s * 1e9)
+            now_ns = self._host.clock.time_ns()
+            if is_revalidated and entry.expires_ns < now_ns:
+                entry.expired_until_ns = now_ns
+            entry.expires_ns = now_ns + int(timeouts.entry_timeout_s * 1e9)
         return timeouts
 
     def will_check(self, name: Name, inode: int, mode: int, thread: int) -> bool:
@@ -359,7 +363,7 @@ class PathTracker:
         """
         names, call = self._names, self.calls.get(caller.pid)
         former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
-        is_repeated = call and (call.renewed or call.request or self.is_repeated(caller.pid, 0))
+        is_repeated = call and call.repeats([name], () if name in call.request else former)
         is_unknown = self._unknown.state == OUTDATED and self._inodes.knows(inode) and not names.of(inode)
         if is_unknown and stat.S_ISREG(attr.mode) and not self._was_refused(caller.pid):
             if self._host.callers.is_renaming(caller.pid):  # a crashed daemon may have given its source
@@ -373,8 +377,12 @@ class PathTracker:
                     names.outdate(one, self._ageing.next_change())
                     names.invalidate(one.name)
             if not await self._changed.wait_queued():
+                # After an error for a name that it has, the kernel only looks it up anew, with its locks.
+                is_revalidation = self._inodes.knows(names.inode_of(name) or 0) and not self._was_refused(
+                    caller.pid
+                )
                 self.suspect_refusal(caller)
-                if caller.pid:
+                if caller.pid and not is_revalidation:
                     self.calls[caller.pid].request = frozenset((name, inode))
                 raise await self._refusal(caller, repr(former[0].name[1]))
             return True
@@ -445,7 +453,7 @@ class PathTracker:
         knows the caller's capabilities, and the directory at which the walk began.
         """
         repeated = call if call and call.repeats(names) else None
-        if repeated and repeated.target:
+        if repeated and repeated.target and inode in (None, *repeated.renewed.values()):
             return
         wanted = {parent: os.W_OK | os.X_OK for parent, _ in names}
         if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
@@ -577,12 +585,14 @@ class PathTracker:
         """Runs a RENAME, after which the kernel moves its entries from the keys to the values.
 
         The kernel revalidates an expired entry without its parent's lock, and after ENOENT it would drop the
-        moved directory with all mounts in it. So a directory's entry must not be expired while it moves.
+        moved directory with all mounts in it. So a directory's entry must not be expired while it moves, and
+        the threads that have found it expired must have asked by then.
         """
         names, locate = self._names, self._inodes.locate
         tree, moved = locate(next(iter(targets))[0])[0], {new: names.get(old) for old, new in targets.items()}
         if directories := [entry for entry in map(names.directory_at, targets) if entry is not None]:
             self._want_timeouts(tree, directories, caller)
+            await self._wait_for_revalidations(directories)
             done = self._host.tasks.event()
             for entry in directories:
                 entry.renaming = done
@@ -599,6 +609,13 @@ class PathTracker:
             if not tree.entry_is(locate(name[0])[1], name[1], locate(names.inode_of(name) or 0)[1]):
                 names.invalidate(name)
                 names.changed(name)
+
+    async def _wait_for_revalidations(self, directories: Sequence[Entry]) -> None:
+        """Waits until the entries have been valid for a while. Only subdirectories are worth that."""
+        tasks, parents = self._host.tasks, self._names.subdirectory_counts
+        ends_ns = max(one.expired_until_ns if one.inode in parents else 0 for one in directories) + _RENAME_NS
+        if 0 < (left_ns := ends_ns - self._host.clock.time_ns()) <= _RENAME_NS:
+            await tasks.wait(tasks.event(), left_ns / 1e9)
 
     def _want_timeouts(self, tree: Tree, directories: Sequence[Entry], caller: Caller | None) -> None:
         """Raises Stale, once, if an entry is about to expire. The repeated walk gives it a timeout."""

@@ -26,8 +26,19 @@ def test_all_promises_are_kept_while_the_runs_reach_each_part() -> None:
         assert part in counts
 
 
-def test_a_job_is_claimed_once_although_the_daemon_of_the_second_rename_has_crashed() -> None:
-    model("--seeds", "493041419-493041419")
+FOUND = {
+    493041419: "a job is claimed once although the daemon of the second rename has crashed",
+    927237316: "a refused revalidation of a rename's target does not count as its refusal",
+    927237871: "an earlier refusal does not let a rename between two names of one file pass",
+    927237826: "an earlier denial does not let an open pass after its permission is withdrawn",
+    927237615: "a rename keeps the mounts inside from a thread that has found the name expired",
+    927238411: "the successor of a lone member checks the names that its clients have changed",
+}
+
+
+@pytest.mark.parametrize("seed", FOUND, ids=FOUND.get)
+def test_a_seed_that_has_found_a_fault(seed: int) -> None:
+    model("--seeds", f"{seed}-{seed}")
 
 
 def test_the_same_seed_gives_the_same_run() -> None:

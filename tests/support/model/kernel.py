@@ -21,6 +21,14 @@ from tests.support.model.device import IO_IN, Attributes, Device, Entry, Op, Req
 from tests.support.model.world import World
 
 
+class Denial(PermissionError):
+    """EACCES by an inode's mode. `is_discarded`: an invalidation has overtaken an allowing reply."""
+
+    def __init__(self, inode: int, *, is_discarded: bool) -> None:
+        super().__init__(*error(errno.EACCES).args)
+        self.inode, self.is_discarded = inode, is_discarded
+
+
 class Thread(Protocol):
     """`shown_pid` is its id in requests."""
 
@@ -113,9 +121,9 @@ class Kernel:
     async def _permit(self, thread: Thread, inode: Inode, wanted: int) -> None:
         """fuse_permission"""
         if inode.expires_s <= trio.current_time() or not may(thread.uid, *inode.attributes[3:], wanted):
-            await self._getattr(thread, inode)
+            answered = await self._getattr(thread, inode)
             if not may(thread.uid, *inode.attributes[3:], wanted):
-                raise error(errno.EACCES)
+                raise Denial(inode.number, is_discarded=may(thread.uid, *answered[3:], wanted))
 
     async def setattr(
         self, thread: Thread, dentry: Dentry, valid: int, value: int, file: File | None = None

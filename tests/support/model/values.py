@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import math
 import os
 from contextlib import suppress
 from functools import partial
@@ -57,6 +58,8 @@ class Values(Workload):
         super().__init__(*arguments)
         self.path = self.random.choice((KEY, KEY, SECRET))
         self.value = Register(first_content(self.path))
+        self._renames: dict[Process, Change] = {}
+        self._syncs: list[list[float]] = []  # when each began and ended
         self.writer_count = self.random.choice((1, 1, 2))
         programs = [
             self._builtin,
@@ -80,7 +83,8 @@ class Values(Workload):
 
         await self.beside(write_all, *[self._read] * self.random.randint(0, 4))
         await self._read()
-        await _check_revisions(self.cluster, self.path, [change.value for change in self.value.changes])
+        if not self._may_be_partial:
+            await _check_revisions(self.cluster, self.path, [change.value for change in self.value.changes])
 
     async def _read(self) -> None:
         way = self.random.choice(self.reads)
@@ -97,7 +101,9 @@ class Values(Workload):
                 # After EINVAL, programs use read(2).
                 permitted = [errno.EINVAL] * (way == "sendfile" and self.path == SECRET)
                 return self.check_error(process, failure, permitted, start_s)
-            if data not in (values := self.value.since(start_s, process.host)) and not is_late:
+            if data not in (values := self.value.since(start_s, process.host)) and not (
+                is_late or self._may_be_partial
+            ):
                 promise = f"a reader gets one whole value, by {way}"
                 if any(change.value == data for change in self.value.changes):
                     promise = "an open sees the value that was closed"
@@ -117,6 +123,18 @@ class Values(Workload):
             for _ in range(self.random.choice((0, 1, 2))):
                 await self._read()
             await self.pause()
+
+    def _begin(self, process: Process, data: bytes) -> Change:
+        """During a rename on its host, a program may still open the file that this has replaced."""
+        renames = (change.begun_s for other, change in self._renames.items() if other.host is process.host)
+        return self.value.begin(data, min(renames, default=self.world.now()))
+
+    @property
+    def _may_be_partial(self) -> bool:
+        """Whether `sync FILE` has waited for another writer until its draft's timer. The kernel holds up the
+        writes of a file during its fsync(2).
+        """
+        return self.writer_count > 1 and any(min(end, self.world.now()) >= at + 1 for at, end in self._syncs)
 
     async def _close(self, process: Process, number: int, change: Change) -> None:
         """Ends a change. Other hosts have that of an unknown caller only after the RELEASE."""
@@ -148,13 +166,13 @@ class Values(Workload):
         return number
 
     async def _builtin(self, shell: Process, data: bytes) -> None:
-        change, number = self.value.begin(data, self.world.now()), await self._redirect(shell)
+        change, number = self._begin(shell, data), await self._redirect(shell)
         await self.write_all(shell, number, data)
         await self._close(shell, number, change)
 
     async def _command(self, shell: Process, data: bytes) -> None:
         """`{ one; another; } > FILE`"""
-        change, number = self.value.begin(data, self.world.now()), await self._redirect(shell)
+        change, number = self._begin(shell, data), await self._redirect(shell)
         for piece in (data[:2], data[2:]):
             child = shell.fork()
             try:
@@ -169,7 +187,7 @@ class Values(Workload):
             await process.exit(True)
 
     async def _synced(self, process: Process, data: bytes) -> None:
-        change = self.value.begin(data, self.world.now())
+        change = self._begin(process, data)
         await self.write_all(process, number := await process.open(self.path, _WRITE | os.O_TRUNC), data)
         await process.fsync(number)
         change.ended_s = self.world.now()
@@ -177,12 +195,13 @@ class Values(Workload):
 
     async def _sync_command(self, process: Process, data: bytes) -> None:
         """`sync FILE` in another process, before or after the writer's close(2)."""
-        change, is_open = self.value.begin(data, self.world.now()), self.random.random() < 0.2
+        change, is_open = self._begin(process, data), self.random.random() < 0.2
         await self.write_all(process, number := await process.open(self.path, _WRITE | os.O_TRUNC), data)
         if not is_open:
             await process.close(number)
         async with self.process(process.host) as other:
             own = await other.open(self.path)
+            self._syncs.append(times := [self.world.now(), math.inf])
             try:
                 await other.fsync(own)
             except OSError as error:  # it also reports another writer's edit that has met a newer secret
@@ -191,6 +210,7 @@ class Values(Workload):
             else:
                 if not process.host.is_disrupted(change.begun_s):
                     change.ended_s = self.world.now()
+            times[1] = self.world.now()
             await other.close(own)
         if is_open:
             await self._read()
@@ -216,14 +236,14 @@ class Values(Workload):
 
     async def _preserving(self, process: Process, data: bytes) -> None:
         """`cp -p`"""
-        change = self.value.begin(data, self.world.now())
+        change = self._begin(process, data)
         await self.write_all(process, number := await process.open(self.path, _WRITE | os.O_TRUNC), data)
         await process.fchmod(number, self.random.choice((0o600, 0o644)))
         await self._close(process, number, change)
 
     async def _overwrite(self, process: Process, data: bytes) -> None:
         """As scp does."""
-        change = self.value.begin(data, self.world.now())
+        change = self._begin(process, data)
         try:
             await self.write_all(process, number := await process.open(self.path, _WRITE), data)
             await process.ftruncate(number, len(data))
@@ -234,11 +254,21 @@ class Values(Workload):
             self.value.changes.remove(change)
 
     async def _rename_over(self, process: Process, data: bytes) -> None:
+        start_s = self.world.now()
         new = f"{self.path}.{data.partition(b';')[0].decode()}"
         await self.write_all(process, number := await process.open(new, _WRITE | os.O_EXCL), data)
         await process.close(number)
-        change = self.value.begin(data, self.world.now())
-        await process.rename(new, self.path)
+        self._renames[process] = change = self._begin(process, data)
+        try:
+            await process.rename(new, self.path)
+        except (
+            FileNotFoundError
+        ):  # the draft of an unknown caller's secret outlasts its close(2), but no crash
+            if self.path == KEY or process.visibility == VISIBLE or not process.host.is_disrupted(start_s):
+                raise
+            return self.value.changes.remove(change)
+        finally:
+            del self._renames[process]
         change.ended_s = self.world.now()
 
     async def _append(self, process: Process, data: bytes) -> None:

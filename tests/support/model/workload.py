@@ -12,8 +12,9 @@ import trio
 
 from tests.support.model.caches import MoveInUse
 from tests.support.model.daemons import Cluster, Keeper
+from tests.support.model.kernel import Denial
 from tests.support.model.processes import Host, Process
-from tests.support.model.world import HIDDEN, Broken, shown
+from tests.support.model.world import HIDDEN, VISIBLE, Broken, shown
 
 READS = "read", "cat", "slow read", "sendfile", "copy_file_range", "mapping"
 RESTART, CRASH, CUT = "restart", "crash", "cut"
@@ -73,12 +74,24 @@ class Workload:
             return
         # The kernel sends no request before it denies a removal by the sticky bit.
         is_sticky = failure.errno == errno.EPERM and process.call[0] in ("unlink", "rmdir", "rename")
-        if is_lost or is_sticky or isinstance(failure, MoveInUse):
+        if is_lost or is_sticky or isinstance(failure, MoveInUse) or self._is_forced(process, failure):
             self.world.counts["errors that the manual allows"] += 1
         elif failure.errno in DENIALS:
             self.broken("a granted permission holds at once", process, f"{process.call[0]} was denied")
         else:
             self.broken(f"no spurious {shown(failure)}", process, f"{process.call[0]} has failed")
+
+    def _is_forced(self, process: Process, failure: OSError) -> bool:
+        """Whether a denial is among the limits of docs/dev/design/coherence.md. A takeover or a reconnection
+        invalidates each inode, and an unknown caller's GETATTR of an open file may be fstat(2).
+        """
+        if not isinstance(failure, Denial):
+            return False
+        daemon = next(one.daemon for one in self.cluster.keepers if one.host is process.host)
+        is_open = hasattr(daemon, "filesystem") and failure.inode in daemon.filesystem.inodes.open_counts
+        return (failure.is_discarded and bool(self.world.plan.faults)) or (
+            is_open and process.visibility != VISIBLE
+        )
 
     # --- programs ---
 

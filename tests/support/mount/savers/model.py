@@ -126,6 +126,7 @@ class Open:
     is_emptied: bool = False
     may_begin: bool = False
     has_locked: bool = False
+    has_namesake: bool = False  # another file has had its name since
     first_s: float | None = None
 
     @property
@@ -272,7 +273,7 @@ class Model:
         if "sync" in call.kind:
             return any(one.has_draft for one in strangers)
         if call.kind in ("fstat", "seek_end"):
-            return moved or strangers or self.names.get(name, file) is not file
+            return moved or strangers or own.has_namesake
         return own is None and any(one.has_draft for one in moved + strangers)
 
     def _meets_writer(self, call, own, drafts):
@@ -292,6 +293,12 @@ class Model:
 
     def apply(self, call, now_s: float) -> set[File]:
         """Follows a call that has succeeded. Returns the files whose state it may have stored."""
+        stored = self._apply(call, now_s)
+        for one in self.opens():
+            one.has_namesake |= self.names.get(one.name, one.file) is not one.file
+        return stored
+
+    def _apply(self, call, now_s: float) -> set[File]:
         kind, (own, file) = call.kind, self._subject(call)
         if kind == "open":
             return self._open(call, file)
