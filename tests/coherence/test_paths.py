@@ -108,6 +108,7 @@ def test_new_permissions_refuse_once_and_only_the_users_whom_they_deny(closed: i
             await b.fs.open(inodes[1], os.O_RDONLY, allowed)
         with pytest.raises(errors.Stale):
             await b.fs.open(inodes[1], os.O_RDONLY, user)
+        await b.fs.lookup((await b.fs.lookup(b.files, b"d", user))[0], b"f", user)
         await a.fs.setattr(inodes[closed], SetAttr(mode=0o700), CALLER)
         await b.fs.open(inodes[1], os.O_RDONLY, user)  # the kernel repeats a call only once
 

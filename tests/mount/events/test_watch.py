@@ -40,9 +40,9 @@ def mount(started: Mount) -> Iterator[Mount]:
     started.assert_healthy()
 
 
-def says(mount: Mount, line: str, code: int = 0) -> str:
+def says(mount: Mount, line: str, code: int = 0, typed: str | None = None) -> str:
     result = CliRunner().invoke(
-        aspen, ["--state-dir", str(mount.state), *line.split()], catch_exceptions=False
+        aspen, ["--state-dir", str(mount.state), *line.split()], input=typed, catch_exceptions=False
     )
     assert result.exit_code == code, result.output
     return result.output
@@ -143,7 +143,7 @@ def test_a_path_that_is_cut_does_not_pass_for_another(mount: Mount) -> None:
 
 def test_events_of_secrets_have_names_and_versions_and_no_values(mount: Mount) -> None:
     start = now(mount)
-    says(mount, "secrets init")
+    [share] = json.loads(says(mount, "secrets init --shares 1 --threshold 1 --json"))["shares"]
     sh(mount, "echo hunter2 > secrets/secret/db; echo hunter3 > secrets/secret/db; rm secrets/secret/db")
     events = since(mount, start, "secrets/secret/")
     assert lines(events) == [f"secrets.{one} secrets/secret/db" for one in ("write", "write", "metadata")]
@@ -154,6 +154,7 @@ def test_events_of_secrets_have_names_and_versions_and_no_values(mount: Mount) -
     says(mount, "secrets seal")
     [sealed] = since(mount, start, "secrets/secret/")
     assert sealed["data"] == {**events[0]["data"], "mount": None, "version": 3}
+    says(mount, "secrets unseal", typed=share)
 
 
 def test_events_of_a_repository_outlast_it(mount: Mount) -> None:
