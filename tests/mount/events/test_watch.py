@@ -143,7 +143,7 @@ def test_a_path_that_is_cut_does_not_pass_for_another(mount: Mount) -> None:
 
 def test_events_of_secrets_have_names_and_versions_and_no_values(mount: Mount) -> None:
     start = now(mount)
-    [share] = json.loads(says(mount, "secrets init --shares 1 --threshold 1 --json"))["shares"]
+    [share] = json.loads(says(mount, "secrets init --shares 1 --threshold 1 --json"))["keys_base64"]
     sh(mount, "echo hunter2 > secrets/secret/db; echo hunter3 > secrets/secret/db; rm secrets/secret/db")
     events = since(mount, start, "secrets/secret/")
     assert lines(events) == [f"secrets.{one} secrets/secret/db" for one in ("write", "write", "metadata")]
