@@ -368,8 +368,7 @@ class AccessCore:
         )
 
     async def policies(self) -> list[AclPolicy]:
-        """Returns all policies, with every acknowledged change. Raises Sealed."""
-        await self.store.barrier()
+        """Returns all policies. Raises Sealed."""
         return await (await self._prepared()).policies.all()
 
     async def subject_of(self, identity: CallerIdentity) -> Subject:

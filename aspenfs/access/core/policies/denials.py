@@ -54,6 +54,12 @@ def revision(store: Store) -> int:
     return row.mod_revision if row is not None else 0
 
 
+def policy_names(store: Store) -> list[str]:
+    """Returns the names of the stored policies, which a sealed node can read too."""
+    rows = store.range(_POLICIES, prefix_end(_POLICIES), keys_only=True)
+    return [key[len(_POLICIES) :].decode() for key, _ in rows]
+
+
 def read(store: Store, kind: str) -> dict[str, Any]:
     """Returns the content of the rows of one kind, by name."""
     prefix = ROWS + f"{kind}/".encode()

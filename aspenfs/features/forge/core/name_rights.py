@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.policies.denials import policy_names
 from aspenfs.access.core.policies.policy_store import OF_ONE_TOKEN
 from aspenfs.access.core.policies.renames import lifted_deny
 from aspenfs.access.core.router import AccessCore
@@ -27,7 +28,8 @@ class NameRights:
 
     async def check_renames(self, new_names: Mapping[str, str]) -> None:
         """Raises NotPermitted if a new name would escape a `deny`, and Sealed if that cannot be checked."""
-        if self._core.seal.config is None:
+        await self._store.barrier()
+        if all(map(OF_ONE_TOKEN.fullmatch, policy_names(self._store))):
             return
         try:
             policies = [one for one in await self._core.policies() if not OF_ONE_TOKEN.fullmatch(one.name)]
