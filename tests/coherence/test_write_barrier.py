@@ -15,9 +15,12 @@ import trio
 
 from aspenfs import errors
 from aspenfs.daemon.status.lost_changes import LostChanges
+from aspenfs.features.client_mounts.service.slot_table import take_over
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.write_buffer import STREAM_WRITES
+from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.state_machine import slots
 from aspenfs.state_machine.types import max_, merge, put
 from aspenfs.vfs.coherence import OPEN, STRICT
 from aspenfs.vfs.tree import OpenFile, SetAttr
@@ -386,6 +389,33 @@ def test_a_stream_of_writes_takes_few_transactions_and_nothing_overtakes_it(then
         await steps[then]()
         assert a.host.volume.inode(ino).size == 600 * 4096
         assert await file.read(599 * 4096 - 1, 2) == bytes([598 % 256, 599 % 256])
+
+    with_holder(test)
+
+
+@pytest.mark.parametrize("event", ["goes on elsewhere", "is cancelled"])
+def test_what_happens_to_one_client_fails_no_other_writer_of_the_file(event: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        head, other = await take_over(a.store, b"table", "c1"), await a.host.mounted.open(b"f")
+        slot = slots.Slot(head, b"f/y", 1, "write", (1, 0))
+        if event == "goes on elsewhere":
+            with slots.using(slot), patch("aspenfs.features.files.core.write_buffer.STREAM_S", 60):
+                await streaming(a, STREAM_WRITES + 1)
+            await a.host.volume.delegations.wait_committed()
+            await take_over(a.store, b"table", "c1")
+        else:
+            own, write_some = await a.host.mounted.open(b"f"), FileWriter.write_some
+            await streaming(a, STREAM_WRITES + 1)
+
+            async def slowly(*arguments: Any, **options: Any) -> list[int]:
+                await trio.sleep(1)
+                return await write_some(*arguments, **options)
+
+            with slots.using(slot), patch.object(FileWriter, "write_some", slowly), trio.move_on_after(0.01):
+                await own.write(0, b"x")
+        await other.write(0, b"y")
+        await other.sync(False)
+        assert a.host.volume.inode(ino).size == 4096 * (STREAM_WRITES + (event == "is cancelled"))
 
     with_holder(test)
 

@@ -203,8 +203,10 @@ class ClientChannel(PeerChannel):
         """Cancels the calls. The client may repeat them elsewhere, and late writes would undo newer ones."""
         for scope in self._running.values():
             scope.cancel()
-        for opened in self.session.handles.values():
-            if opened.is_changed and opened.path.tree == FILES:  # its buffered writes too
+        for opened in self.session.handles.values() if self.session.kept is None else ():
+            if (
+                opened.is_changed and opened.path.tree == FILES
+            ):  # its buffered writes too, which no slot fences
                 self.session.member.files.tree.gate.abandon(opened.ino)
 
     def keep_unnamed(self) -> None:

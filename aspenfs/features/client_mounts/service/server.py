@@ -321,12 +321,13 @@ class ClientServer:
         if session.slots is not None:
             raise errors.InvalidArgument("this connection has its table of slots already")
         await self._commit_accepted()
+        has_lost = session.needs_replay
         try:
             head = await slot_table.take_over(self.resources.store, name, session.grant.client)
         except errors.NoSpace:  # it can still read and delete
             return None
         session.kept, self._heads[session.key] = KeptFiles(head, self.member.files), head[1:]
-        if session.needs_replay:
+        if has_lost or session.needs_replay:
             raise errors.OutcomeUnknown("writes of this session were lost since it was resumed")
         answered = ((number, value) for number, failure, value in session.outcomes or () if not failure)
         session.slots = SlotTable(head, doubts, answered)

@@ -228,7 +228,7 @@ class Session:
         if not self.tag or self.member.files.tree.store.is_only_member:  # it could not keep unlinked files
             return False
         if self.kept is not None:  # no open file may report a loss that the replay makes up for
-            return any(
+            return not self.kept.head.is_current or any(
                 has_lost_change(one.target) or isinstance(one.failure, errors.ClusterError | errors.Lost)
                 for one in self.handles.values()
             )

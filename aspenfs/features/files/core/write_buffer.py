@@ -118,9 +118,7 @@ class WriteBuffer:
                 run.quota, len(data)
             ):
                 break
-            await (self._write(run) if run.is_open else run.written.wait())
-            if run.failure is not None:  # these bytes would land after a gap
-                raise run.failure
+            await self._flush(run)
         if fence is not None:
             self._volume.fence_compares(ino, fence)  # the lock may have been lost while this call waited
         if run is None:
@@ -142,10 +140,19 @@ class WriteBuffer:
             run.reserved_bytes += len(data)
         streams = streams and may_defer and self._may_stream(run)
         if not (streams or (may_defer and run.is_split and self._has_disk_room(run, 0))):
-            await self._write(run)
+            await (self._flush(run) if run.is_answered else self._write(run))
         elif not run.is_answered:
             run.is_answered, run.is_due = True, not streams
             tasks.spawn(partial(self._expire, tasks, run))
+
+    async def _flush(self, run: _Run) -> None:
+        """Waits for a run, and raises its failure, since later bytes would land after a gap."""
+        run.is_split = False
+        run.due.set()  # its own task writes it, because the caller may be cancelled
+        await run.written.wait()
+        if run.failure is not None:
+            raise run.failure
+        slots.fence()
 
     def _may_stream(self, run: _Run) -> bool:
         """Whether the run may stay open: its quota, this node's disk and a majority's disks have room."""
@@ -198,7 +205,7 @@ class WriteBuffer:
 
     def abandon(self, ino: int) -> None:
         """Makes a file's run fail, unless its present attempt, which compares the inode, succeeds."""
-        if ino in self.runs:
+        if (run := self.runs.get(ino)) is not None and run.slot is None:  # a slot has its own fence
             self._volume.abandoned.add(ino)
 
     def drop_all(self) -> None:
@@ -234,7 +241,11 @@ class WriteBuffer:
             failure = error
             raise
         finally:
-            if start is None and run.is_answered:
+            # A client that has gone on in another connection repeats its writes there, so nothing is lost.
+            is_repeated = (
+                isinstance(failure, errors.OutcomeUnknown) and run.slot and not run.slot.head.is_current
+            )
+            if start is None and run.is_answered and not is_repeated:
                 run.failure = failure or errors.Lost(f"a write to inode {run.ino} was given up")
                 self._on_failure(run.ino, run.failure)
             self._end(run, start)
