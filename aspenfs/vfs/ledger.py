@@ -18,6 +18,7 @@ import msgpack
 
 FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
+REFUSED: Final = "paths.refused"  # that of the threads which have got ESTALE; its new keys do so too
 WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
 _QUICK_OPENS_AT: Final = 4096
 GROWTH_BYTES_MIN: Final = 1 << 18  # between two compactions
@@ -223,7 +224,7 @@ class Ledger:
         return self._second if self._end >= self._second else WORDS_BYTES
 
     def _read(self, replied: int) -> None:
-        """Reads the log. Behind `replied`, lookups and new handles have not reached the kernel."""
+        """Reads the log. Behind `replied`, lookups, new handles and refusals have not reached the kernel."""
         start = self._start()
         middle = replied if start <= replied <= self._end else self._end
         known, tables = self.known, dict[str, dict[Any, Any]]()
@@ -241,9 +242,9 @@ class Ledger:
                         known[subject] = left
                 elif kind == _PUT:
                     table = tables.setdefault(subject, {})
-                    if is_replied or subject != HANDLES or rest[0] in table:
+                    if is_replied or subject not in (HANDLES, REFUSED) or rest[0] in table:
                         table[rest[0]] = rest[1]
-                    else:
+                    elif subject == HANDLES:
                         self._unreplied[rest[0]] = rest[1]
                 elif kind == _DELETE:
                     if subject == HANDLES:

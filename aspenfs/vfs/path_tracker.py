@@ -22,6 +22,7 @@ from aspenfs.vfs.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STALE, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel_names import CACHED, OUTDATED, Entry, Name
+from aspenfs.vfs.ledger import REFUSED
 from aspenfs.vfs.permissions import seems_denied
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 from aspenfs.vfs.values.host import ValueHost
@@ -86,7 +87,7 @@ class PathTracker:
         self._coherence = coherence = inodes.coherence
         self._ageing, self._changed = coherence.ageing, coherence.inodes
         self.calls: dict[int, _Call] = {}
-        self._refused: dict[int, int] = inodes.table("paths.refused")  # the threads of repeated calls
+        self._refused: dict[int, int] = inodes.table(REFUSED)  # the threads of repeated calls
         self._unknown = Entry((0, b""), 0)  # stands for all names that a crashed daemon has given
         self._all_permissions_until = 0
         self.permission_notices = 0  # on a client: the changes of permissions that its member has reported
@@ -277,7 +278,10 @@ class PathTracker:
                 if caller.pid not in self.calls:
                     self.note_refused(caller).request = request
                 if inode is not None:
+                    self._refused.pop(caller.pid, None)  # a successor must check this request anew
                     await self.expect_open(inode, caller.pid, is_last=True)
+                    if caller.pid in self.calls:
+                        self._refused[caller.pid] = self._ageing.now
                 raise
             finally:
                 if caller.pid in self._refused and caller.pid not in self.calls:

@@ -32,6 +32,7 @@ FOUND = {
     927237871: "an earlier refusal does not let a rename between two names of one file pass",
     927237826: "an earlier denial does not let an open pass after its permission is withdrawn",
     927237615: "a rename keeps the mounts inside from a thread that has found the name expired",
+    998907303: "a refusal that a crashed daemon has not sent does not let its request pass",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

@@ -205,7 +205,9 @@ class Caches:
         if former is not parent and not (self.rename_lock.admits_reader and former.inode.lock.admits_reader):
             self._world.note(self._host, "  cannot move the entry", dentry.name)
             # An entry outlasts its invalidation only if it was in use then.
-            raise (MoveInUse if self._is_used(dentry) or not dentry.is_hashed else OSError)(errno.ESTALE, "")
+            raise (MoveInUse if self._is_used(dentry) or not dentry.is_hashed else CannotMove)(
+                errno.ESTALE, ""
+            )
 
     def _is_used(self, dentry: Dentry) -> bool:
         return dentry.users > len(dentry.children) or any(map(self._is_used, dentry.children.values()))
@@ -329,5 +331,9 @@ class Caches:
         return finish
 
 
-class MoveInUse(OSError):
+class CannotMove(OSError):
+    """The kernel's own ESTALE for a directory that it has under another name."""
+
+
+class MoveInUse(CannotMove):
     """The kernel's own ESTALE for a directory that is in use under its former name."""

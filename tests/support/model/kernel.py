@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import trio
 
 from tests.support.model import device
-from tests.support.model.caches import PAGE, Caches, Dentry, Inode
+from tests.support.model.caches import PAGE, Caches, CannotMove, Dentry, Inode, MoveInUse
 from tests.support.model.device import IO_IN, Attributes, Device, Entry, Op, Request, error
 from tests.support.model.world import World
 
@@ -263,6 +263,7 @@ class Kernel:
 
     async def _by_path(self, thread: Thread, attempt: Callable[[Walk], Awaitable[Any]]) -> Any:
         """retry_estale"""
+        first = None
         for revalidates in (False, True):
             with Walk(thread, self.caches, revalidates=revalidates) as walk:
                 try:
@@ -270,8 +271,15 @@ class Kernel:
                 except _Final as final:
                     raise final.args[0] from None
                 except OSError as failure:
+                    if (
+                        failure.errno == errno.ESTALE
+                        and isinstance(first, CannotMove)
+                        and not thread.shown_pid
+                    ):
+                        raise MoveInUse(*first.args) from None  # no daemon can recognise this repetition
                     if failure.errno != errno.ESTALE or revalidates:
                         raise
+                    first = failure
         raise AssertionError
 
     # --- calls by path ---
