@@ -6,14 +6,14 @@ import subprocess
 from pathlib import Path
 
 
-def installed(program: str, version: str = "", package: str = "") -> Path:
+def installed(program: str, version: str = "", package: str = "", cache: Path | None = None) -> Path:
     """The path of a program. A given version is installed once; without one, the newest is each time."""
-    return environment_of(program, version, f"bin/{program}", package) / "bin" / program
+    return environment_of(program, version, f"bin/{program}", package, cache) / "bin" / program
 
 
-def environment_of(name: str, version: str, proof: str, package: str = "") -> Path:
+def environment_of(name: str, version: str, proof: str, package: str = "", cache: Path | None = None) -> Path:
     """The directory in which a package is installed. The path `proof` in it shows that this is done."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    cache = cache or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     prefix = cache / "aspenfs" / f"{name}-{version or 'newest'}"
     if not version or not (prefix / proof).exists():
         if not shutil.which("micromamba"):

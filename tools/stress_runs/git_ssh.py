@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from tests.support.forge.gits import PLAIN
+from tests.support.forge.sequences import serving
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN
 from tests.support.mount.networks import ProxyNetwork, free_port
-from tests.support.mount.smart_http import Server
 from tests.support.waiting import wait_for
 from tools.stress_runs.vault_comparison.servers import running
 
@@ -190,14 +190,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _start(cluster: Cluster, home: Path) -> dict[str, str]:
     """Starts the members with HTTPS and open secrets, and returns the environment of the commands."""
-    servers = [Server(node) for node in cluster]
-    for one in servers:
-        one.mount.options = one.options
-    cluster.start()
-    key = servers[0].init_secrets()
-    for one in servers[1:]:
-        one.call("forge.list")  # a barrier
-        one.write("sys/unseal", key=key)
+    servers = serving(cluster)
     (home / "passwd").write_text(PASSWD)
     (home / "group").write_text("root:x:0:\nsshd:x:4400:\ngit:x:4401:\n")
     environment = {name: value for name, value in PLAIN.items() if name != "GIT_CONFIG_GLOBAL"} | {

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.forge.gits import commit, git, make, refused, run
-from tests.support.forge.sequences import first_difference
 from tests.support.mount.mounting import ROOT, Mount
 from tests.support.sizes import sized
 
@@ -88,10 +87,3 @@ def test_the_history_of_this_project_comes_and_goes_unchanged(mount: Mount, tmp_
     git(tmp_path, "clone", "--bare", "--no-local", bare, "back")
     assert git(tmp_path / "back", "rev-list", "--objects", "main") == git(ROOT, "rev-list", "--objects", head)
     mount.aspen("forge", "delete", "own", "--yes")
-
-
-@pytest.mark.parametrize("seed", range(1, 1 + sized(1, long=2)))
-def test_random_commands_do_what_they_do_on_a_disk(mount: Mount, tmp_path: Path, seed: int) -> None:
-    bare = Path(mount.aspen("forge", "create", f"sequence{seed}", "--branch", "main").decode().strip())
-    difference = first_difference(seed, 40, bare, tmp_path)
-    assert not difference, difference

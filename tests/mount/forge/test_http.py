@@ -16,6 +16,7 @@ import requests
 
 from aspenfs.features.forge.core.pkt_line import FLUSH, NO_OBJECT, line
 from tests.support.forge.gits import commit, git, make, run
+from tests.support.forge.sequences import first_difference, serving
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import ProxyNetwork
@@ -395,18 +396,23 @@ def test_the_remote_helper_names_what_is_missing(server: Server, tmp_path: Path)
     assert b"cannot reach a daemon" in done.stdout
 
 
-def test_leader_and_follower_of_another_cluster_serve_each_others_pushes(work: Path) -> None:
+@pytest.fixture(scope="module")
+def members() -> Iterator[list[Server]]:
     with Cluster(2, network=ProxyNetwork(2), deadline_s=280) as cluster:
-        servers = [Server(node) for node in cluster]
-        for one in servers:
-            one.mount.options = one.options
-        cluster.start()
-        key = servers[0].init_secrets()
-        name, token = servers[0].create(), servers[0].token("ann")
-        servers[1].call("forge.show", name=name)  # a barrier
-        servers[1].write("sys/unseal", key=key)
-        for writer, reader in (servers, servers[::-1]):
-            tip = commit(work, "f", os.urandom(100_000).hex())
-            writer.git(work, "push", f"aspen://git:{token}@localhost:{writer.port}/{name}", "main")
-            reader.git(work.parent, "clone", reader.url(name, token), tip)
-            assert git(work.parent / tip, "rev-parse", "HEAD") == tip
+        yield serving(cluster)
+
+
+def test_leader_and_follower_of_another_cluster_serve_each_others_pushes(members, work: Path) -> None:
+    name, token = members[0].create(), members[0].token("ann")
+    for writer, reader in (members, members[::-1]):
+        tip = commit(work, "f", os.urandom(100_000).hex())
+        writer.git(work, "push", f"aspen://git:{token}@localhost:{writer.port}/{name}", "main")
+        reader.git(work.parent, "clone", reader.url(name, token), tip)
+        assert git(work.parent / tip, "rev-parse", "HEAD") == tip
+
+
+@pytest.mark.parametrize("seed", range(1, 1 + sized(1, long=3)))
+def test_random_commands_from_any_host_do_what_they_do_on_a_disk(members, ext4: Path, seed: int) -> None:
+    (directory := ext4 / f"sequence{seed}").mkdir()
+    difference = first_difference(seed, sized(25, long=80), members, directory)
+    assert not difference, difference
