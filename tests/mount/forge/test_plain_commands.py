@@ -77,6 +77,40 @@ def test_neither_a_pruning_fetch_nor_rm_takes_anything_from_a_patch(mount, tmp_p
     assert all((patch / name).exists() for name in names)
 
 
+def test_a_mirror_of_a_repository_with_patches_comes_back_without_their_refs(mount, tmp_path):
+    work, bare = make(tmp_path / "work"), mount.mountpoint / "forge/restored.git"
+    git(work, "update-ref", "refs/patches/1/head", "main")
+    git(work, "clone", "--mirror", work, bare)
+    commit(work, "f", "later")
+    git(bare, "remote", "update")
+    assert git(bare, "for-each-ref") == git(work, "for-each-ref", "refs/heads")
+
+
+def test_a_commit_from_a_work_tree_does_not_undo_that_of_another_user(mount):
+    bare = mount.aspen("forge", "create", "dotfiles", "--writer", "*").decode().strip()
+    (work := mount.base / "dotfiles").mkdir()
+    there = f"--git-dir={bare}", f"--work-tree={work}"
+
+    def add(name, uid, outcome=git):
+        (work / name).write_text(name)
+        git(work, *there, "add", name, uid=uid)
+        outcome(work, *there, "commit", "-m", name, uid=uid)
+
+    add("a", 0)
+    add("b", 0)
+    for name, uid in (("c", NOBODY), ("d", 0)):
+        add(name, uid, refused)
+        refused(work, *there, "commit", "-am", name, uid=uid)
+        assert "run `git read-tree HEAD`" in mount.new_log()
+        git(work, *there, "read-tree", "HEAD", uid=uid)
+        add(name, uid)
+    git(work, *there, "rm", "a")
+    git(work, *there, "commit", "-m", "Remove a", "a")
+    git(work, *there, "reset", "--soft", "HEAD~")
+    add("e", 0)
+    assert git(work, *there, "ls-tree", "--name-only", "main").split() == ["b", "c", "d", "e"]
+
+
 class WithPassword(BaseHTTPRequestHandler):
     """Serves the repository `server.work` to ann:hunter2, by version 2 of git's protocol."""
 

@@ -24,6 +24,7 @@ from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Attr, Caller
 
 EMPTY_FOLDERS_MAX: Final = 100  # of one user on a host
+_OPEN_TO_ALL: Final = 0o055
 _OPENED_A_STEP: Final = 32  # repositories in a listing; the first lookup of each reads its refs
 # Raises unless the caller may create or delete the repository of a name, or make the folder NAME/.
 Permit = Callable[[Caller, SecretsOperation, str], Awaitable[None]]
@@ -161,7 +162,9 @@ class WritableFolder(RepositoryFolder):
         await self._forge.store.committed(self._forge.store.revision)
 
     async def make(self, name: bytes, mode: int, caller: Caller) -> ForgeNode:
-        """Makes a folder or a repository. The repository is private unless `mode` lets others read."""
+        """Makes a folder or a repository. The repository is private unless `mode` lets others read. A folder
+        protects nothing, so it is refused unless `mode` lets everybody read and enter it.
+        """
         path, who = self.path_of(name), self._people.who(caller.uid, caller.gid)
         if name.endswith(SUFFIX.encode()):
             settings = {} if mode & stat.S_IROTH else {"readers": [who.name]}
@@ -172,6 +175,11 @@ class WritableFolder(RepositoryFolder):
             self._area(repository.settings.name).creation.begin(caller)
         else:
             await self._permit(caller, SecretsOperation.CREATE, f"{path}/")
+            if ~mode & _OPEN_TO_ALL:
+                raise errors.NotPermitted(
+                    f"{path}: a folder cannot be private. Make it with umask 022, and name the readers of "
+                    "each repository"
+                )
             if not self._keep(path, caller.uid):
                 raise errors.NoSpace(f"you have {EMPTY_FOLDERS_MAX} empty folders: remove some")
         return self._find(os.fsdecode(name))

@@ -61,6 +61,7 @@ class ForgeTree(Tree):
         self._areas: dict[bytes, MountedRepository] = {}
         self._local_records, self._owners = mount.table("forge local files"), mount.table("forge owners")
         self._makers, self._empty_folders = Makers(mount.table("forge makers")), mount.table("forge folders")
+        self._index_bases = mount.table("forge index bases")
         self._permit, self._recent = permit, RevisionCache[Hashable, int](forge.store)
         workspace_of(forge).record_drafts(mount.table("forge drafts"))
         self._inodes = InodeTable[ForgeNode](self._folder(""), attrgetter("key"))
@@ -89,6 +90,7 @@ class ForgeTree(Tree):
                 local,
                 self._makers,
                 self._recent,
+                self._index_bases,
             )
             self._areas[identity] = area
         return area
@@ -310,6 +312,8 @@ class ForgeTree(Tree):
             elif event.key.startswith(rows.SETTINGS):
                 self._owners.pop(event.key.removeprefix(rows.SETTINGS), None)
                 self._makers.made.pop(event.key.removeprefix(rows.SETTINGS), None)
+                for key in [key for key in self._index_bases if rows.SETTINGS + key[0] == event.key]:
+                    del self._index_bases[key]
                 area = self._areas.pop(event.key.removeprefix(rows.SETTINGS), None)
                 if area is not None:
                     area.local.drop_all()

@@ -150,6 +150,26 @@ async def test_empty_folders_are_bounded_and_yield_to_repositories(team, tmp_pat
 
 
 @in_team
+async def test_a_folder_that_would_not_be_as_private_as_its_mode_is_refused(team, tmp_path):
+    paths = Paths(team, tmp_path, allow)
+    for mode in (0o700, 0o750, 0o711, 0o705):
+        with pytest.raises(errors.NotPermitted, match="cannot be private"):
+            await paths.tree.mkdir(paths.tree.root, b"private", mode, paths.caller)
+    assert await paths.listdir("") == ["r", "r.git"]
+
+
+@in_team
+async def test_a_directory_of_refs_lasts_while_it_has_a_lock(team, tmp_path):
+    paths = Paths(team, tmp_path)
+    await team.push("refs/heads/a/b/c", team.first)
+    await paths.create("r.git/refs/heads/a/b/c.lock")
+    await team.push("refs/heads/a/b/c", "")
+    await paths.unlink("r.git/refs/heads/a/b/c.lock")
+    with pytest.raises(errors.NotFound):
+        await paths.ino("r.git/refs/heads/a")
+
+
+@in_team
 async def test_an_index_is_its_users_and_ends_with_the_repository(team, tmp_path):
     paths = Paths(team, tmp_path)
     await paths.create("r.git/index.lock", b"entries")

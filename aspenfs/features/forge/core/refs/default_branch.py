@@ -26,7 +26,7 @@ def adopt(
     """Returns the change of HEAD and the new settings if `changes` move the default branch, else None."""
     settings, head = repository.settings, repository.refs.get(b"HEAD") or b""
     current = head.removeprefix(SYMBOLIC)
-    is_first = current == _USUAL[0] and not any(repository.refs.below(HEADS))
+    is_first = current in _USUAL and not any(repository.refs.below(HEADS))
     is_provisional = current not in _USUAL and settings.branch_adopted_ns > max(0, now_ns - PROVISIONAL_NS)
     if settings.is_branch_chosen or not (is_first or is_provisional):
         return None
@@ -36,17 +36,20 @@ def adopt(
         if name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
     ]
     if settings.rules and not settings.may_administer(who):  # a writer leads no clone past the rules
-        created = [name for name in created if name == _USUAL[0] or rules_of(repository, settings, name)]
-    candidates = [name for name in _USUAL if name in created] + (created if is_first else [])
+        usual = current if is_first else _USUAL[0]
+        created = [name for name in created if name == usual or rules_of(repository, settings, name)]
+    candidates = [name for name in (current, *_USUAL) if name in created] + (created if is_first else [])
     if not candidates or candidates[0] == current:
         return None
     return RefChange(b"HEAD", head, SYMBOLIC + candidates[0]), replace(settings, branch_adopted_ns=now_ns)
 
 
-def choose(repository: Repository) -> RepositorySettings | None:
+def choose(repository: Repository, head: bytes, *, is_by_git: bool) -> RepositorySettings | None:
     """Returns settings that record a user's own choice of HEAD, or None if `adopt` could not override it
-    anyway.
+    anyway. The `main` or `master` that git writes into an empty repository is git's default, and no choice.
     """
-    settings = repository.settings
-    is_open = settings.branch_adopted_ns or not any(repository.refs.below(HEADS))
+    settings, is_empty = repository.settings, not any(repository.refs.below(HEADS))
+    if is_by_git and is_empty and head.removeprefix(SYMBOLIC) in _USUAL:
+        return None
+    is_open = settings.branch_adopted_ns or is_empty
     return replace(settings, is_branch_chosen=True) if is_open and not settings.is_branch_chosen else None

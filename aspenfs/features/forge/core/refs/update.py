@@ -385,8 +385,8 @@ class _Attempt:
     def _settle_settings(self, wanted: Mapping[str, Any] | None) -> None:
         """Plans the default branch and the `wanted` settings, which share a row."""
         repository, settings = self._repository, None
-        if b"HEAD" in self._after:
-            settings = default_branch.choose(repository)
+        if head_value := self._after.get(b"HEAD"):
+            settings = default_branch.choose(repository, head_value, is_by_git=wanted is None)
         elif adopted := default_branch.adopt(repository, self._written, self._who, self._now_ns):
             head, settings = adopted
             self._written.append(head)

@@ -98,6 +98,10 @@ def sparing_patches(settings: bytes) -> bytes:
     return _FETCHES_ALL.sub(_SPARES_PATCHES, settings)
 
 
+def has_mirror_remote(settings: bytes) -> bool:
+    return bool(_FETCHES_ALL.search(settings))
+
+
 def stored_settings(repository: Repository, uid: int) -> bytes:
     record = repository.store.get(_key(repository, uid))
     return record.value if record else b""

@@ -41,7 +41,7 @@ from aspenfs.features.forge.tree.bare.layout import (
 from aspenfs.features.forge.tree.bare.local_files import LocalDirectory, LocalFile, OpenLocalFile, is_left
 from aspenfs.features.forge.tree.bare.receive import GitWriteHandler
 from aspenfs.features.forge.tree.bare.update_hook import OpenUpdateHookFile
-from aspenfs.features.forge.tree.bare.work_files import WORK_FILE
+from aspenfs.features.forge.tree.bare.work_files import COMMIT_MESSAGE, WORK_FILE
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
 from aspenfs.features.forge.tree.nodes import (
     LASTING,
@@ -51,6 +51,7 @@ from aspenfs.features.forge.tree.nodes import (
     OpenRangeFile,
     directory_attr,
     file_attr,
+    logging_refusal,
 )
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Attr, Caller, NeverThere, OpenFile, SetAttr
@@ -204,6 +205,8 @@ class LocalFileNode(BareNode):
         self.local.check_kept()
         if self.local.is_private and caller.uid != self.local.uid:
             raise errors.AccessDenied("the file is another user's")
+        if flags & os.O_ACCMODE and self.area.work.is_commit_message(self.local, caller):
+            await _check_commit(self.area, caller)
         if flags & os.O_TRUNC:
             self.local.truncate(0)
         return OpenLocalFile(self.local)
@@ -323,9 +326,16 @@ class BareDirectory(BareNode):
         return [b"%02x" % byte for byte in range(256) if objects.oids(f"{start}{byte:02x}", limit=1)]
 
     def _ref(self, path: bytes, caller: Caller | None) -> ForgeNode:
+        """Returns a ref, or a directory of refs. As on a disk, a directory lasts while it has a lock, and
+        does not come back after a ref has had its name.
+        """
         area = self.area
+        if area.local.has_locks(path):
+            return BareDirectory(area, path)
         value = area.repository.refs.get(path)
         if value is not None and not (path.startswith(PATCHES) and self._hides_patches(caller)):
+            if path in area.local.made:
+                area.local.unmake_tree(path)
             return FixedContentFile(area, (path, value), value + b"\n")
         if path in area.local.made or area.ref_below(path):
             return BareDirectory(area, path)
@@ -478,7 +488,10 @@ class GitDirectory(BareDirectory):
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
         if not WORK_FILE.fullmatch(name):
             return await super().create(name, mode, flags, caller)
-        file = GitWriteHandler(self.area, caller).area.work.create(name, caller)  # if the caller may push
+        work = GitWriteHandler(self.area, caller).area.work  # if the caller may push
+        if name == COMMIT_MESSAGE:
+            await _check_commit(self.area, caller)
+        file = work.create(name, caller)
         return LocalFileNode(self.area, file), OpenLocalFile(file, direct_io=True)
 
     async def unlink(self, name: bytes, caller: Caller) -> None:
@@ -512,6 +525,11 @@ def directory_key(repository: bytes, path: bytes, version: int = 0) -> Hashable:
 
 def top_key(repository: bytes, name: str) -> Hashable:
     return repository, "git", name
+
+
+async def _check_commit(area: MountedRepository, caller: Caller) -> None:
+    with logging_refusal(caller.uid, COMMIT_MESSAGE):
+        await area.work.check_commit(caller)
 
 
 def _check_reads(flags: int) -> None:

@@ -234,6 +234,7 @@ class LocalFileTable:
         self._id, self._records = repository, records
         self._known: dict[bytes, LocalEntry] = {}
         self._below: dict[bytes, set[bytes]] = {}  # names by directory
+        self._inside: Counter[bytes] = Counter()  # by directory in refs/: the locks at any depth
         self.made: set[bytes] = set()  # directories for everybody: refs/heads/team, objects/ab
         self.changes = 0
         self.unfinished: Counter[int] = Counter()  # by uid: all but the locks of refs
@@ -260,6 +261,15 @@ class LocalFileTable:
 
     def names(self, path: bytes) -> set[bytes]:
         return self._below.get(path, set())
+
+    def has_locks(self, path: bytes) -> bool:
+        """Whether a directory in refs/ has a lock, at any depth."""
+        return path in self._inside
+
+    def _count_lock(self, path: bytes, change: int) -> None:
+        while (path := posixpath.dirname(path)).startswith(b"refs/"):
+            if count := self._inside.pop(path, 0) + change:
+                self._inside[path] = count
 
     def listed(self, path: bytes, callers: Callers) -> set[bytes]:
         """Returns `names` without the objects in transit, which their writers find by name.
@@ -302,9 +312,14 @@ class LocalFileTable:
         self._records.pop((self._id, path), None)
         self.changes += 1
 
+    def unmake_tree(self, path: bytes) -> None:
+        for one in [one for one in self.made if (one + b"/").startswith(path + b"/")]:
+            self.unmake(one)
+
     def add(self, path: bytes, local: LocalEntry) -> None:
         self.drop(path)
         self._known[path] = local
+        self._count_lock(path, 1)
         self.unfinished[local.uid] += not path.startswith(b"refs/")
         above, name = posixpath.split(path)
         self._below.setdefault(above, set()).add(name)
@@ -347,6 +362,7 @@ class LocalFileTable:
         if local is None:
             return
         self._records.pop((self._id, path), None)
+        self._count_lock(path, -1)
         self.unfinished[local.uid] -= not path.startswith(b"refs/")
         above, name = posixpath.split(path)
         names = self._below[above]

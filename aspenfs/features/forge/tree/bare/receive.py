@@ -228,10 +228,13 @@ class GitWriteHandler:
             if self.local.names(path):
                 raise errors.DirectoryNotEmpty(path)
             self.local.drop(path)
-        elif path in self.local.made and not self.local.names(path) and not self.area.ref_below(path):
+        elif path in self.local.made and not self._has_entries(path):
             self.local.unmake(path)
         elif not self.area.creation.may_undo(self._caller):  # git stops its removal at the first error
             raise errors.DirectoryNotEmpty(path)
+
+    def _has_entries(self, path: bytes) -> bool:
+        return bool(self.local.names(path)) or self.local.has_locks(path) or self.area.ref_below(path)
 
     # --- names ---
 

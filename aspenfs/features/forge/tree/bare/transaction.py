@@ -4,7 +4,7 @@ Git writes and closes all locks of a transaction, and packed-refs.new for its de
 first of them. If a rename fails, it reports all refs as rejected. So the first rename commits everything,
 and the later ones change nothing and cannot be refused.
 
-There are four special cases:
+There are five special cases:
 
 - More than 100 refs: all are checked first, and the first of several transactions compares them all. If a
   later one is refused, the earlier ones are undone.
@@ -12,6 +12,7 @@ There are four special cases:
   its unlink(2).
 - A ref of a patch is deleted: that is left out, and git reports success. The calls of `git fetch --prune` and
   `git push --mirror` are the same as those of `git update-ref -d`, and they must neither fail nor prune it.
+- The user of a mirror creates a ref of a patch: that is left out too. It belongs to a patch of the source.
 - The process is hidden: each lock is committed alone, since the other locks may be another process's.
 """
 
@@ -27,6 +28,7 @@ from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC, parse, read_ref
 from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs, check_refs
 from aspenfs.features.forge.core.remotes import IMPORT_LOCK
+from aspenfs.features.forge.tree.bare.config import has_mirror_remote, stored_settings
 from aspenfs.features.forge.tree.bare.local_files import REF_FILE_BYTES_MAX, LocalFile, is_left
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 
@@ -134,9 +136,13 @@ class RefTransaction:
         return _change_of(name, lock) if lock is not None and lock.pid == self._pid and lock.size else None
 
     def _changes_of(self, path: bytes, file: LocalFile) -> list[RefChange]:
-        if path == NEW_PACKED:
-            return self._changes_of_packed(file)
-        return [_change_of(path.removesuffix(b".lock"), file)]
+        name = path.removesuffix(b".lock")
+        changes = self._changes_of_packed(file) if path == NEW_PACKED else [_change_of(name, file)]
+        return [one for one in changes if not self._is_mirrored_patch(one)]
+
+    def _is_mirrored_patch(self, change: RefChange) -> bool:
+        is_new = change.old is None and change.name.startswith(PATCHES)
+        return is_new and has_mirror_remote(stored_settings(self._area.repository, self._who.uid))
 
     def _changes_of_packed(self, file: LocalFile) -> list[RefChange]:
         """Returns the ref changes between a new packed-refs file and the refs at the time when it

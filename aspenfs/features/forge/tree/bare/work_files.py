@@ -2,15 +2,23 @@
 
 Each user has their own on each host, and they are not listed. A shared index would let a contributor choose
 the files of another user's checkout, and git takes any file at the top for a ref of that name.
+
+The branch is shared, though. A commit stores the whole index, so it would undo what other users and hosts
+have added since the index last matched the branch. `WorkFiles.check_commit` refuses that.
 """
 
 import re
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
+from aspenfs.features.forge.core.history import GitHistory
+from aspenfs.features.forge.core.names import printable_ref
+from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable, is_left
 from aspenfs.limits import MIB
-from aspenfs.seams import Clock
 from aspenfs.vfs.tree import Caller
 
 WORK_FILE_BYTES_MAX: Final = 128 * MIB  # an index of a million paths
@@ -19,16 +27,27 @@ WORK_FILE: Final = re.compile(
     rb"|.*(_EDITMSG|EDIT_DESCRIPTION).*|sed[A-Za-z0-9]{6}"  # with the temporary files of editors
     rb"|t[A-Za-z0-9]{6}"  # `git init` tries to make a symbolic link of such a name
 )
+COMMIT_MESSAGE: Final = b"COMMIT_EDITMSG"
 _INDEX: Final = b"index"
 
 
 class WorkFiles:
     """The work files of one repository. The index is also saved on the host's disk: without it, the next
     checkout would leave deleted files in the work tree.
+
+    `bases` is a table of the ledger: by repository and uid, the commit of HEAD that the index last matched.
     """
 
-    def __init__(self, identity: bytes, host: ForgeHost, clock: Clock) -> None:
-        self._id, self._host, self._clock = identity, host, clock
+    def __init__(
+        self, forge: Forge, identity: bytes, host: ForgeHost, bases: dict[tuple[bytes, int], bytes]
+    ) -> None:
+        self._forge, self._id, self._host, self._clock, self._bases = (
+            forge,
+            identity,
+            host,
+            forge.clock,
+            bases,
+        )
         self.table = LocalFileTable(identity, {})
 
     async def find(self, name: bytes, caller: Caller) -> LocalFile:
@@ -57,15 +76,63 @@ class WorkFiles:
     async def remove(self, name: bytes, caller: Caller) -> None:
         if name == _INDEX:
             await self._host.indexes.remove(self._id, caller.uid)
+            self._bases.pop((self._id, caller.uid), None)
         self.table.drop(_path(name, caller))
 
     async def rename(self, name: bytes, new_name: bytes, caller: Caller) -> None:
         file = await self.find(name, caller)
         if new_name == _INDEX:
+            # The former index counts too: a commit or a checkout may have moved HEAD after writing it.
+            await self._note_base(caller, file, self.table.file(_path(_INDEX, caller)))
             await self._host.indexes.save(self._id, caller.uid, file.spool.read(0, file.size), file.time_ns)
         if file.names:  # unless the repository was deleted meanwhile
             self.table.add(_path(new_name, caller), file)
             await self.remove(name, caller)
+
+    async def _note_base(self, caller: Caller, *indexes: LocalFile | None) -> None:
+        """Records HEAD's commit if an index matches it. Git keeps the id of the root tree in the index, until
+        an entry changes (gitformat-index(5), "Cache tree").
+        """
+        history = GitHistory(self._forge.by_id(self._id), self._host.git)
+        with suppress(errors.NotFound, errors.TooLarge):
+            commit = await history.commit(history.ref(b"HEAD") or b"")
+            tree = bytes.fromhex(commit.tree.decode())
+            if any(one and one.names and tree in one.spool.read(0, one.size) for one in indexes):
+                self._bases[self._id, caller.uid] = commit.id
+
+    def is_commit_message(self, file: LocalFile, caller: Caller) -> bool:
+        return file is self.table.get(_path(COMMIT_MESSAGE, caller))
+
+    async def check_commit(self, caller: Caller) -> None:
+        """Raises NotPermitted if another user or host has changed the branch since the caller's index matched
+        it. `git commit` writes its message after it has read HEAD, and compares that value in the end.
+        """
+        index, lock = (self.table.file(_path(name, caller)) for name in (_INDEX, _INDEX + b".lock"))
+        if not (index or lock) or self._host.callers.runs(caller.pid, b"git") is False:
+            return  # GIT_INDEX_FILE names another index, or an editor saves the message
+        await self._note_base(caller, index)
+        repository, base = self._forge.by_id(self._id), self._bases.get((self._id, caller.uid), b"")
+        ref = symbolic_ref_chain(repository, b"HEAD")[-1]
+        value = repository.refs.get(ref)
+        for page in reflog.pages(repository):
+            if value in (base, None):
+                return
+            for entry in (one for one in page if one.change.name == ref):
+                is_own = (entry.uid, entry.host) == (caller.uid, self._forge.host())
+                if value not in (base, None):
+                    if not is_own:
+                        raise _outdated(ref)
+                    value = entry.change.old
+            await repository.chunks.yield_to_loop()
+        if value not in (base, None):
+            raise _outdated(ref)
+
+
+def _outdated(ref: bytes) -> errors.NotPermitted:
+    return errors.NotPermitted(
+        f"another user or host has changed {printable_ref(ref)}, and this commit would undo that: "
+        "run `git read-tree HEAD`, and add your changes again"
+    )
 
 
 def _path(name: bytes, caller: Caller) -> bytes:

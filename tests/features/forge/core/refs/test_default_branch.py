@@ -41,6 +41,19 @@ async def test_the_default_branch_after_the_first_pushes(
     assert team.ref("HEAD") == f"ref: refs/heads/{default}"
 
 
+@pytest.mark.parametrize(
+    ("written", "pushed", "default"),
+    [("master", "main", "main"), ("main", "dev master", "master"), ("trunk", "main", "trunk")],
+)
+@in_team
+async def test_the_head_of_git_init_is_a_choice_unless_it_is_gits_default(team, written, pushed, default):
+    await begin(team)
+    await team.push("HEAD", f"ref: refs/heads/{written}")
+    for branch in pushed.split():
+        await team.push(f"refs/heads/{branch}", team.first)
+    assert team.ref("HEAD") == f"ref: refs/heads/{default}"
+
+
 @pytest.mark.parametrize("is_chosen", [True, False])
 @in_team
 async def test_main_does_not_replace_a_branch_that_was_confirmed_or_is_in_use(
