@@ -20,6 +20,7 @@ from aspenfs.access.core.audit.acts import ADMIN, by_process, recorded
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.identity.rows import ENTITY
+from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import StoredToken
@@ -30,7 +31,6 @@ from aspenfs.control.keepalive import with_keepalive
 from aspenfs.state_machine.levels import REVOKED_HOLDERS
 
 _PASSES_MAX: Final = 10  # a credential can make another before it ends, so the last pass must find none
-_PASSWORD_BYTES: Final = 24
 
 
 @runtime_checkable
@@ -71,7 +71,7 @@ def identity_commands(core: AccessCore) -> Mapping[str, Command]:
 
     async def revoke(call: Call) -> JSON:
         holder, notes, _ = await resolved(call, "auth/token/revoke-accessor")
-        if holder.uid in (0, core.owner) or "token" in holder.names:  # the name of all unnamed tokens
+        if holder.uid in (0, core.owner) or holder.names & {"root", "token"}:  # unnamed ones are "token"
             raise errors.InvalidArgument(
                 "root's tokens and those without a name are revoked by their accessors"
             )
@@ -105,14 +105,6 @@ class _Revocation:
         self._ended = 0
 
     async def run(self) -> None:
-        for login in self._holder.logins:
-            path = f"{login.mount.path}/users/{login.name}/password"
-            if login.mount.type == "userpass" and await self._opened.mounts.engine(login.mount).exists(
-                login.name
-            ):
-                unknown = self._core.entropy.random_bytes(_PASSWORD_BYTES).hex()
-                advice = f"`aspen secrets write {path} password` sets a new one"
-                await self._end(f"the password of {login}: {advice}", path, password=unknown)
         for _ in range(_PASSES_MAX):
             before = self._ended
             await self._end_keys_and_tokens()
@@ -125,6 +117,8 @@ class _Revocation:
         await self._end_certificates()
         if self._holder.ids or self._holder.names:
             await self._name_the_rest()
+        elif not (self._holder.is_known or self._ended or self.failed):
+            raise unknown_name(self._core, self._holder.name)
 
     async def _end_keys_and_tokens(self) -> None:
         holder, opened = self._holder, self._opened
@@ -139,6 +133,11 @@ class _Revocation:
         await opened.tokens.rows.revoke(*(one.id for one in tokens))
         for one in tokens:
             await self._report(token_label(one.token))
+        for login in holder.logins:  # after the tokens, which may be allowed to set it
+            users = opened.mounts.engine(login.mount)
+            if isinstance(users, PasswordUsers) and await users.revoke_password(login.name):
+                command = f"aspen secrets write {login.mount.path}/users/{login.name}/password password"
+                await self._report(f"the password of {login}: `{command}` sets a new one")
         entity = await opened.identities.get(ENTITY, holder.ids[0]) if holder.ids else None
         for key in entity.ssh_keys if entity else ():
             with suppress(errors.NotFound):
@@ -179,7 +178,10 @@ class _Revocation:
         self.left += [f"SSH certificates of {path}/ for logins to hosts, until they expire" for path in ssh]
         if holder.uid is not None:
             self.left.append(f"the Unix account {holder.account}: lock it on each host")
-        self.left.append("orphan tokens that it has created: `aspen audit search` shows their accessors")
+        self.left.append(
+            "orphan tokens and secret IDs of other roles that it has created, and the secrets that it has "
+            "read: `aspen audit search` shows these requests"
+        )
 
     async def _send(self, operation: str, path: str, data: JSON) -> JSON:
         by = CallerCredentials(uid=self._call.uid, gid=self._call.gid, pid=self._call.pid)

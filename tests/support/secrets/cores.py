@@ -41,12 +41,16 @@ class Secrets:
     """`await secrets("update", "secret/data/a", {...}, token=...)`"""
 
     def __init__(
-        self, store: MemoryStore | None = None, entropy: Any = None, node: NodeDescription = ALONE
+        self,
+        store: MemoryStore | None = None,
+        entropy: Any = None,
+        node: NodeDescription = ALONE,
+        **more: Any,
     ) -> None:
         self.clock = FakeClock()
         self.store = store or MemoryStore(self.clock, FakeEntropy(), trio.Event)
         self.core = SecretsCore(
-            self.store, KeysHere(), self.clock, entropy or FakeEntropy(), lambda: "n1", node=node
+            self.store, KeysHere(), self.clock, entropy or FakeEntropy(), lambda: "n1", node=node, **more
         )
         self.shares: list[str] = []
         self.root_token = ""

@@ -9,6 +9,7 @@ that is unknown or locked out, so its time does not show which names exist.
 
 import hmac
 import json
+from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -51,7 +52,9 @@ ITERATIONS: Final = 2
 _SALT_BYTES: Final = 16
 _PASSWORD_MARK: Final = "salt"  # in `Token.login`, if the login may be repeated
 _REPEAT_AHEAD_S: Final = 10  # before its token expires: longer than an election takes
-_DECOY: Final = f"$argon2id$v=19$m={MEMORY_KIB},t={ITERATIONS},p=1${'A' * 22}${'A' * 43}"  # of no password
+_PARAMETERS: Final = f"$argon2id$v=19$m={MEMORY_KIB},t={ITERATIONS},p=1$"
+_NO_PASSWORD: Final = f"${'A' * 43}"  # the end of a hash that no password has
+_DECOY: Final = _PARAMETERS + "A" * 22 + _NO_PASSWORD
 _OLDER: Final = {
     "policies": "token_policies",
     "ttl": "token_ttl",
@@ -171,6 +174,22 @@ class PasswordUsers:
         except errors.Conflict:
             raise errors.Conflict("somebody else has just changed this user: try again") from None
 
+    async def revoke_password(self, name: str) -> bool:
+        """Leaves a user without a password, and fails the requests that are setting one at this moment.
+
+        Returns whether the user had one.
+        """
+        row, retry = f"user/{name}", Retry()
+        while retry.attempt():
+            former, revision = await self._read(name)
+            if former is None:
+                return False
+            salt = b64encode(self._context.entropy.random_bytes(_SALT_BYTES)).decode().rstrip("=")
+            user = replace(former, hashed=_PARAMETERS + salt + _NO_PASSWORD)
+            with suppress(errors.Conflict):
+                await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})
+                return not former.hashed.endswith(_NO_PASSWORD)
+
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         name, _, below = request.path.removeprefix("users/").lower().partition("/")
         match request.operation:
@@ -214,6 +233,7 @@ class PasswordUsers:
     async def _write(self, name: str, below: str, request: SecretsRequest) -> SecretsResponse:
         """Creates or changes a user. The request's route has let only its own fields pass."""
         context, data, hashed, retry = self._context, request.data, "", Retry()
+        first = (await self._read(name))[0] or PasswordUser()
         if below == "password" or data.get("password") not in (None, ""):
             salt = context.entropy.random_bytes(_SALT_BYTES)
             hashed = await context.login_work(partial(hash_password, _password(data), salt))
@@ -224,6 +244,9 @@ class PasswordUsers:
                 raise errors.InvalidArgument("username does not exist")
             if former is not None and request.operation is SecretsOperation.CREATE:  # which may not overwrite
                 raise errors.Conflict("somebody else has just created this user: try again")
+            # The caller's token was checked before the hash, and may have been revoked with the password.
+            if hashed and user.hashed != first.hashed and user.hashed.endswith(_NO_PASSWORD):
+                raise errors.Conflict("this user's password has just been revoked")
             user = replace(user, hashed=hashed or user.hashed)
             if not user.hashed:
                 raise errors.InvalidArgument("missing password")
