@@ -159,6 +159,16 @@ def test_a_policy_is_written_listed_and_removed(aspen: Aspen, tmp_path: Path) ->
     assert "team" not in json.loads(aspen("secrets policy ls --json"))
 
 
+def test_a_grant_can_be_taken_back_after_its_engine_is_gone(aspen: Aspen) -> None:
+    for mount, kind in (("team/old", "kv"), ("plain", "kv-v1")):
+        aspen(f"secrets write sys/mounts/{mount} type={kind}")
+        aspen(f"secrets allow 4714 {mount}/a/ {mount}/b --write")
+        aspen(f"secrets delete sys/mounts/{mount}")
+    assert "nothing is mounted" in aspen("secrets disallow 4714 team/old/c", REFUSED)
+    aspen("secrets disallow 4714 team/old/a/ plain/a/")
+    assert json.loads(aspen("secrets disallow 4714 team/old/b plain/b --json"))["rules"] == []
+
+
 def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None:
     aspen("secrets put secret/deep/down value=1")
     aspen("secrets allow 4711 secret/")

@@ -94,13 +94,24 @@ def _change_grants(
     name, kind, number = _numbers(settings, user)
     for path in paths if verb == "allow" else ():
         _check_is_secret(settings, path)
+    first, ids = f"{kind}-{name}".lower(), {"uid" if kind == "user" else "gid": number}
+
+    def in_policies(path: str) -> list[str]:
+        try:
+            return _policy_paths(settings, path)
+        except Failure as failure:  # a grant outlives its engine
+            if verb == "disallow" and failure.name == errors.AccessDenied.__name__:
+                rules = _send(settings, first, {verb: [], **ids, "write": False}, "")["rules"]
+                if found := [one for rule in rules for one in rule["paths"] if _stands_for(path, one)]:
+                    return list(dict.fromkeys(found))
+            raise
+
     data = {
-        verb: [place for path in paths for place in _policy_paths(settings, path)],
-        "uid" if kind == "user" else "gid": number,
+        verb: [place for path in paths for place in in_policies(path)],
+        **ids,
         **({"hosts": [host for given in hosts for host in given.split(",")]} if hosts else {}),
         "write": writes,
     }
-    first = f"{kind}-{name}".lower()
     answer = _send(settings, first, data, "" if name.isdecimal() else name)
     if as_json:
         print_json({kind: name, **answer})
@@ -212,6 +223,16 @@ def _policy_paths(settings: GlobalOptions, path: str) -> list[str]:
         secret.api_path(kind).rstrip("/") + ("/" + everything if everything else "")
         for kind in (("data", "metadata") if secret.has_versions else ("data",))
     ]
+
+
+def _stands_for(path: str, granted: str) -> bool:
+    """Whether `granted` is among the `_policy_paths` of `path` for some engine."""
+    wanted, parts = (path.lstrip("/") + "*" * path.endswith("/")).split("/"), granted.split("/")
+    return parts == wanted or any(
+        parts == [*wanted[:at], kind, *wanted[at:]]
+        for at in range(1, len(wanted))
+        for kind in ("data", "metadata")
+    )
 
 
 @click.command("guard")
