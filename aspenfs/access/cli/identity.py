@@ -60,7 +60,12 @@ def _entity(
 ) -> Mapping[str, Any]:
     """Returns the entity of WHO. With `creates`, somebody who has none yet gets one."""
     advice = "`aspen identity list` shows them; `aspen identity link NAME METHOD:NAME` makes one"
-    known = resolve(settings, who, to_grant=to_grant)
+    try:
+        known = resolve(settings, who, to_grant=to_grant)
+    except Failure as failure:
+        if failure.name != "NotFound":
+            raise
+        raise Failure(failure.message, advice=advice) from None  # scripts know it as Refused
     if known is None or (creates and who.startswith("approle:") and not known["id"]):
         if creates and who.startswith("approle:"):
             with suppress(Failure):  # a write creates the entity of a role, under that name

@@ -101,7 +101,7 @@ class AccessCore:
         login_work: Executor = run_inline,
         accounts: Accounts = no_accounts,
     ) -> None:
-        self._login_work, self._accounts, self._node = login_work, accounts, node
+        self._login_work, self._accounts, self.node = login_work, accounts, node
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
         self.owner, self.audit, self._fetch = owner, audit or NoAudit(), fetch
         self.seal = Seal(store, keys, clock, entropy, inherited)
@@ -150,7 +150,7 @@ class AccessCore:
                 self._login_work,
                 self._accounts,
                 self.engine_types,
-                self._node,
+                self.node,
                 lambda path, since_ns: self.present_path(path, since_ns),
             )
             self._opened = realm, opened

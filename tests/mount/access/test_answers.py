@@ -297,6 +297,7 @@ def test_people_without_an_identity_can_be_disabled_and_no_guess_gives_a_right(s
     assert "valid again" in aspen("identity enable erik")
     assert "do you mean" in aspen("identity group admins --add dora", REFUSED)
     assert "nobody is called" in aspen("identity disable typo", REFUSED)
+    assert json.loads(aspen("identity show typo --json", REFUSED))["error"] == "Refused"
 
 
 def test_revoke_ends_all_that_a_person_holds_and_nothing_of_others(site):
@@ -662,6 +663,7 @@ def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):
     assert entrances.git_by_path(eve)()
     assert "this node is sealed" in aspen("access check eve write forge/app")
     assert "sealed" in aspen("access who secret/app", REFUSED)
+    assert "records may be missing" in aspen("audit search eve")
     assert "could lift the deny" in aspen("forge rename app other", REFUSED)
     assert {one["name"] for one in who(site, "kv/open/key")["rights"] if "policy" in one["rule"]} <= {"root"}
     assert "may be missing (it is sealed)" in Aspen(site.cluster[3].state)("access who secret/app")

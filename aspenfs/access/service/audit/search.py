@@ -194,11 +194,13 @@ class AuditSearch:
             elif not search.missing:
                 raise errors.NotFound(NO_RECORD) if is_path else unknown_name(core, name)
         removed = {one for node, one in self._names().items() if node not in self._members()}
-        return {
-            "missing": search.missing,
-            "removed": sorted(removed),
-            "notes": resolved.notes if resolved else [],
-        }
+        notes = resolved.notes if resolved else []
+        if name and subject is None and core.seal.config is not None:
+            notes.append(
+                "this member is sealed or has no quorum, and cannot tell whose a login or token is, so "
+                "records may be missing"
+            )
+        return {"missing": search.missing, "removed": sorted(removed), "notes": notes}
 
     def _members(self) -> Mapping[int, str]:
         core = self._core

@@ -20,6 +20,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.logins.account_names import AccountName
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.holders import Holder, Resolved, resolve, unknown_name
@@ -126,6 +127,13 @@ class RightsMethods:
         ]
         if holder.uid is not None and not find_account(str(holder.uid)):
             notes.append(f"uid {holder.uid} has no account here, and is judged with the gid of that number")
+        elif holder.uid and not holder.account.isdecimal():
+            user = AccountName(is_group=False, name=holder.account, number=holder.uid)
+            notes += [
+                f"on {host}, {words}, so this answer is not about {user.name} there: ask on {host}"
+                for host, answers in sorted((await self._core.node.ask_members([user])).items())
+                if answers and (words := user.mismatch(answers[0]))
+            ]
         return holder, held, notes
 
     async def _unlisted(self, path: str) -> list[str]:
