@@ -106,7 +106,7 @@ class Scene:
     def log(self, host):
         path, quiet = host.mountpoint / "files/work/log", subprocess.DEVNULL
         tee = subprocess.Popen(["tee", "-a", path], stdin=subprocess.PIPE, stdout=quiet, bufsize=0)
-        tail = subprocess.Popen(["tail", "-f", path], stdout=quiet)
+        tail = subprocess.Popen(["tail", "-f", path], stdout=quiet, stderr=subprocess.PIPE, text=True)
         CLEANUP.callback(tail.kill)
         while not self.stop.wait(LINE_S) and tee.poll() is None:
             tee.stdin.write(f"{host.number} {self.counts[f'lines of {host.number}']}\n".encode())
@@ -115,7 +115,8 @@ class Scene:
         if tee.wait() or tail.poll() is not None:
             self.found(f"{host}: tee exits with {tee.returncode}, and tail with {tail.returncode}")
         tail.kill()
-        tail.wait()
+        if warnings := tail.communicate()[1]:
+            self.found(f"{host}: {warnings}")
 
     def disturb(self, event, host):
         cluster, seconds = self.cluster, random.uniform(2, 20)

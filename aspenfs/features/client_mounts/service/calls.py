@@ -75,6 +75,7 @@ _ALLOCATE_MODES: Final = frozenset(
         FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE,
     )
 )
+_SHOWS_BYTES: Final = frozenset({"lookup", "lookup_all", "listing", "getattr", "open", "read", "seek"})
 _COPY_BYTES_MAX: Final = 64 * MIB  # of one call, which runs to its end even after a revocation
 _STEPS_A_TURN: Final = 64  # of a path; one that needs a walk to the exported directory counts as 16
 _CURSORS_MAX: Final = 64  # listings of one connection that are read page by page at the same time
@@ -132,7 +133,21 @@ class ClientCall:
             if name == self._call.name or not (name or self._call.name in WITH_INODE):
                 return self._answer_again(result)
         running: Awaitable[Any] = getattr(self, self._call.name)(*self._call.arguments)
-        return running
+        return running if table is None or self._call.name not in _SHOWS_BYTES else self._committed(running)
+
+    async def _committed(self, running: Awaitable[T]) -> T:
+        """Holds an answer back until what it shows of other programs' writes is committed. The client
+        outlives this member, and would otherwise see a file shrink until their writer has repeated them.
+        """
+        result, files = await running, self._member.files.tree
+        shown: list[Known | Opened] = [*(known for known, *_ in self.entries), *self._used]
+        for one in shown:
+            is_shared = files.open_files.counts.get(one.ino, 0) > self._session.open_counts[one.number]
+            if one.path.tree == FILES and is_shared:
+                await files.volume.delegations.wait_committed(one.ino)
+                if files.store.alone:
+                    await files.store.committed()
+        return result
 
     async def _answer_again(self, result: Any) -> Any:
         """Answers a change that has run in an earlier connection, from the result in its slot."""
@@ -143,7 +158,7 @@ class ClientCall:
                 target.note_stored_by(result)
             return self._draft(target)
         if name not in WITH_INODE:
-            return result if name == "write" else None
+            return result if name in ("write", "copy") else None
         reference, entry, *_ = arguments[name == "link" :]
         known = await self._find(reference, changes=True)
         if name in ("open", "setattr"):

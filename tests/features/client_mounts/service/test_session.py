@@ -1,5 +1,6 @@
 """The bounds of a session's open files and locks. `--long` reaches them on a real member, too."""
 
+from contextlib import nullcontext
 from functools import partial
 from unittest.mock import AsyncMock, Mock
 
@@ -54,3 +55,17 @@ def test_an_unlock_splits_no_range_beyond_the_bound_of_a_file_or_a_session(files
         session.note_locks(opened(0), partial(unlock, start=2, end=2), may_grow=False)
     session.note_locks(opened(0), partial(unlock, start=0, end=5), may_grow=False)
     session.check_lock_room()
+
+
+@pytest.mark.parametrize("others", [0, 1])
+def test_a_read_waits_for_the_commit_only_if_another_program_may_have_written(others: int) -> None:
+    session = Session(Mock(), b"key", b"salt", 1)
+    session.grant, session.user, session.slots = Mock(), Mock(), Mock(done={})
+    file = session.handles[1] = opened(1)
+    file.target.read, files = AsyncMock(return_value=b"new"), session.member.files.tree
+    session.open_counts[file.number], files.open_files.counts = 1, {file.ino: 1 + others}
+    files.volume.delegations.wait_committed = AsyncMock(side_effect=errors.Lost())
+    files.store.alone, wire = False, Mock(arguments=(1, 0, 3))
+    wire.name = "read"
+    with pytest.raises(errors.Lost) if others else nullcontext():
+        assert trio.run(ClientCall(session, Mock(), Mock(), Mock(), wire).run) == b"new"
