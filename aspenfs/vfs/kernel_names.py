@@ -93,13 +93,13 @@ class KernelNames:
     def of(self, inode: int) -> Sequence[Entry]:
         return self._by_inode.get(inode, ())
 
-    def above(self, inodes: Iterable[int]) -> list[Entry]:
+    def above(self, inodes: Iterable[int], *, with_dormant: bool = False) -> list[Entry]:
         """Returns the names through which a recent walk may have reached these inodes, the lowest first."""
         found, seen = list[Entry](), set(inodes)
         queue = list(seen)
         for inode in queue:
             for entry in self._by_inode.get(inode, ()):
-                if entry.state != DORMANT:
+                if with_dormant or entry.state != DORMANT:
                     found.append(entry)
                     if (parent := entry.name[0]) not in seen:
                         seen.add(parent)

@@ -353,11 +353,14 @@ class PathTracker:
         call = self.calls.get(caller.pid)
         outdated = await self._outdated([name[0]], only_reads=True)
         outdated = [one for one in outdated if caller.pid not in one.bypassers]
+        if self._unknown.state == OUTDATED:
+            outdated.append(self._unknown)
         if outdated and not (call and call.repeats([name], outdated)) and await self._exists_elsewhere(name):
             await self._changed.wait_queued()
             self.note_refused(caller)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
-        if call is not None and call.refused_at is not None:
+        # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
+        if call is not None and call.refused_at is not None and (call.is_certain or call.renewed):
             call.renew(name, 0)
 
     async def check_renamed(self, name: Name, inode: int, attr: Attr, caller: Caller) -> bool:
@@ -404,7 +407,8 @@ class PathTracker:
 
     async def _exists_elsewhere(self, name: Name) -> bool:
         """Whether a recorded path to the name's directory now leads to another one that has the name."""
-        steps = [(*one.name, one.inode) for one in self._names.above([name[0]])]
+        entries = self._names.above([name[0]], with_dormant=self._unknown.state == OUTDATED)
+        steps = [(*one.name, one.inode) for one in entries]
         leads_to = {inode: {inode} for step in steps for inode in (step[0], step[2])}
         for parent, part, child in reversed(steps):  # from the top down
             for directory in list(leads_to[parent]):

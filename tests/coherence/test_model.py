@@ -33,6 +33,9 @@ FOUND = {
     927237826: "an earlier denial does not let an open pass after its permission is withdrawn",
     927237615: "a rename keeps the mounts inside from a thread that has found the name expired",
     998907303: "a refusal that a crashed daemon has not sent does not let its request pass",
+    138436157: "an open that would create a file is refused only once for its directory's mode",
+    138436466: "a copy whose answer was lost with a connection gets its length",
+    138436879: "after a crash a file is found in the directory that has replaced a cached one",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

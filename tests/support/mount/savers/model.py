@@ -253,6 +253,9 @@ class Model:
             return READER
         if kind in ("stat", "fstat", "seek_end") and any(one.is_outdated for one in others):
             return READER
+        is_successor = any(one.name == call.subject and one.file is not file for one in self.opens())
+        if kind == "stat" and is_successor and not self.has_keys:  # a secret inherits the inode of its name
+            return READER
         if kind == "fstat" and own.has_draft and own.opener != call.process:
             return DRAFT
         if kind == "cat" and len(drafts) == 1 and drafts[0].is_written:
