@@ -82,6 +82,15 @@ def test_pushes_and_clones_go_on_during_gc_and_space_returns(cluster: Cluster, t
     large = commit(local, "large", os.urandom(200_000).hex())
     git(local, "push", str(pushed), "main:mistake", "main~1:refs/heads/main")
     git(local, "push", str(pushed), ":mistake")
+    blob = git(local, "rev-parse", "main:large")
+    names = (
+        f"commits/{large}/tree/large",
+        f"commits/{large}/diff",
+        f"commits/{large}/message",
+        f"objects/{blob}",
+    )
+    cached = [node.mountpoint / "forge/collected" / name for node in cluster for name in names]
+    assert all(path.read_bytes() for path in cached)
     git(local, "reset", "--hard", "main~1")
 
     def push_and_clone() -> None:
@@ -101,4 +110,9 @@ def test_pushes_and_clones_go_on_during_gc_and_space_returns(cluster: Cluster, t
     assert after["bytes"] < 20_000
     assert git(read, "fsck", "--full") == ""
     refused(read, "cat-file", "-e", large)
+    for node in cluster:
+        node.catch_up()
+    for path in cached:
+        with pytest.raises(FileNotFoundError):
+            path.read_bytes()
     cluster[1].call("forge.delete", name="collected", timeout_s=60)

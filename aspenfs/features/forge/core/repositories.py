@@ -428,6 +428,7 @@ def _reload(repository: Repository) -> None:
             repository.apply(Event(key, record, None), store.revision)
     repository.objects_version = store.revision
 
+    repository.note_collection()
 
 def _settings_for_admin(
     repository: Repository, who: Principal, action: str

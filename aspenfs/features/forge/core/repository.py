@@ -104,11 +104,12 @@ class Repository:
         self.prover = prover
         self.former_names = former_names or FormerNames(IdentityIndex(store))
         self.store, self.chunks, self.id = store, chunks, identity
-        self.cache_key = identity, snapshot  # the revision of a snapshot, which has other objects
+        self._snapshot = snapshot  # the revision of a snapshot, which has other objects
         self.refs = Refs(store, identity)
         self.git_objects = GitObjectStore(store, chunks, identity, exists(rows.SETTINGS + identity))
         self.lfs = LfsObjects(store, chunks, identity)
         self.collection = gc_state.GcCoordinator(store, identity)
+        self.note_collection()
         self.packs: dict[bytes, StorageRecord] = {}
         start = PACK + identity
         for key, record in store.range(start, prefix_end(start)):
@@ -146,6 +147,8 @@ class Repository:
             self.objects_version = revision
         if kind == rows.REF:
             self.refs.apply(event, revision)
+        elif kind == rows.COLLECTION:
+            self.note_collection()
         elif kind == PACK:
             name = event.key[len(PACK) + rows.ID_BYTES :]
             if event.record is None:
@@ -154,6 +157,12 @@ class Repository:
                 self.packs[name] = rows.read_storage_record(event.record.value)
             if event.record is None or self.packs[name].retired_ns:
                 self._indexes.pop(name, None)
+
+    def note_collection(self) -> None:
+        """Sets `cache_key`, which begins the key of all that is cached of the repository's objects. It
+        changes when a collection drops objects, so no cache shows them afterwards.
+        """
+        self.cache_key = self.id, self._snapshot, self.collection.read()[0].pruned_ns
 
     # --- objects ---
 

@@ -75,7 +75,7 @@ class LastCommits:
             left = {name: entries[name].id for name in wanted if name not in found}
             if left and key not in scans and len(scans) < SCANS_MAX and self._nursery is not None:
                 scans[key] = trio.Event()
-                self._nursery.start_soon(self._scan, repository, git, commit, path, left)
+                self._nursery.start_soon(self._scan, key, repository, git, commit, path, left)
             if left and key in scans:
                 with trio.move_on_after(WAIT_S):
                     await scans[key].wait()
@@ -120,10 +120,16 @@ class LastCommits:
             found.update(dict.fromkeys(names, commit.id))
 
     async def _scan(
-        self, repository: Repository, git: PageGit, start: Commit, path: bytes, wanted: Mapping[bytes, bytes]
+        self,
+        key: Hashable,
+        repository: Repository,
+        git: PageGit,
+        start: Commit,
+        path: bytes,
+        wanted: Mapping[bytes, bytes],
     ) -> None:
         """Caches the newest commit that gave each name of `wanted` its object id."""
-        key, folder = (repository.cache_key, start.id, path), path and path + b"/"
+        folder = path and path + b"/"
         left = {folder + name: identity for name, identity in wanted.items()}
         paths = list(left) if sum(map(len, left)) <= _PATHS_BYTES_MAX else [folder or b"."]
         unread = current = b""

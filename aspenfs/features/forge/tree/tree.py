@@ -10,12 +10,14 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.objects.gc_state import has_pruned
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree import unfinished
 from aspenfs.features.forge.tree.bare.creation import Makers
 from aspenfs.features.forge.tree.bare.files import BareDirectory, directory_key, top_key
 from aspenfs.features.forge.tree.bare.layout import LASTING_DIRECTORIES
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
+from aspenfs.features.forge.tree.browse.commits import CommitDirectory
 from aspenfs.features.forge.tree.browse.workspace import workspace_of
 from aspenfs.features.forge.tree.folders import Permit, WritableFolder
 from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
@@ -304,6 +306,11 @@ class ForgeTree(Tree):
     # --- life ---
 
     def on_change(self, event: Event, own: bool) -> None:
+        if event.key.startswith(rows.COLLECTION) and has_pruned(event):
+            # The kernel then asks whether the commits that it has cached still exist.
+            for ino, node in self._inodes.items().items():
+                if isinstance(node, CommitDirectory) and rows.COLLECTION + node.view.area.id == event.key:
+                    self._mount.drop_attributes(ino)
         if event.record is None and event.previous is not None:
             if event.key.startswith(rows.NAME):
                 self._drop_attributes(

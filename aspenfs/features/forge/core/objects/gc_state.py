@@ -13,7 +13,7 @@ import msgpack
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import EQUAL, Compare, Operation, compare_mod_revision, exists, put
+from aspenfs.state_machine.types import EQUAL, Compare, Event, Operation, compare_mod_revision, exists, put
 
 SECOND_NS: Final = 1_000_000_000
 GRACE_NS: Final = 3600 * SECOND_NS  # a push may rely for that long on an object that it has seen
@@ -31,6 +31,12 @@ class GcState:
     def is_pruning(self, now_ns: int) -> bool:
         """Returns whether a running push may have seen objects that have been dropped or are about to be."""
         return bool(self.leaving or (self.pruned_ns and now_ns < self.pruned_ns + GRACE_NS))
+
+
+def has_pruned(event: Event) -> bool:
+    """Whether a change of the row is the one that drops objects."""
+    old, new = (row and msgpack.unpackb(row.value).get("pruned_ns") for row in (event.previous, event.record))
+    return bool(new) and new != old
 
 
 class GcCoordinator:

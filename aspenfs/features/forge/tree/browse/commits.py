@@ -47,14 +47,35 @@ def diff_file(view: BrowseContext, old: bytes | None, new: bytes, time_ns: int) 
     )
 
 
-class ImmutableDirectory(BrowseNode):
+class ObjectNode(BrowseNode):
+    """A node that shows the git object `shown`. The kernel may cache its name for ever, so each use checks
+    whether a collection has dropped the object. After ESTALE the kernel looks the path up again.
+    """
+
+    def __init__(self, view: BrowseContext, key: Hashable, shown: bytes, time_ns: int) -> None:
+        super().__init__(view, key, time_ns)
+        self._shown, self._checked = shown, view.area.repository.cache_key
+
+    async def refresh(self, caller: Caller | None) -> None:
+        await self.enter(caller)
+
+    async def enter(self, caller: Caller | None = None) -> None:
+        await super().enter(caller)
+        repository = self.view.area.repository
+        if (present := repository.cache_key) != self._checked:
+            if await repository.find(bytes.fromhex(self._shown.decode())) is None:
+                raise errors.Stale("the object was collected")
+            self._checked = present
+
+
+class ImmutableDirectory(ObjectNode):
     kept = IMMUTABLE_DIRECTORY
     listing_version = 0
 
 
 class CommitDirectory(ImmutableDirectory):
     def __init__(self, view: BrowseContext, commit: Commit) -> None:
-        super().__init__(view, ("commit", commit.id), time_of(commit))
+        super().__init__(view, ("commit", commit.id), commit.id, time_of(commit))
         self._id = commit.id
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
@@ -89,7 +110,7 @@ class CommitDirectory(ImmutableDirectory):
 
 class ParentsDirectory(ImmutableDirectory):
     def __init__(self, view: BrowseContext, commit: Commit) -> None:
-        super().__init__(view, ("parents", commit.id), time_of(commit))
+        super().__init__(view, ("parents", commit.id), commit.id, time_of(commit))
         self._parents = {b"%d" % number: parent for number, parent in enumerate(commit.parents)}
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
@@ -107,7 +128,7 @@ class CommitTreeDirectory(ImmutableDirectory):
     """The directory at `path` in a commit's tree; `path` is empty or ends with a slash."""
 
     def __init__(self, view: BrowseContext, commit: bytes, path: bytes, tree: bytes, time_ns: int) -> None:
-        super().__init__(view, (type(self).__name__, commit, path), time_ns)
+        super().__init__(view, (type(self).__name__, commit, path), commit, time_ns)
         self.commit, self.path, self._tree = commit, path, tree
         self._names: list[bytes] | None = None
 
@@ -157,8 +178,11 @@ class BlameTreeDirectory(CommitTreeDirectory):
         return ComputedFile(self.view, (self.key, entry.name), blame, self.time_ns)
 
 
-class SubmoduleDirectory(ImmutableDirectory):
+class SubmoduleDirectory(BrowseNode):
     """A submodule, shown as an empty directory as after a checkout."""
+
+    kept = IMMUTABLE_DIRECTORY
+    listing_version = 0
 
     def __init__(self, view: BrowseContext, key: Hashable, commit: bytes, time_ns: int) -> None:
         super().__init__(view, key, time_ns)
@@ -168,7 +192,7 @@ class SubmoduleDirectory(ImmutableDirectory):
         return {b"user.git.submodule": self._commit}
 
 
-class GitBlobFile(BrowseNode):
+class GitBlobFile(ObjectNode):
     """The content of a git object as a read-only file."""
 
     kept = IMMUTABLE
@@ -176,8 +200,8 @@ class GitBlobFile(BrowseNode):
     def __init__(
         self, view: BrowseContext, key: Hashable, identity: bytes, size: int, time_ns: int, mode: int
     ) -> None:
-        super().__init__(view, key, time_ns)
-        self._id, self._size, self.mode = identity, size, stat.S_IFREG | mode
+        super().__init__(view, key, identity, time_ns)
+        self._size, self.mode = size, stat.S_IFREG | mode
 
     @property
     def size(self) -> int:
@@ -188,7 +212,7 @@ class GitBlobFile(BrowseNode):
 
         async def read(offset: int, size: int) -> bytes:
             nonlocal opened  # not before the first read: the kernel may have all pages
-            opened = opened or await self.view.history.open(self._id)
+            opened = opened or await self.view.history.open(self._shown)
             return await opened.read(offset, size)
 
         return OpenRangeFile(read, 0, self._size)
