@@ -47,6 +47,8 @@ def _make(resources: Resources) -> ForgeTree:
     chunks, merger = resources.chunks, GitMerger(host, resources.clock)
     names = NameRights(resources.part(AccessCore))
     resources.part(AccessCore).present_path = names.present_path
+    subjects = resources.part(AccessCore).local.subject
+    people = PrincipalResolver(resources.clock.monotonic_ns, host_name, IdentityIndex(store), subjects)
     forge = Forge(
         store,
         chunks,
@@ -56,10 +58,9 @@ def _make(resources: Resources) -> ForgeTree:
         merger,
         prover=GitProver(host.git),
         name_rights=names,
+        is_known=people.is_known,
     )
     store.observe(forge.apply, (KEYSPACE,))
-    subjects = resources.part(AccessCore).local.subject
-    people = PrincipalResolver(resources.clock.monotonic_ns, host_name, IdentityIndex(store), subjects)
     permit = partial(permit_caller, resources.part(AccessCore))
     return ForgeTree(forge, host, people, resources.usage, resources.mount, permit)
 

@@ -605,7 +605,7 @@ def test_a_draft_is_retargeted_reviewed_and_merged_without_its_branch(site: Site
         page = ann.submit(ann.get(f"{here}/changes?path=f&side=new&line=4"), "thread", body="Why?")
         rows = [row.get("id") or row.get("class") for row in page.all("tr")]
         assert rows[rows.index("F1R4") + 1] == "below"
-        assert (patch / "threads/1/position").read_text() == "f:3\n"
+        assert (patch / "threads/1/position").read_text() == "f:4\n"
     site.bob.submit(site.bob.get(here), "request-changes")
     step("reviews/bob/verdict", "dismiss\n", "review dismiss # bob", "dismiss")
     assert os.listdir(patch / "reviews") == os.listdir(patch / "reviewers") == []

@@ -82,10 +82,11 @@ def ready(asking: TrackerClient, number: int) -> None:
 @on_item
 @click.option(
     "--method",
-    type=click.Choice(["merge", "fast-forward", "squash"]),
+    type=click.Choice(["merge", "fast-forward", "squash", "rebase"]),
     default="merge",
     show_default=True,
-    help="merge: a fast-forward if possible, else a merge commit. squash: one new commit.",
+    help="merge: a fast-forward if possible, else a merge commit. squash: one new commit. "
+    "rebase: each commit on top of the branch.",
 )
 @_head
 @_into

@@ -74,8 +74,9 @@ class Forge:
         former_names: FormerNames | None = None,
         prover: HistoryProver | None = None,
         name_rights: NameRights | None = None,
+        is_known: Callable[[str], bool] | None = None,
     ) -> None:
-        self._prover, self._name_rights = prover, name_rights
+        self._prover, self._name_rights, self._is_known = prover, name_rights, is_known
         self.former_names = former_names or FormerNames(IdentityIndex(store))
         self._merger = merger
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
@@ -185,7 +186,7 @@ class Forge:
         """Returns the tracker for a repository's issues, patches and checks. A tracker has no state of its
         own.
         """
-        return Tracker(repository, self.clock, self._entropy, self._merger)
+        return Tracker(repository, self.clock, self._entropy, self._merger, self._is_known)
 
     # --- changing ---
 
@@ -427,8 +428,8 @@ def _reload(repository: Repository) -> None:
         for key, record in found.items():
             repository.apply(Event(key, record, None), store.revision)
     repository.objects_version = store.revision
-
     repository.note_collection()
+
 
 def _settings_for_admin(
     repository: Repository, who: Principal, action: str

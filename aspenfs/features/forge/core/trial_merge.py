@@ -82,7 +82,7 @@ async def _check_out_attributes(git: GitCommand, tip: bytes) -> tuple[str | byte
         raise errors.NotSupported("the branch has too many or too large .gitattributes: rebase the patch")
     entries = b"".join(b"100644 %b\t%b\0" % one for one in files)
     stdout_of(await git("update-index", "-z", "--index-info", stdin=entries))
-    stdout_of(await git("--work-tree=.", "checkout-index", "--all", "--prefix=work/"))
+    stdout_of(await git("--work-tree=.", "checkout-index", "--all", "--force", "--prefix=work/"))
     return "-C", "work", "--git-dir=..", "--work-tree=."
 
 

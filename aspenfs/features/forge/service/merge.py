@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.forge.core.git_runner import GitCommand
+from aspenfs.features.forge.core.history import Commit, header, parse_commit
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
@@ -26,6 +28,8 @@ from aspenfs.seams import Clock
 
 MERGES_MAX: Final = 2  # at once, on one host; as many trials
 STEP_S: Final = 120  # for each run of git
+REBASED_COMMITS_MAX: Final = 100  # each runs git five times or more
+_NOT_LINEAR: Final = "its commits one by one do not give what its diff shows: rebase in a clone, or merge it"
 _PERSON: Final = re.compile(r"^([^<>\n]*)<([^<>\n]*)>", re.MULTILINE)
 _ENDS_WITH_TRAILERS: Final = re.compile(r"\n\n(?:[\w-]+: .*\n)+\Z")
 
@@ -70,20 +74,79 @@ class GitMerger:
             if trial.obstacle:
                 raise errors.InvalidArgument(trial.obstacle)
             tree = trial.tree.decode()
-            name, email = who.signature
-            name, email = name or who.name, email or f"{who.name}@{who.host or 'aspen'}"
-            people = {"GIT_COMMITTER_NAME": name, "GIT_COMMITTER_EMAIL": email}
+            people = _committer(who)
+            name, email = people.values()
             if squash:
                 (name, email), *others = await _authors(path, tip, head) or [(name, email)]
                 message = _with_co_authors(message, others)
             people |= {"GIT_AUTHOR_NAME": name.strip() or who.name, "GIT_AUTHOR_EMAIL": email}
             parents = ["-p", tip] if squash else ["-p", tip, "-p", head]
             commit = await _git(path, "commit-tree", *parents, tree, stdin=message, environment=people)
-            pack = await _git(
-                path, "pack-objects", "-q", "--revs", "new", stdin=f"{commit}\n^{tip}\n^{head}\n"
-            )
-            await self._host.take_pack(repository, path / f"new-{pack}.pack", self._clock.time_ns())
+            await self._store(repository, path, commit, tip, head)
         return commit
+
+    async def rebase(self, repository: Repository, tip: str, head: str, who: Principal) -> str:
+        """As `git rebase`, it leaves out merge commits, and commits whose changes the target has. The result
+        must have the tree of the trial merge, which is what the reviewers have seen.
+        """
+        async with self._turns.take(), self._host.git.of(repository) as path:
+            git = partial(capture_git, path, timeout_s=STEP_S)
+            trial = await write_merge(git, tip.encode(), head.encode())
+            if trial.obstacle:
+                raise errors.InvalidArgument(trial.obstacle)
+            listed = await _git(path, "rev-list", "--reverse", "--topo-order", "--no-merges", head, f"^{tip}")
+            if len(listed.split()) > REBASED_COMMITS_MAX:
+                raise errors.InvalidArgument(f"more than {REBASED_COMMITS_MAX} commits: rebase in a clone")
+            committer = (await _git(path, "var", "GIT_COMMITTER_IDENT", environment=_committer(who))).encode()
+            onto = await _read_commit(git, tip.encode())
+            for identity in listed.encode().split():
+                onto = await _pick(git, await _read_commit(git, identity), onto, committer)
+            if onto.tree != trial.tree:
+                raise errors.InvalidArgument(_NOT_LINEAR)
+            if (commit := onto.id.decode()) not in (tip, head):
+                await self._store(repository, path, commit, tip, head)
+        return commit
+
+    async def _store(self, repository: Repository, path: Path, commit: str, tip: str, head: str) -> None:
+        pack = await _git(path, "pack-objects", "-q", "--revs", "new", stdin=f"{commit}\n^{tip}\n^{head}\n")
+        await self._host.take_pack(repository, path / f"new-{pack}.pack", self._clock.time_ns())
+
+
+def _committer(who: Principal) -> dict[str, str]:
+    name, email = who.signature
+    email = email or f"{who.name}@{who.host or 'aspen'}"
+    return {"GIT_COMMITTER_NAME": name or who.name, "GIT_COMMITTER_EMAIL": email}
+
+
+async def _read_commit(git: GitCommand, identity: bytes) -> Commit:
+    output = await git("cat-file", "commit", identity, bytes_max=MIB)
+    if output.cut:
+        raise errors.InvalidArgument(f"the commit {identity.decode()} is too large: rebase in a clone")
+    return parse_commit(identity, stdout_of(output))
+
+
+async def _pick(git: GitCommand, commit: Commit, onto: Commit, committer: bytes) -> Commit:
+    """Writes a commit with the changes, the author and the message of `commit` on top of `onto`."""
+
+    async def write(tree: bytes, parent: bytes) -> Commit:
+        fields = {b"tree": tree, b"parent": parent, b"author": header(commit.raw, b"author")}
+        fields |= {b"committer": committer, b"encoding": header(commit.raw, b"encoding")}
+        lines = (b"%b %b\n" % (name, value.partition(b"\n")[0]) for name, value in fields.items() if value)
+        raw = b"".join((*lines, b"\n", commit.raw.partition(b"\n\n")[2]))
+        written = await git("hash-object", "-t", "commit", "-w", "--literally", "--stdin", stdin=raw)
+        return parse_commit(stdout_of(written).strip(), raw)
+
+    if not commit.parents:
+        raise errors.InvalidArgument(_NOT_LINEAR)
+    if (parent := commit.parents[0]) == onto.id:
+        return commit
+    # This makes the parent the merge base, which git before 2.40 cannot be given.
+    picked = await write_merge(git, (await write(onto.tree, parent)).id, commit.id)
+    if picked.obstacle:
+        raise errors.InvalidArgument(f"commit {commit.id[:12].decode()}: {picked.obstacle}")
+    if picked.tree == onto.tree and commit.tree != (await _read_commit(git, parent)).tree:
+        return onto
+    return await write(picked.tree, onto.id)
 
 
 def _check_uploaded(repository: Repository, pointers: Sequence[Pointer]) -> None:

@@ -233,7 +233,7 @@ async def _threads(request: _Request) -> None:
     revision, number, state = request.revision(), request.item().number, request.optional("state", str)
     threads = [one for one in request.tracker.threads(number) if state in (None, one.state)]
     comments = request.tracker.thread_comments(number)
-    positions = await request.changes.positions(threads, revision)
+    positions = await request.changes.positions_in_diff(threads, revision)
     for thread in threads:
         position = positions[thread.number]
         await request.send_item(_thread(thread) | {"position": position and _position(position)})
@@ -242,7 +242,9 @@ async def _threads(request: _Request) -> None:
 
 async def _open_thread(request: _Request) -> dict[str, Any]:
     who = request.author  # before git runs
-    anchor = await request.changes.anchor(request.revision(), parse_position(request.get("position", "")))
+    anchor = await request.changes.anchor_in_diff(
+        request.revision(), parse_position(request.get("position", ""))
+    )
     number, text = request.item().number, request.get("text", "")
     return (await request.tracker.open_thread(number, who, anchor, text))._asdict()
 

@@ -8,9 +8,9 @@ from typing import Final
 
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.access.core.identity.former_names import FormerNames
-from aspenfs.access.core.identity.index import IdentityIndex, generated_name
+from aspenfs.access.core.identity.index import TOKEN, IdentityIndex, generated_name
 from aspenfs.features.forge.core.ports import NO_UID, Principal
-from aspenfs.host.accounts import find_account
+from aspenfs.host.accounts import find_account, has_group
 from aspenfs.lru import Lru
 
 CACHE_NS: Final = 5_000_000_000
@@ -46,6 +46,18 @@ class PrincipalResolver:
         `own` is the name to use while the entity has only a generated one.
         """
         return self._cached((entity, own), lambda: self._of_entity(entity, own))
+
+    def is_known(self, name: str) -> bool:
+        """Whether a user or @group is an identity, a token's holder, or one of this host's. Names with a
+        colon, such as approle:ci, cannot be looked up and count as known.
+        """
+        index, group = self._identities, name.removeprefix("@")
+        if ":" in name or group.isdecimal():
+            return True
+        if group != name:
+            return has_group(group) or bool(index and index.named("group", group))
+        is_holder = index and (index.named("entity", name) or index.one("entity-alias", TOKEN, name))
+        return (bool(is_holder) and name == name.lower()) or find_account(name) is not None
 
     def _cached(self, key: Hashable, make: Callable[[], Principal]) -> Principal:
         now, revision = self._now(), self._identities.revision if self._identities else 0

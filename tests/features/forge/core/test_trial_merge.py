@@ -129,8 +129,46 @@ async def test_the_diff_is_what_the_merge_brings_after_the_target_was_rewritten(
     for foreign in ("g:1", "none:1", "../g:1", "\0:1"):
         assert await at.changes.translate(parse_position(foreign), merge, to_revision=True) is None
 
+    revision = at.changes.shown_revision(at.tracker.item(1))
+    anchor = await at.changes.anchor_in_diff(revision, position := parse_position("g:21"))
+    await at.tracker.open_thread(1, BOB, anchor, "Why?")
+    assert anchor.context[-1] == "twenty"
+    assert await at.changes.positions_in_diff(at.tracker.threads(1), revision) == {1: position}
+
     await at.tracker.merge(1, BOB)
     assert shown == await at.served("diff", "main~", "main") == await at.diff()
+
+
+@in_trio
+async def test_a_rebase_gives_the_commits_of_git_rebase(tmp_path):
+    at = Project(tmp_path, {"f": LINES, ".gitattributes": "log merge=union\n", "log": ""})
+    at.commit({"f": LINES.replace("20\n", "twenty\n")}, "topic", "--author=Zoë <z@x>", "-m", "Body")
+    at.commit({"picked": "same\n"})
+    at.commit({}, "", "--allow-empty")
+    at.commit({"side": ""}, "main")
+    git(at.work, "switch", "topic")
+    git(at.work, "merge", "main")
+    at.commit({"log": "theirs\n"})
+    at.commit({"f": "top\n" + LINES, "picked": "same\n", "log": "ours\n"}, "main")
+    await at.propose()
+    await at.tracker.merge(1, BOB, method="rebase")
+    git(at.work, "rebase", "main", "topic")
+    log = "log", "--format=%T %an %ae %at %B"
+    assert (await at.served(*log, "main")).strip() == git(at.work, *log, "topic")
+    assert await at.served("log", "-1", "--format=%cn", "main") == "bob\n"
+
+
+@in_trio
+async def test_a_rebase_that_would_lose_the_changes_of_a_merge_commit_is_refused(tmp_path):
+    at = Project(tmp_path, {"f": "0"})
+    at.commit({"a": "1"}, "topic")
+    at.commit({"b": "1"}, "main")
+    git(at.work, "switch", "topic")
+    git(at.work, "merge", "--no-commit", "main")
+    at.commit({"f": "only in the merge"})
+    await at.propose()
+    with pytest.raises(errors.InvalidArgument, match="what its diff shows"):
+        await at.tracker.merge(1, BOB, method="rebase")
 
 
 @in_trio

@@ -14,8 +14,10 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import (
+    APPROVE,
     DRAFT_MARK,
     KINDS,
     OPEN,
@@ -289,6 +291,16 @@ class IssueStore:
             raise errors.TooLarge(f"{FOLLOWERS_MAX} open patches follow {patch.source}: close one of them")
         plan.compares.append(unchanged(self.store, rows.COUNTS + self.repository.id))
 
+    def retargeted(self, plan: TxnBuilder, patch: TrackerItem, branch: str) -> TrackerItem:
+        """Returns the patch for another branch, without its approvals: they were given for another diff."""
+        if branch == patch.source:
+            raise errors.InvalidArgument(f"{branch} is the patch's own branch: choose another target")
+        objections = tuple(one for one in patch.reviews if one.verdict != APPROVE)
+        patch = patch._replace(branch=branch, reviews=objections)
+        if patch.source:
+            self.check_may_follow(plan, patch)
+        return patch
+
     def none_marked(self, ref: bytes, mark: str) -> Compare:
         start = _mark_prefix(self.repository.id, ref, mark)
         return kv.range_empty(start, prefix_end(start))
@@ -344,6 +356,18 @@ class IssueStore:
             moved = [(item, 1), *([(former, -1)] if former else [])]
             edits = [kv.add(8 * listing_of(one.kind, one.state), by) for one, by in moved]
             operations.append(kv.merge(rows.COUNTS + identity, *edits))
+
+    def remove(self, plan: TxnBuilder, item: TrackerItem) -> None:
+        """Adds the operations that delete an item with its rows and refs, if nobody has added to it since."""
+        identity, number = self.repository.id, item.number
+        plan.compares += [self.same(item), unchanged(self.store, self.key(rows.ACTIVITY, number))]
+        keys = [self.key(kind, number) for kind in (rows.ITEM, rows.BODY, rows.ACTIVITY)]
+        starts = [self.key(kind, number) for kind in (rows.COMMENT, rows.THREAD, rows.EVENT)]
+        starts.append(rows.REF + identity + PATCHES + b"%d/" % number)
+        plan.operations += [kv.delete(key) for key in (*keys, *sorted(index_keys(identity, item)))]
+        plan.operations += [kv.delete_range(start, prefix_end(start)) for start in starts]
+        count = kv.add(8 * listing_of(item.kind, item.state), -1)
+        plan.operations.append(kv.merge(rows.COUNTS + identity, count))
 
     def same(self, item: TrackerItem) -> Compare:
         """Returns a compare that the item is unchanged since it was read.

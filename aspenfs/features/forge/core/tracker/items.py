@@ -28,7 +28,8 @@ VERDICTS: Final = (APPROVE, REQUEST_CHANGES, WITHDRAW)
 MERGE: Final = "merge"  # a fast-forward if possible, else a merge commit
 FAST_FORWARD: Final = "fast-forward"
 SQUASH: Final = "squash"
-METHODS: Final = (MERGE, FAST_FORWARD, SQUASH)
+REBASE: Final = "rebase"
+METHODS: Final = (MERGE, FAST_FORWARD, SQUASH, REBASE)
 
 OLD: Final = "old"  # the side of a diff that has the removed lines
 NEW: Final = "new"
@@ -108,6 +109,10 @@ class TrackerItem(NamedTuple):
     def source(self) -> str:
         """The branch whose pushes become revisions of the patch, without refs/heads/; or empty."""
         return self.mark(SOURCE_MARK)
+
+    @property
+    def source_ref(self) -> bytes:
+        return HEADS + self.source.encode()
 
     @property
     def is_draft(self) -> bool:

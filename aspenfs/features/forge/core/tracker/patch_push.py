@@ -116,7 +116,7 @@ class PatchPush:
         if self._source:
             marks, former = {"source": SOURCE_MARK + self._source}, self._find_for_source(plan)
         else:
-            marks = self._marks(content, subject, description)
+            marks = self._marks(content, description)
             former = await self._find(plan, base, marks)
         title, body = self._options.get("title"), self._options.get("description")
         if former is None:
@@ -163,7 +163,7 @@ class PatchPush:
         action = "opened" if former is None else "updated" if events else "unchanged"
         return changes, PatchPushResult(self._name, item.number, len(item.revisions), action)
 
-    def _marks(self, content: bytes, subject: str, description: str) -> dict[str, str]:
+    def _marks(self, content: bytes, description: str) -> dict[str, str]:
         """Returns the lookup keys that tie this push to a patch, strongest first: topic, Change-Id, amended
         commit.
         """
@@ -172,10 +172,14 @@ class PatchPush:
             found["topic"] = f"{author} {self._options['topic']}"
         if ids := _CHANGE_ID.findall(description.rstrip().rpartition("\n\n")[2]):
             found["change"] = ids[-1]
-        # `commit --amend` and `rebase` keep the author's line with its date.
+        marks = {kind: f"{kind} {value}" for kind, value in found.items()}
+        return marks | {"amended": self._amended_mark(content)}
+
+    def _amended_mark(self, content: bytes) -> str:
+        """`commit --amend` and `rebase` keep the author's line with its date, and usually the subject."""
+        subject, _ = split_message(parse_commit(b"", content).message)
         written = b"".join(_AUTHOR.findall(content)[:1]) + subject.encode()
-        found["amended"] = f"{author} {sha256(written).hexdigest()[:32]}"
-        return {kind: f"{kind} {value}" for kind, value in found.items()}
+        return f"amended {self._who.name} {sha256(written).hexdigest()[:32]}"
 
     async def _find(self, plan: TxnBuilder, base: bytes, marks: dict[str, str]) -> TrackerItem | None:
         """Returns the open patch that this push updates, or None.
@@ -193,9 +197,12 @@ class PatchPush:
             plan.compares.append(ledger.none_marked(self._ref, mark))
         if not explicit and ledger.marked(self._ref, limit=1):
             for commit in await commits_between(self._repository, base, self._commit, SEARCHED_COMMITS_MAX):
-                for item in map(ledger.item, ledger.marked(self._ref, head_mark(commit.decode()))):
-                    if self._who.was(item.author, item.created_ns):
-                        return item
+                rewritten = self._amended_mark(await read_commit(self._repository, commit))
+                for mark in (head_mark(commit.decode()), rewritten):
+                    for item in map(ledger.item, ledger.marked(self._ref, mark)):
+                        if self._who.was(item.author, item.created_ns):
+                            return item
+                await self._repository.chunks.yield_to_loop()
         return None
 
     def _find_for_source(self, plan: TxnBuilder) -> TrackerItem | None:
@@ -240,6 +247,7 @@ async def follow_source(
     `PatchPush.plan`. `base` is the tip of the target branch, or empty.
 
     It never refuses the push. A user without a name adds no revision: the token's owner could approve it.
+    Nor does a branch without new commits. `Tracker.obstacles` then prevents the merge.
     """
     assert change.new is not None
     commit, repository = change.new.decode(), issues.repository

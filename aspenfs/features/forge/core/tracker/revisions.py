@@ -132,6 +132,31 @@ class PatchChanges:
             moved = (await history.renames(*goal, merge)).get(moved, moved)
         return LinePosition(moved, side, line) if line else None
 
+    async def _trial(self, revision: PatchRevision) -> TrialMerge | None:
+        with suppress(errors.NotSupported, errors.NotFound):  # there is no git, or its base was collected
+            return (await self.compared(revision)).merge
+        return None
+
+    async def anchor_in_diff(self, revision: PatchRevision, position: LinePosition) -> LineAnchor:
+        """Is `anchor` for a line as the revision's `diff` numbers it."""
+        path = b"/".join(filter(None, position.path.split(b"/")))
+        own = await self.translate(
+            position._replace(path=path), await self._trial(revision), to_revision=True
+        )
+        if own is None:
+            raise errors.InvalidArgument(
+                f"{position!s:.300}: the patch has no such line, or only its target has"
+            )
+        return await self.anchor(revision, own)
+
+    async def positions_in_diff(
+        self, threads: Sequence[ReviewThread], revision: PatchRevision
+    ) -> dict[int, LinePosition | None]:
+        """Is `positions` with the lines as the revision's `diff` numbers them."""
+        found = await self.positions(threads, revision)
+        merge = await self._trial(revision) if any(found.values()) else None
+        return {number: at and await self.translate(at, merge) for number, at in found.items()}
+
     async def anchor(self, revision: PatchRevision, position: LinePosition) -> LineAnchor:
         """Returns the anchor for a new thread. Raises InvalidArgument unless the revision has such a line."""
         path, side, line = position

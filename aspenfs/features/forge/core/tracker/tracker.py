@@ -35,7 +35,7 @@ from aspenfs.features.forge.core.branch_protection import (
     unmet_requirements,
 )
 from aspenfs.features.forge.core.names import FOR, HEADS, REF_BYTES_MAX, printable_ref
-from aspenfs.features.forge.core.policy import CHECKS_MAX, check_check_name
+from aspenfs.features.forge.core.policy import CHECKS_MAX, ROLES, check_check_name
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
 from aspenfs.features.forge.core.refs.mirrored import check_not_mirrored
@@ -57,6 +57,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
+from aspenfs.features.forge.core.tracker.stacks import stacked_on
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
 from aspenfs.seams import Clock, Entropy
@@ -87,10 +88,22 @@ class Merger(Protocol):
         Raises InvalidArgument with the names of conflicting files, and NotSupported if the host has no git.
         """
 
+    async def rebase(self, repository: Repository, tip: str, head: str, who: Principal) -> str:
+        """Stores the commits of `head` on top of `tip`, and returns the last. Raises as `merge`."""
+
 
 class Tracker(IssueStore):
-    def __init__(self, repository: Repository, clock: Clock, entropy: Entropy, merger: Merger | None) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        clock: Clock,
+        entropy: Entropy,
+        merger: Merger | None,
+        is_known: Callable[[str], bool] | None = None,
+    ) -> None:
+        """`is_known` tells whether this host knows a user or @group. Without it, each name is accepted."""
         super().__init__(repository)
+        self._is_known = is_known
         self._clock, self._entropy, self._merger = clock, entropy, merger
 
     def may_edit(self, entry: TrackerItem | ItemComment, who: Principal) -> bool:
@@ -239,7 +252,7 @@ class Tracker(IssueStore):
             if body not in (None, now["body"]):
                 events.append(self._event("edited", who))
             if target is not None and (branch := self._target(target)) != self._open_patch(number).branch:
-                item = self._retargeted(plan, item, branch)
+                item = self.retargeted(plan, item, branch)
                 events.append(self._event("retargeted", who, old=former.branch, new=branch))
             if draft is not None and draft != self._open_patch(number).is_draft:
                 item = item.with_draft(draft)
@@ -275,16 +288,6 @@ class Tracker(IssueStore):
     def _target(self, given: str) -> str:
         ref = self.branch_ref(HEADS + check_line("target", given, REF_BYTES_MAX).encode())
         return check_text("target", ref.removeprefix(HEADS).decode(errors="surrogateescape"))
-
-    def _retargeted(self, plan: TxnBuilder, patch: TrackerItem, branch: str) -> TrackerItem:
-        """Returns the patch for another branch, without its approvals: they were given for another diff."""
-        if branch == patch.source:
-            raise errors.InvalidArgument(f"{branch} is the patch's own branch: choose another target")
-        objections = tuple(one for one in patch.reviews if one.verdict != items.APPROVE)
-        patch = patch._replace(branch=branch, reviews=objections)
-        if patch.source:
-            self.check_may_follow(plan, patch)
-        return patch
 
     def _require_refs(self, plan: TxnBuilder, patch: TrackerItem) -> None:
         if not all(map(self.repository.refs.get, patch.own_refs)):
@@ -496,6 +499,8 @@ class Tracker(IssueStore):
                 {*former.requested_reviewers},
                 {*_names("reviewer", former.requested_reviewers, add, remove)},
             )
+            for name in sorted(new - old):
+                self._check_reviewer(name)
             events = [
                 self._event(action, who, reviewers=", ".join(sorted(names)))
                 for action, names in (("review-requested", new - old), ("review-unrequested", old - new))
@@ -506,6 +511,15 @@ class Tracker(IssueStore):
 
         await self._commit(who, build)
         return self.item(number)
+
+    def _check_reviewer(self, name: str) -> None:
+        """Refuses a mistyped name. One that exists only on another host has to be in the policy."""
+        settings = self.repository.settings
+        lists = [*(getattr(settings, role) for role in ROLES), *(rule.reviewers for rule in settings.rules)]
+        if self._is_known and not self._is_known(name) and not any(name in names for names in lists):
+            raise errors.InvalidArgument(
+                f"reviewer: there is no {name} here: check the name, or give it a role in {settings.name}"
+            )
 
     def counting(self, patch: TrackerItem) -> list[Review]:
         """Returns the reviews that count for an approval rule of the branch; without such a rule, those by
@@ -582,7 +596,20 @@ class Tracker(IssueStore):
         unmet = unmet_requirements(
             settings, rules, patch, self.checks(patch.head), self.repository.former_names
         )
+        unmet = [*self._departure(patch), *unmet]
         return [IS_DRAFT, *unmet] if patch.is_draft and IS_DRAFT not in unmet else unmet
+
+    def _departure(self, patch: TrackerItem) -> list[str]:
+        """Returns the obstacle of a patch whose branch is not at its head (see `follow_source`)."""
+        value = self.repository.refs.get(patch.source_ref)
+        if not patch.source or value == patch.head.encode():
+            return []
+        if value is None:
+            return [f"its branch {patch.source} was deleted: push it again, or close the patch"]
+        return [
+            f"its branch {patch.source} is at {printable_ref(value[:12])}, not at the patch's head: "
+            "push new commits under your own name, propose the branch again, or close the patch"
+        ]
 
     def may_merge(self, patch: TrackerItem, who: Principal) -> bool:
         """Returns whether the user may change the patch's target branch, regardless of approvals
@@ -623,6 +650,7 @@ class Tracker(IssueStore):
             if tip is None:
                 raise errors.InvalidArgument(f"patch {number}: the branch {patch.branch} does not exist")
             deletion = self._deletion(patch) if delete_branch else []
+            followed = {patch.source_ref: self.repository.refs.get(patch.source_ref)} if patch.source else {}
             change = RefChange(patch.ref, tip, await self._merged_tip(patch, tip, who, method, message))
             try:
                 await change_refs(
@@ -632,6 +660,7 @@ class Tracker(IssueStore):
                     self._clock.time_ns(),
                     merging=patch,
                     closes=True,
+                    verified=followed,
                 )
             except errors.Stale:
                 self._check_reader(who)
@@ -641,14 +670,15 @@ class Tracker(IssueStore):
 
     def _deletion(self, patch: TrackerItem) -> list[RefChange]:
         """Returns the deletion of the patch's source branch, if any. `change_refs` checks the policy."""
-        ref = HEADS + patch.source.encode()
+        ref = patch.source_ref
+        moving = {patch.number, *(one.number for one in stacked_on(self, patch))}
         if (value := self.repository.refs.get(ref)) is None:
             return []
         if ref in symbolic_ref_chain(self.repository, b"HEAD"):
             reason = "it is the default branch"
         elif value != patch.head.encode():
             reason = "it is not at the patch's head"
-        elif others := {*self.following(patch.source), *self.marked(ref, limit=1)} - {patch.number}:
+        elif others := {*self.following(patch.source), *self.marked(ref)} - moving:
             reason = f"patch {min(others)} needs it"
         else:
             return [RefChange(ref, value, None)]
@@ -666,6 +696,8 @@ class Tracker(IssueStore):
             raise errors.NotPermitted(f"patch {patch.number} cannot be merged: {'; '.join(reasons)}")
         if self._merger is not None:
             await self._merger.check_whole(repository, tip.decode(), patch.head)
+            if method == items.REBASE:
+                return (await self._merger.rebase(repository, tip.decode(), patch.head, who)).encode()
         if not squash and await is_ancestor(repository, tip, head):
             return head
         if method == items.FAST_FORWARD:

@@ -189,7 +189,7 @@ class NewThreadField(ItemField):
             await tracker.edit_comment(self.number, int(saved[0]), who, text)
             return base
         revision = self.view.changes.shown_revision(self.item, self.item.revisions[int(place)].number)
-        anchor = await self.view.changes.anchor(revision, position)
+        anchor = await self.view.changes.anchor_in_diff(revision, position)
         return f"{place} {(await tracker.open_thread(self.number, who, anchor, text)).number} {position}"
 
 

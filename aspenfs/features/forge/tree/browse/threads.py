@@ -59,7 +59,9 @@ class ThreadDirectory(ItemNode, EditableDirectory):
 
     async def _position(self) -> bytes:
         thread = self.view.tracker.thread(self.number, self._thread)
-        positions = await self.view.changes.positions([thread], self.view.changes.shown_revision(self.item))
+        positions = await self.view.changes.positions_in_diff(
+            [thread], self.view.changes.shown_revision(self.item)
+        )
         return f"{positions[thread.number] or 'outdated'}\n".encode()
 
     async def names(self) -> Sequence[bytes]:

@@ -156,7 +156,7 @@ async def _conversation(place: RepositoryVisit, item: TrackerItem) -> WebPage:
     """
     tracker, positions = place.tracker, {}
     if threads := tracker.threads(item.number):
-        positions = await place.changes.positions(threads, place.changes.shown_revision(item))
+        positions = await place.changes.positions_in_diff(threads, place.changes.shown_revision(item))
         item = tracker.item(item.number)
     timeline = tracker.timeline(item.number)
     values: dict[str, Any] = {

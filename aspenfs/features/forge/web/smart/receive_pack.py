@@ -459,7 +459,9 @@ class _Push:
         repository, pages = self._repository, self._patch_pages()
         default = symbolic_ref_chain(repository, b"HEAD")[-1]
         made = [
-            one for one in self._commands.changes.values() if one.old is None and one.name.startswith(HEADS)
+            one
+            for one in self._commands.changes.values()
+            if one.new and not one.old and one.name.startswith(HEADS)
         ]
         tip = repository.refs.get(default)
         if len(made) > PROPOSALS_MAX or tip is None:

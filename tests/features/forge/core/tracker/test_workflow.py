@@ -3,6 +3,8 @@
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.forge.core.ports import NO_UID, Principal
+from aspenfs.features.forge.core.tracker.tracker import Tracker
 from aspenfs.features.forge.service import events
 from tests.features.forge.tracker_samples import TOPIC
 from tests.support.events.event_world import types_of
@@ -91,7 +93,9 @@ async def test_a_merge_deletes_only_a_branch_that_nobody_needs(team: Team):
 
     await team.push(TOPIC, head)
     await tracker.open_patch(ANN, "topic")
-    await team.push("refs/for/topic", later := await team.commit(head))
+    await team.push(OTHER, team.first)
+    await tracker.open_patch(ANN, "topic", "other")
+    later = await team.commit(head)
     await refused("patch 2 needs it")
     await tracker.edit(2, ANN, state="closed")
     await team.push("HEAD", f"ref: {TOPIC}")
@@ -103,3 +107,57 @@ async def test_a_merge_deletes_only_a_branch_that_nobody_needs(team: Team):
     await refused("bob may not change")
     await tracker.merge(1, ANN, delete_branch=True)
     assert (team.ref(MAIN), team.ref(TOPIC)) == (later, "")
+
+
+@pytest.mark.parametrize("is_racing", [False, True])
+@pytest.mark.parametrize("push", ["taken back", "by a token", "deleted"])
+@in_team
+async def test_a_patch_is_not_merged_while_its_branch_is_elsewhere(team: Team, push, is_racing):
+    tracker, head = team.tracker, await team.commit(team.first)
+    await team.forge.change("r", ADMIN, writers=["*"])
+    await team.push(TOPIC, head)
+    await tracker.open_patch(ANN, "topic")
+    value = {"taken back": team.first, "by a token": await team.commit(head), "deleted": ""}[push]
+    who = Principal(NO_UID, frozenset("*"), token="t") if push == "by a token" else ANN
+    if is_racing:
+        team.store.overtaking = lambda: team.push(TOPIC, value, who)
+    else:
+        await team.push(TOPIC, value, who)
+    with pytest.raises(errors.NotPermitted, match="its branch topic"):
+        await tracker.merge(1, BOB)
+    assert (team.ref(MAIN), len(await tracker.status(tracker.item(1)))) == (team.first, 1)
+    await (tracker.open_patch(ANN, "topic") if push == "by a token" else team.push(TOPIC, head))
+    assert (await tracker.merge(1, BOB)).merged_as == team.ref(TOPIC)
+
+
+@pytest.mark.parametrize(("way", "target"), [("merge", "main"), ("push", "main"), ("protected", "topic")])
+@in_team
+async def test_a_stacked_patch_gets_the_target_of_its_merged_base(team: Team, way, target):
+    tracker, head = team.tracker, await team.commit(team.first)
+    await team.push(TOPIC, head)
+    await tracker.open_patch(ANN, "topic")
+    await team.push("refs/for/topic", await team.commit(head))
+    await tracker.review(2, CY, "approve")
+    if way == "protected":
+        await team.protect(TOPIC, fast_forward=True)
+    await (tracker.merge(1, BOB, delete_branch=True) if way == "merge" else team.push(MAIN, head))
+    assert (tracker.item(2).branch, bool(tracker.item(2).reviews)) == (target, target == "topic")
+
+
+@in_team
+async def test_a_rebase_with_a_further_commit_updates_the_patch(team: Team):
+    await team.propose(message=b"Feature", written_s=5)
+    await team.push(MAIN, tip := await team.commit(team.first))
+    rebased = await team.commit(tip, message=b"Feature", written_s=5)
+    for who, number in ((ANN, 1), (BOB, 2)):
+        result = await team.push(FOR_MAIN, await team.commit(rebased, message=b"Fix"), who)
+        assert result.patches[0].number == number
+
+
+@in_team
+async def test_a_reviewer_must_be_known_to_the_host_or_to_the_policy(team: Team):
+    await team.propose()
+    tracker = Tracker(team.repository, team.forge.clock, None, None, {"dee"}.__contains__)
+    with pytest.raises(errors.InvalidArgument, match="no bbo here"):
+        await tracker.request_review(1, ANN, ["bob", "bbo"])
+    assert (await tracker.request_review(1, ANN, ["bob", "dee"])).requested_reviewers == ("bob", "dee")
