@@ -96,3 +96,34 @@ def test_review_comments_are_compared_until_all_have_arrived(mount, gitea):
     assert "review comments of #1 that it does not list (1)" in said
     on_lines.append(written(3, "bob", "Two", path="f", position=1))
     assert "review comments (3 of 3)" in aspen(line)
+
+
+def test_what_the_source_has_deleted_is_named_and_is_pruned_unless_it_was_changed_here(mount, gitea):
+    aspen, source, top = Aspen(mount.state), gitea.root / "ann/app.git", mount.mountpoint / "forge/pruned"
+    comments = [written(number, "bob", f"text {number}", issue_url="/issues/1") for number in (1, 2, 3)]
+    gitea.answers |= {
+        "/issues": [issue(1, "Bug", comments=3), issue(2, "Spam")],
+        "/issues/comments": comments,
+    }
+    for branch in ("gone", "ours"):
+        git(source, "branch", branch)
+    aspen(line := f"forge import {gitea.url} pruned --gitea")
+
+    def state():
+        texts = [path.read_text().strip() for path in sorted((top / "issues/1/comments").iterdir())]
+        return texts, (top / "issues/2").exists(), sorted(path.name for path in (top / "branches").iterdir())
+
+    next((top / "issues/1/comments").glob("0002-*")).write_text("edited")
+    commit(work := make(gitea.root / "work", 0), "f", "ours")
+    git(work, "push", "-f", f"{top}.git", "main:ours")
+    before = state()
+    git(source, "branch", "-d", "gone", "ours")
+    del comments[:2], gitea.answers["/issues"][1]
+    for _ in range(2):
+        said = aspen(line)
+        assert "comments of #1 stay here, but Gitea no longer lists them: 1, 2; --prune" in said
+        assert (state(), "no longer lists them: #2; --prune" in said) == (before, True)
+    assert "1, 2; it may be hiding them" in aspen(f"{line} --prune")  # it still counts three
+    gitea.answers["/issues"][0]["comments"] = 1
+    assert "2; they were changed here" in aspen(f"{line} --prune")
+    assert state() == (["", "edited", "text 3"], False, ["main", "ours"])

@@ -58,6 +58,12 @@ Examples:
     help="With --gitea: record LOGIN as the local user NAME, not as gitea:LOGIN; several times.",
 )
 @click.option("--existing", is_flag=True, help="With --gitea: add to a repository that no such import made.")
+@click.option(
+    "--prune",
+    is_flag=True,
+    help="With --gitea: remove imported refs, issues, patches and comments that Gitea has deleted, unless "
+    "they were changed here.",
+)
 @json_option
 @click.pass_obj
 def import_(
@@ -69,6 +75,7 @@ def import_(
     token_file: str | None,
     people: tuple[str, ...],
     existing: bool,
+    prune: bool,
     as_json: bool,
     **given: Any,
 ) -> None:
@@ -89,11 +96,12 @@ def import_(
             token_file=token_file,
             people=people,
             existing=existing,
+            prune=prune,
             as_json=as_json,
         )
         return
-    if token_file or people or existing:
-        raise click.UsageError("--token-file, --user and --existing need --gitea")
+    if token_file or people or existing or prune:
+        raise click.UsageError("--token-file, --user, --prune and --existing need --gitea")
     if os.path.exists(source):
         source = os.path.abspath(source)
     public = escape_bytes(os.fsencode(remotes.without_credentials(source)))

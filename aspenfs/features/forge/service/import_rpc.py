@@ -55,6 +55,19 @@ async def _stored(importer: Importer, call: Call) -> dict[str, Any]:
     return {"counts": [importer.count_stored(number, keys) for number, keys in call.params["items"]]}
 
 
+async def _deleted(importer: Importer, call: Call) -> dict[str, Any]:
+    given = call.params
+    return {"comments": await importer.deleted_comments(given["number"], given["keys"], prune=given["prune"])}
+
+
+async def _prune(importer: Importer, call: Call) -> dict[str, Any]:
+    for name in call.params.get("refs", ()):
+        await importer.prune_ref(name)
+    for number in call.params.get("numbers", ()):
+        await importer.prune_item(number)
+    return {}
+
+
 async def _settings(service: ForgeService, importer: Importer, call: Call) -> dict[str, Any]:
     repository, given = importer.repository, call.params
 
@@ -85,6 +98,7 @@ async def _settings(service: ForgeService, importer: Importer, call: Call) -> di
 _Method = Callable[[Importer, Call], Awaitable[dict[str, Any]]]
 _METHODS: Final[Mapping[str, _Method]] = {
     "begin": _begin, "refs": _refs, "item": _item, "entries": _entries, "finish": _finish, "stored": _stored,
+    "deleted": _deleted, "prune": _prune,
 }  # fmt: skip
 
 

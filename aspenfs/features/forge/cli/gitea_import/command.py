@@ -48,7 +48,7 @@ from aspenfs.features.forge.core.validation import check_label
 _BATCH: Final = 25  # refs or entries in one request; an entry has up to 64 KiB
 _PULL_HEAD: Final = re.compile(rb"^([0-9a-f]{40})\trefs/pull/(\d+)/head$", re.MULTILINE)
 _REQUEST: Final = "REQUEST_REVIEW"  # the state of a review that somebody was asked for
-_EDITION: Final = 2  # in each stamp: raise it when more of an item is imported, so that all are read again
+_EDITION: Final = 3  # in each stamp: raise it when more of an item is imported, so that all are read again
 _SETTINGS: Final = {"branch": "default branch", "description": "description", "readers": "visibility"}
 
 
@@ -61,6 +61,7 @@ def run(
     token_file: str | None,
     people: Sequence[str],
     existing: bool,
+    prune: bool = False,
     as_json: bool = False,
 ) -> None:
     """Imports the repository at `address`, and prints the result. `options` are those of `create`."""
@@ -68,7 +69,7 @@ def run(
     with failures(), settings.client(timeout_s=LONG_S) as client:
         converter, source = Converter(_people(people)), Source(address, token_file, progress.say)
         name = name or source.name
-        job = _Import(client, source, converter, progress, name, path_of(settings, name))
+        job = _Import(client, source, converter, progress, name, path_of(settings, name), prune=prune)
         try:
             job.run(options, existing=existing)
         except (LookupError, TypeError, ValueError, AttributeError) as error:
@@ -110,9 +111,12 @@ class _Import:
         progress: ProgressReporter,
         name: str,
         path: str,
+        *,
+        prune: bool = False,
     ) -> None:
         self._client, self._source, self._converter, self._progress = client, source, converter, progress
-        self._name, self.path = name, path
+        self._name, self.path, self._prunes = name, path, prune
+        self._removed = Counter[str]()
         self._notes, self._changes = converter.notes, converter.changes
         self._counts = Counter[str]()
         self._refs: Mapping[bytes, bytes] = {}
@@ -149,8 +153,9 @@ class _Import:
                 self._import_item(issue, comments[number], stamps.get(number))
             self._import_refs(only_new=False)
         self._import_settings("branch")
-        if gone := stamps.keys() - issues.keys():
-            self._changes[f"these items stay here, but Gitea no longer lists them: {numbered(gone)}"] = None
+        if self._prunes:
+            ours = remotes.read_listing(self._list_refs(self.path)).refs
+            self._prune("refs", "refs", sorted(ours.keys() - theirs.refs.keys()))
         # A repetition skips the reviews of unchanged items, and so does not see everybody.
         if not stamps and (unseen := sorted(self._converter.people.keys() - self._converter.seen)):
             self._changes[f"--user matches nobody for {', '.join(unseen)}"] = None
@@ -166,12 +171,15 @@ class _Import:
                 "the authors of what Gitea has migrated from another forge; its API shows who migrated"
             )
         self._compare(about, issues, comments)
+        self._settle_unlisted(about, sorted(stamps.keys() - issues.keys()))
         self._notes += self._left_behind(about, listed, chain(issues.values(), *comments.values()))
 
     def report(self) -> Iterator[str]:
         """Yields the lines that say what was done and what was not, also after a failure."""
         if counts := ", ".join(f"{what} ({count})" for what, count in self._counts.items() if count):
             yield f"imported: {counts}"
+        if counts := ", ".join(f"{what} ({count})" for what, count in self._removed.items() if count):
+            yield f"removed: {counts}"
         yield from (f"note: {text}" for text in (*self._changes, *self.comparison.notes))
         yield from (f"not imported: {text}" for text in dict.fromkeys(self._notes))
         yield from (f"missing: {text}" for text in self.comparison.missing)
@@ -301,6 +309,47 @@ class _Import:
         for name in self._call("settings", **theirs).result["followed"]:
             self._changes[f"the {_SETTINGS[name]} has followed a change in Gitea"] = None
 
+    # --- what Gitea has deleted ---
+
+    def _prune(self, what: str, field: str, names: Sequence[bytes | int]) -> None:
+        for start in range(0, len(names), _BATCH):
+            self._removed[what] += self._call("prune", **{field: names[start : start + _BATCH]}).result[
+                "changed"
+            ]
+
+    def _settle_unlisted(self, about: Json, numbers: Sequence[int]) -> None:
+        """Names or removes the imported items that Gitea no longer lists, which it may also be hiding."""
+        is_all_shown = (
+            about["has_issues"] and about["has_pull_requests"] and not about.get("external_tracker")
+        )
+        if self._prunes and is_all_shown and not self.comparison.missing:
+            gone = [number for number in numbers if not self._source.has(f"/issues/{number}")]
+            self._prune("issues and patches", "numbers", gone)
+            numbers = sorted({*numbers} - {*gone})
+        if numbers:
+            advice = "it may be hiding them" if self._prunes else "--prune removes them"
+            self._changes[
+                f"these items stay here, but Gitea no longer lists them: {numbered(numbers)}; {advice}"
+            ] = None
+
+    def _settle_comments(self, number: int, entries: Sequence[SourceEntry], *, is_all_shown: bool) -> bool:
+        """Names or removes an item's comments that Gitea no longer lists. Returns whether any stay."""
+        keys, prune = [one.key for one in entries], self._prunes and is_all_shown
+        result = self._call("deleted", number=number, keys=keys, prune=prune).result
+        self._removed["comments"] += result["changed"]
+        if stay := ", ".join(map(str, result["comments"])):
+            advice = (
+                "they were changed here"
+                if prune
+                else "it may be hiding them"
+                if self._prunes
+                else "--prune removes them"
+            )
+            self._changes[
+                f"these comments of #{number} stay here, but Gitea no longer lists them: {stay}; {advice}"
+            ] = None
+        return bool(stay)
+
     # --- the comparison ---
 
     def _compare(
@@ -369,7 +418,9 @@ class _Import:
         shown = _EDITION, item, entries, issue["state"], self._heads.get(number)
         stamp = sha256(msgpack.packb(shown)).digest()[:16]
         # Gitea's lists do not show that a thread was resolved or edited.
-        if stamp == former_stamp and not (issue.get("pull_request") and issue["state"] == "open"):
+        if stamp == former_stamp and not (
+            issue.get("pull_request") and (issue["state"] == "open" or self._prunes)
+        ):
             self._counts["unchanged"] += 1
             return
         if issue.get("pull_request"):
@@ -406,7 +457,11 @@ class _Import:
         if len(self._notes) > known_notes:
             self._unfinished.add(number)
         is_whole = pull is None or self._compare_reviews(number, _submitted(reviews), on_lines)
-        if is_whole and number not in self._unfinished:
+        is_all_shown = is_whole and (pull is not None or issue.get("comments", 0) <= len(comments))
+        has_deleted = not stored["is_new"] and self._settle_comments(
+            number, entries, is_all_shown=is_all_shown
+        )
+        if is_whole and not has_deleted and number not in self._unfinished:
             self._call("finish", number=number, stamp=stamp)
         new = "new patches" if item.versions else "new issues"
         self._counts[new if stored["is_new"] else "updated" if changed else "unchanged"] += 1

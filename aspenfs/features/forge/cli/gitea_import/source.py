@@ -109,6 +109,10 @@ class Source:
         """Returns the JSON at `path` below the repository. Raises Refused for 403 and 404, else Failure."""
         return self._get(self._repository + path)[0]
 
+    def has(self, path: str) -> bool:
+        """Whether `path` below the repository has any other answer than 404."""
+        return self._request(self._api + self._repository + path).status != 404
+
     def is_public(self, about: Mapping[str, Any]) -> bool:
         """Asks without the token, since a Gitea can require a sign-in for what is not marked as private."""
         if about["private"] or about["owner"].get("visibility", "public") != "public":

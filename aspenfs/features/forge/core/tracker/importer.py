@@ -25,6 +25,7 @@ An imported verdict is an event, and never enters the `reviews` of a patch, whic
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -32,6 +33,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, check_ref, printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import reflog
@@ -429,6 +431,94 @@ class Importer(IssueStore):
         if (found := self._read(plan, key)) is None:
             raise errors.NotFound(f"#{source_number} has not been imported")
         return key, _Recorded(*found)
+
+    # --- what the source has deleted ---
+
+    async def prune_ref(self, name: bytes) -> None:
+        """Deletes a ref if it has its imported value, under the repository's rules."""
+
+        async def build(plan: TxnBuilder) -> None:
+            if (recorded := self._read(plan, _REF + name)) is None:
+                return
+            try:
+                if name in symbolic_ref_chain(self.repository, b"HEAD"):
+                    raise errors.NotPermitted("it is the default branch")
+                if self.repository.refs.get(name) != recorded:
+                    raise errors.NotPermitted("it was changed here")
+                await change_refs(self.repository, [RefChange(name, recorded, None)], self._who, self._now_ns)
+            except (errors.NotPermitted, errors.Stale) as error:
+                self.notes.append(f"the deletion of {printable_ref(name)}: {error}")
+            else:
+                plan.operations.append(kv.delete(self._start + _REF + name))
+
+        await self._commit(build)
+
+    def _imported_comments(
+        self, source_number: int, number: int
+    ) -> Iterator[tuple[bytes, ItemComment, bool]]:
+        """Yields for each imported comment of an item: its record's key, itself, and if it is unchanged."""
+        start = self._start + _ENTRY + source_number.to_bytes(4)
+        ids = (key[-COMMENT_ID_BYTES:] for key in self.comment_keys(number))
+        comments = dict(zip(ids, self.comments(number), strict=True))
+        for key, row in self.store.range(start, kv.prefix_end(start)):
+            if comment := comments.get(key.removeprefix(start)[:COMMENT_ID_BYTES]):
+                yield key.removeprefix(self._start), comment, unpack(row.value) == _digest(comment.text)
+
+    async def deleted_comments(self, source_number: int, keys: Sequence[str], *, prune: bool) -> list[int]:
+        """Returns the numbers of an item's imported comments with a text that the source's `keys` lack.
+
+        With `prune`, those that are unchanged lose their text instead. They keep their places, which number
+        the later comments.
+        """
+
+        async def empty(key: bytes, former: ItemComment, plan: TxnBuilder) -> None:
+            if self.comment(number, former.number) == former:
+                comment_key = self.comment_key(number, former.number)
+                plan.compares.append(unchanged(self.store, comment_key))
+                self.write_comment(
+                    plan, number, comment_key, former._replace(text="", edited_ns=self._now_ns)
+                )
+                self._record(plan, key, _digest(""))
+
+        def find() -> list[tuple[bytes, ItemComment, bool]]:
+            return [
+                one
+                for one in self._imported_comments(source_number, number)
+                if one[1].text and one[0] not in kept
+            ]
+
+        self.repository.settings.check_admin(self._who, "import into it")
+        number = self._recorded(TxnBuilder([]), source_number)[1].number
+        kept = {_entry_key(source_number, key) for key in keys}
+        for key, comment, is_unchanged in find() if prune else ():
+            if is_unchanged:
+                await self._commit(partial(empty, key, comment))
+        return sorted(comment.number for _, comment, _ in find())
+
+    async def prune_item(self, source_number: int) -> None:
+        """Deletes an item with all its rows and refs, unless somebody has changed or discussed it here."""
+
+        async def build(plan: TxnBuilder) -> None:
+            key, recorded = self._recorded(plan, source_number)
+            item = self.item(recorded.number)
+            fields = item.title, _digest(self.body(item.number)), item.labels, item.assignees
+            comments = sum(is_same for _, _, is_same in self._imported_comments(source_number, item.number))
+            local = _Recorded(item.number, *fields, item.branch, item.head, item.state, recorded.stamp)
+            if local != recorded or item.reviews or comments != item.comment_count:
+                self.notes.append(f"the deletion of #{source_number}: {item.kind} {item.number} was changed")
+                return
+            self.remove(plan, item)
+            if changes := [
+                RefChange(*ref, None) for ref in item.own_refs.items() if self.repository.refs.get(ref[0])
+            ]:
+                plan.operations += reflog.record(self.repository, changes, self._who, self._now_ns)
+            entries = self._start + _ENTRY + source_number.to_bytes(4)
+            plan.operations += [
+                kv.delete(self._start + key),
+                kv.delete_range(entries, kv.prefix_end(entries)),
+            ]
+
+        await self._commit(build)
 
     # --- comments, verdicts, threads and states ---
 

@@ -127,3 +127,19 @@ async def test_draft_and_requested_reviewers_follow_the_source_and_keep_local_ch
     await team.tracker.edit(5, BOB, draft=False)
     await team.tracker.request_review(5, BOB, ["ann"], ["gitea:a"])
     assert await imported(True, ["gitea:a", "gitea:c"]) == (False, ("ann", "gitea:c"))
+
+
+@pytest.mark.parametrize("change", ["", "comment", "title", "review"])
+@in_team
+async def test_pruning_deletes_an_item_whole_unless_it_was_changed_here(team, change):
+    importer, _, _ = await import_patch(team)
+    await importer.import_entry(5, SourceEntry("one", "gitea:bob", 11, "hunter2"))
+    if change == "comment":
+        await team.tracker.add_comment(5, ANN, "Ours")
+    elif change == "title":
+        await team.tracker.edit(5, ANN, title="Ours")
+    elif change == "review":
+        await team.tracker.review(5, BOB, "approve")
+    await importer.prune_item(5)
+    traces = "hunter2" in repr(list(team.store.scan(b"g/", b"g0"))), bool(team.ref("refs/patches/5/head"))
+    assert {*traces, bool(importer.notes), bool([*importer.stamps()])} == {bool(change)}
