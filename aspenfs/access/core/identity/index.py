@@ -63,6 +63,10 @@ class IdentityIndex:
     def name_of(self, id_: str) -> str:
         return self.one("name", id_)
 
+    def has_row(self, mount: EngineMount, name: str) -> bool:
+        """Whether another engine has a row of this name."""
+        return self._store.get(ENTRIES + bytes.fromhex(mount.storage) + name.encode()) is not None
+
     def is_disabled(self, entity: str) -> bool:
         return self._store.get(_PREFIX + f"disabled/{segment(entity)}".encode()) is not None
 

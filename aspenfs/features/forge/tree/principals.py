@@ -8,7 +8,8 @@ from typing import Final
 
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.access.core.identity.former_names import FormerNames
-from aspenfs.access.core.identity.index import TOKEN, IdentityIndex, generated_name
+from aspenfs.access.core.identity.index import IdentityIndex, generated_name
+from aspenfs.access.core.unsealed import TOKENS
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.host.accounts import find_account, has_group
 from aspenfs.lru import Lru
@@ -56,7 +57,7 @@ class PrincipalResolver:
             return True
         if group != name:
             return has_group(group) or bool(index and index.named("group", group))
-        is_holder = index and (index.named("entity", name) or index.one("entity-alias", TOKEN, name))
+        is_holder = index and (index.named("entity", name) or index.has_row(TOKENS, f"role/forge-{name}"))
         return (bool(is_holder) and name == name.lower()) or find_account(name) is not None
 
     def _cached(self, key: Hashable, make: Callable[[], Principal]) -> Principal:
