@@ -117,12 +117,12 @@ STEPS: Final = (
     ("as ann; git clone git@n1:team/app.git; cd app; git switch -c wait; echo 'timeout = 3' > settings; "
      "git commit -am 'Wait longer'; git push -u origin wait", "/-/patches/new?source=wait"),
     (f"as ann; sign_in 1 ann; page 1 '{_PATCHES}/new?source=wait' -d title=Patience", "Patience"),
-    (f"as bob; page 2 {_PATCHES}/1 -d action=thread -d path=settings -d side=new -d line=1 -d revision=1 "
-     "-d body=Shorter", "Shorter"),
+    (f"as bob; page 2 {_PATCHES}/1 -d action=comment "
+     f"-d body:1:new:1:{b'settings'.hex()}=Shorter", "Shorter"),
     (KILL, ""),
     ("as ann; cd app; echo 'timeout = 30' > settings; git commit -am Mend; git push", "Permission denied"),
     ("as ann; cd app; git remote set-url origin git@n3:team/app.git; git push", "(revision 2)"),
-    (f"as ann; page 3 {_PATCHES}/1 -d action=resolve -d thread=1 -o /dev/null; "
+    (f"as ann; page 3 {_PATCHES}/1 -d action=resolve+body:1 -o /dev/null; "
      "on 2 review threads team/app 1", "resolved"),
     (f"as bob; page 2 {_PATCHES}/1 -d action=merge -d head=$(git -C ../ann/app rev-parse HEAD) -o /dev/null; "
      "git -C old pull -q; cat old/settings", "timeout = 30"),

@@ -299,6 +299,25 @@ def test_a_listing_has_last_commits_a_linked_readme_and_links_to_submodules(site
     assert site.ann.get(page.link("Modules for #3")).link("#3").endswith("/-/issues/3")
 
 
+def test_a_file_is_found_by_parts_of_its_path(site: Site) -> None:
+    address = site.ann.get(DEMO).link("Find a file")
+    page = site.ann.get(address, params={"q": "APP src/"})
+    assert page.texts("#found/li") == ["src/app.py"]
+    assert site.ann.get(page.link("src/app.py")).text("#L2/td") == "return 2"
+    assert site.ann.get(f"{address}guides").texts("#found/li") == ["guides/use.md"]
+    assert site.ann.get(address, params={"q": "leak"}).texts("#found/li") == [MARKUP]
+
+
+def test_go_finds_the_repository_of_a_package_that_its_user_may_read(site: Site) -> None:
+    address, _ = site.create("go/lib", readers=["ann"])
+    wanted = f"{site.url.removeprefix('http://')}{address} git {site.url}{address}.git"
+    for path in (f"{address}?go-get=1", f"{address}/v2/_sub?go-get=1"):
+        page = Visitor(site.url).get(path, auth=("ann", site.token))
+        assert page.all("meta[@name='go-import']")[0].get("content") == wanted
+        site.bob.get(path, 404)
+        Visitor(site.url).get(path, 401)
+
+
 def test_code_is_searched_and_a_long_result_is_cut_with_a_notice(site: Site) -> None:
     def search(address: str, status: int = 200, **query: str) -> Document:
         return site.ann.get(address, status, params=query)
@@ -335,7 +354,7 @@ def test_links_of_a_readme_lead_to_highlighted_files_with_blame_and_history(site
     file = site.ann.get(guide.link("app"))
     assert file.text("#L2//span[@class='k']") == "return"
     blame = site.ann.get(file.link("Blame"))
-    assert [one.get("title") for one in blame.all("td/span[@title]")] == ["first: 1", f"Second {MARKUP}"]
+    assert blame.texts("td/a[@class='summary']") == ["first: 1", f"Second {MARKUP}"]
     assert site.ann.get(guide.link("History")).texts("a[@class='subject']") == ["first: 1"]
 
 
@@ -479,6 +498,45 @@ def test_a_patch_is_reviewed_by_keyboard_and_merged_in_the_browser(site: Site, b
     assert git(work, "ls-remote", "origin", "main").startswith(git(work, "rev-parse", "HEAD"))
 
 
+def test_a_review_keeps_its_texts_through_every_button_and_is_sent_together(
+    site: Site, browser: Browser
+) -> None:
+    address, work = site.create(files={"password.py": b"a\nb\n", "other": b"1\n2\n"})
+    (work / "other").write_text("1\n3\n")
+    commit(work, "password.py", "a\nc\nd\n")
+    git(work, "push", "origin", "HEAD:refs/for/main")
+    says(site.mount, f"review comment {work.name} 1 other:2 -m Earlier")
+    browser.open(f"{site.url}{address}/-/patches/1/changes")
+
+    def texts() -> list[str]:
+        return sorted(
+            filter(None, browser.evaluate("[...document.querySelectorAll('textarea')].map(a => a.value)"))
+        )
+
+    browser.type("#reply textarea", "Whole")
+    browser.type("#thread-1 footer summary", ENTER)
+    browser.type("#thread-1 textarea", "Reply")
+    for line in (2, 3):
+        with browser.next_page():
+            browser.type(f"#F2R{line} .ask", ENTER)
+        browser.type(f"#F2R{line} + tr textarea", f"Line {line}")
+    for button in ("Side by side", "Whole file", "Show all files"):
+        browser.follow(button)
+        assert texts() == ["Line 2", "Line 3", "Reply", "Whole"], button
+    browser.follow("Resolve")
+    propose(work, "later")
+    browser.follow("Approve")
+    assert (texts(), "read it again" in browser.text("[role=alert]")) == (["Line 2", "Line 3", "Whole"], True)
+    browser.follow("Comment")
+    sent = json.loads(says(site.mount, f"review threads {work.name} 1 --json"))
+    assert [(one["origin"]["line"], one["comments"][-1]["text"]) for one in sent] == [
+        (2, "Reply"),
+        (2, "Line 2"),
+        (3, "Line 3"),
+    ]
+    assert browser.text("#comment-5 p") == "Whole"
+
+
 def test_pictures_are_shown_and_no_script_of_a_repository_runs(site: Site, browser: Browser) -> None:
     browser.open(site.url + DEMO)
     assert browser.evaluate("document.querySelector('#readme img').naturalWidth") == 9
@@ -523,11 +581,12 @@ def test_a_branch_is_proposed_discussed_line_by_line_mended_and_merged(site: Sit
     assert alert(ann.get(f"{address}/-/patches/new?source=none", 400)).startswith("there is no branch none")
 
     page = bob.get(f"{here}/changes?view=split")
-    links = [one.attrib["href"] for one in page.all("a[@class='ask']")]
-    page = bob.get(f"{here}/changes" + next(one for one in links if "side=new&line=2" in one))
-    page = bob.submit(page, "thread", 400, body="Kept", line="9")
-    assert page.text("#new-thread//textarea") == "Kept"
-    page = bob.submit(page, "thread", body=f"Why {MARKUP}?")
+    links = [one.attrib["formaction"] for one in page.all("button[@class='ask']")]
+    page = bob.submit(page, next(one for one in links if "side=new&line=2" in one))
+    field = page.all("textarea")[0].attrib["name"]
+    refused = bob.submit(page, "comment", 400, **{field: "First", field.replace(":2:", ":9:"): "Kept"})
+    assert (refused.texts("textarea"), refused.all("#thread-1")) == (["First", "Kept", ""], [])
+    page = bob.submit(page, f"send {field}", **{field: f"Why {MARKUP}?"})
     assert "view=split" in page.response.url
     assert page.all("tr[@class='below']//*[@id='thread-1']")
     assert asks("review comment REPO 2 app.py:-2 -m Old") == "patch 2: thread 2\n"
@@ -558,7 +617,7 @@ def test_a_branch_is_proposed_discussed_line_by_line_mended_and_merged(site: Sit
         assert "outdated" in page.text("#thread-1/summary")
         assert page.texts("#thread-1//td") == ["a = 1", f"b = {MARKUP}"]
         assert not page.all("#leak")
-    page = ann.submit(page, "resolve", body="Done")
+    page = ann.submit(page, "resolve body:1", **{"body:1": "Done"})
     assert "resolved by ann" in page.text("#thread-1/summary")
     assert "2 open threads" in page.text("#merge")
     (threads / "3/state").write_text("resolved\n")
@@ -598,11 +657,13 @@ def test_a_draft_is_retargeted_reviewed_and_merged_without_its_branch(site: Site
     step("draft", "no\n", "patch ready #", "ready")
     assert (patch / "status").read_text() == "ready\n"
     assert " top\n" in (patch / "diff").read_text() == ann.get(f"{here}/changes?raw=1").response.text
+    assert "no bbo here" in alert(ann.submit(ann.get(here), "reviewers", 400, reviewers="bbo"))
     step("reviewers/bob", "", "review request # bob", "reviewers", reviewers="bob")
     assert f"{work.name} · patch #1" in site.bob.get("/waiting").text("#review")
     if way == "page":
         assert "comes from next" in alert(ann.get(f"{here}/changes?path=f&side=new&line=1", 400))
-        page = ann.submit(ann.get(f"{here}/changes?path=f&side=new&line=4"), "thread", body="Why?")
+        page = ann.get(f"{here}/changes?path=f&side=new&line=4")
+        page = ann.submit(page, "comment", **{page.all("textarea")[0].attrib["name"]: "Why?"})
         rows = [row.get("id") or row.get("class") for row in page.all("tr")]
         assert rows[rows.index("F1R4") + 1] == "below"
         assert (patch / "threads/1/position").read_text() == "f:4\n"

@@ -47,13 +47,19 @@ class Document(HTMLParser):
         return urljoin(self.response.url, self.all("a")[self.texts("a").index(words)].attrib["href"])
 
     def form(self, button: str) -> tuple[str, dict[str, str]]:
-        """Address and fields of the first form that has a button with this value or text."""
+        """Address and fields of the first form that has a button with this value, text or address."""
         for form in self.all("form"):
-            if any(button in (one.get("value"), *one.itertext()) for one in form.iter("button")):
-                fields = {one.attrib["name"]: one.get("value", "") for one in form.iter("input")}
-                for one in form.iter("textarea"):
-                    fields[one.attrib["name"]] = "".join(one.itertext()).removeprefix("\n")
-                return urljoin(self.response.url, form.get("action", "")), fields | {"action": button}
+            parts = [*form.iter(), *self.all(f"*[@form='{form.get('id')}']")]
+            for pressed in (one for one in parts if one.tag == "button"):
+                if button in (pressed.get("value"), pressed.get("formaction"), *pressed.itertext()):
+                    fields = {one.attrib["name"]: one.get("value", "") for one in parts if one.tag == "input"}
+                    for one in (one for one in parts if one.tag == "textarea"):
+                        fields[one.attrib["name"]] = "".join(one.itertext()).removeprefix("\n")
+                    if pressed.get("name") or not pressed.get("form"):
+                        fields["action"] = button
+                    return urljoin(
+                        self.response.url, pressed.get("formaction", form.get("action", ""))
+                    ), fields
         raise AssertionError(f"no button {button} in: {self.text()}")
 
 

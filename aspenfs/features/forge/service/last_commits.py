@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 WALK_COMMITS_MAX: Final = 24  # that the daemon reads itself
 WALK_S: Final = 0.05
-WAIT_S: Final = 1.0  # of a page for git, which goes on without it
+WAIT_S: Final = 5.0  # of a page for git, which goes on without it; a first visit also copies the packs
 SCAN_S: Final = 20
 SCANS_MAX: Final = 16  # running or waiting for a turn, for each `PageGit`
 _PARENTS_MAX: Final = 8
@@ -72,13 +72,15 @@ class LastCommits:
                     await self._walk(repository, history, commit, path, wanted, found)
                 self._keep(key, found)
             entries = await _entries(history, commit, path)
-            left = {name: entries[name].id for name in wanted if name not in found}
-            if left and key not in scans and len(scans) < SCANS_MAX and self._nursery is not None:
-                scans[key] = trio.Event()
-                self._nursery.start_soon(self._scan, key, repository, git, commit, path, left)
-            if left and key in scans:
-                with trio.move_on_after(WAIT_S):
-                    await scans[key].wait()
+            with trio.move_on_after(WAIT_S):
+                for _ in range(1 + (key in scans)):  # a running scan may be for other names
+                    found = self._cache.get(key) or found
+                    left = {name: entries[name].id for name in wanted if name not in found}
+                    if left and key not in scans and len(scans) < SCANS_MAX and self._nursery is not None:
+                        scans[key] = trio.Event()
+                        self._nursery.start_soon(self._scan, key, repository, git, commit, path, left)
+                    if left and key in scans:
+                        await scans[key].wait()
         return self._cache.get(key) or found
 
     def _keep(self, key: Hashable, found: Found) -> None:

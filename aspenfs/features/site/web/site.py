@@ -42,6 +42,7 @@ from aspenfs.web.json_body import BodyReader
 log = logging.getLogger(__name__)
 
 FORM_BYTES_MAX: Final = 512 * KIB  # the longest text, percent-encoded, and room for one that is too long
+FORM_FIELDS_MAX: Final = 2_000  # a review has one for each thread, of which a patch can have 1,000
 MAJORITY_S: Final = 3  # sign-in and the cluster's page wait so long for a barrier
 _OWN: Final = "\0"  # before a session's token if the sign-in has made it, and nobody else has it
 _BEGUN: Final = "-login"  # ends the name of the cookie of a sign-in at a provider: "NONCE.NEXT"
@@ -159,7 +160,7 @@ class Site:
             if len(body) > FORM_BYTES_MAX:
                 raise errors.TooLarge("the form is too large: go back, and shorten the text")
             # Decoding takes a step of Python for each escape.
-            visit.form = await trio.to_thread.run_sync(read_fields, body)
+            visit.form = await trio.to_thread.run_sync(read_fields, body, FORM_FIELDS_MAX)
         elif visit.request.method not in ("GET", "HEAD"):
             raise HTTPException(405, "pages take GET, HEAD and POST")
         visit.query = read_fields(visit.request.scope["query_string"])

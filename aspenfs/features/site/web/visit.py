@@ -122,17 +122,17 @@ class Visit:
             )
 
 
-def read_fields(encoded: bytes) -> dict[str, str]:
+def read_fields(encoded: bytes, fields_max: int = HTTP_QUERY_FIELDS_MAX) -> dict[str, str]:
     """Parses a query string or form body, converting CRLF to LF. Raises InvalidArgument if it is
     malformed.
     """
     try:
         pairs = parse_qsl(
-            encoded.decode(), keep_blank_values=True, errors="strict", max_num_fields=HTTP_QUERY_FIELDS_MAX
+            encoded.decode(), keep_blank_values=True, errors="strict", max_num_fields=fields_max
         )
     except ValueError:
         raise errors.InvalidArgument(
-            f"the query or form is not UTF-8, or has more than {HTTP_QUERY_FIELDS_MAX} fields"
+            f"the query or form is not UTF-8, or has more than {fields_max} fields"
         ) from None
     return {name: value.replace("\r\n", "\n") for name, value in pairs}
 

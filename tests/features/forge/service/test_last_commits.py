@@ -14,6 +14,7 @@ from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from tests.support.forge.forges import filled, forge
 from tests.support.forge.gits import git, make
 from tests.support.forge.hosted import in_trio
+from tests.support.waiting import NEVER_S
 
 
 def merged_history(work: Path) -> None:
@@ -72,4 +73,22 @@ async def test_last_commits_are_those_of_git_and_a_later_commit_needs_no_scan(tm
             assert runner.scans == 2
             runner.is_slow = True
             assert (await found("main~9", ""))[b"oldest"] == b""
+        nursery.cancel_scope.cancel()
+
+
+@in_trio
+async def test_a_directory_is_complete_though_a_scan_for_one_file_came_first(tmp_path, monkeypatch):
+    monkeypatch.setattr("aspenfs.features.forge.service.last_commits.WAIT_S", NEVER_S)
+    merged_history(work := make(tmp_path / "work", 0))
+    repository, finder = await filled(forge(), work), LastCommits()
+    runner = CountingGit(RepositoryCache(tmp_path), 1, "tests")
+    history = GitHistory(repository, runner)
+    commit = await history.commit(git(work, "rev-parse", "main").encode())
+    names = await history.entries(commit.tree)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(finder.run)
+        nursery.start_soon(finder.of, repository, runner, commit, b"", [b"oldest"])
+        while not runner.scans:
+            await trio.lowlevel.checkpoint()
+        assert (await finder.of(repository, runner, commit, b"", names)).keys() == names.keys()
         nursery.cancel_scope.cancel()

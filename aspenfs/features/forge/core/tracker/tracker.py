@@ -719,6 +719,10 @@ class Tracker(IssueStore):
         tip = self.repository.refs.get(patch.ref)
         return None if tip is None or tip.startswith(SYMBOLIC) else tip
 
+    def check_shown(self, number: int, head: str, target: str | None) -> None:
+        """Raises what `review` raises for a patch that has changed since it was shown."""
+        self._open_patch(number, head, target)
+
     def _open_patch(self, number: int, head: str | None = None, target: str | None = None) -> TrackerItem:
         patch = self.item(number, PATCH)
         if patch.state != OPEN:

@@ -12,9 +12,10 @@ from aspenfs.features.forge.core.tracker.items import (
     OPEN,
     RESOLVED,
     VERDICTS,
-    LinePosition,
+    WITHDRAW,
     TrackerItem,
 )
+from aspenfs.features.forge.web.pages import unsent
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
 from aspenfs.features.site.api import number
 
@@ -24,33 +25,64 @@ def names_in(text: str) -> set[str]:
 
 
 async def perform(place: RepositoryVisit, item: TrackerItem) -> str:
-    """Carries out a submitted form. Returns the URL fragment of the item's page that shows the result."""
+    """Carries out a submitted form. Returns the URL fragment of the item's page that shows the result.
+
+    The form keeps the texts that were not sent.
+    """
     who, form = place.visitor.author(place.repository), place.visit.form
     try:
-        return await _perform(place, item, who, form)
+        fragment = await _perform(place, item, who, form)
     except errors.Stale:
         # The refusal shows the newer text, so the next attempt may replace it.
         form.pop("former_title", None)
         form.pop("former_body", None)
         raise
+    if " " not in form["action"]:  # else it has named the field of a thread
+        form.pop(unsent.BODY, None)
+    del form["action"]
+    return fragment
+
+
+async def _send(
+    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], only: str = ""
+) -> str:
+    """Sends all comments on lines and all replies, or `only` the one of that field. Each leaves the form
+    once it is stored, so a refusal shows the others again. Returns the last one's URL fragment.
+    """
+    tracker, changes, fragment = place.tracker, place.changes, ""
+    anchors = {
+        one.field: await changes.anchor(changes.shown_revision(item, one.revision), one.position)
+        for one in unsent.line_comments(form)
+        if only in ("", one.field)
+    }
+    threads = {field: thread for field, thread in unsent.replies(form).items() if only in ("", field)}
+    for field in (*anchors, *threads):
+        if field in anchors:
+            comment = await tracker.open_thread(item.number, who, anchors[field], form[field])
+        else:
+            comment = await tracker.add_comment(item.number, who, form[field], threads[field])
+        del form[field]
+        fragment = f"#thread-{comment.thread}"
+    return fragment
 
 
 async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> str:
     tracker, body, head = place.tracker, form.get("body", ""), form.get("head", "")
-    match action := form.get("action", ""):
+    action, _, field = form.get("action", "").partition(" ")
+    match action:
         case "comment":
+            if (fragment := await _send(place, item, who, form)) and not body.strip():
+                return fragment
             return f"#comment-{(await tracker.add_comment(item.number, who, body)).number}"
-        case "thread":
-            position = LinePosition(form.get("path", "").encode(), form.get("side", ""), number(form, "line"))
-            revision = place.changes.shown_revision(item, number(form, "revision"))
-            anchor = await place.changes.anchor(revision, position)
-            return f"#thread-{(await tracker.open_thread(item.number, who, anchor, body)).thread}"
-        case "reply":
-            reply = await tracker.add_comment(item.number, who, body, number(form, "thread"))
-            return f"#thread-{reply.thread}"
+        case "send" if field:
+            if not (fragment := await _send(place, item, who, form, field)):
+                raise errors.InvalidArgument("comment: must not be empty")
+            return fragment
         case "resolve" | "unresolve":
-            thread, state = number(form, "thread"), RESOLVED if action == "resolve" else OPEN
-            return f"#thread-{(await tracker.set_thread_state(item.number, thread, who, state, body)).number}"
+            thread, state = number({"thread": field[5:]}, "thread"), RESOLVED if action == "resolve" else OPEN
+            await tracker.set_thread_state(item.number, thread, who, state, form.get(field, ""))
+            form.pop(field, None)
+            return f"#thread-{thread}"
         case "close" | "reopen":
             if body.strip() and tracker.may_edit(item, who):
                 await tracker.add_comment(item.number, who, body)
@@ -88,6 +120,9 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
                 delete_branch="delete_branch" in form,
             )
         case _ if action in VERDICTS:
+            if action != WITHDRAW:  # the comments wait with a verdict that would be refused
+                tracker.check_shown(item.number, head, form.get("target"))
+                await _send(place, item, who, form)
             await tracker.review(item.number, who, action, head, body, target=form.get("target"))
             return "#merge"
         case _:

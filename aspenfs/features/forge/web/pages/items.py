@@ -27,11 +27,12 @@ from aspenfs.features.forge.core.tracker.items import (
 )
 from aspenfs.features.forge.core.tracker.patch_push import split_message
 from aspenfs.features.forge.core.validation import check_choice
-from aspenfs.features.forge.web.pages import actions, commits
+from aspenfs.features.forge.web.pages import actions, commits, unsent
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
 from aspenfs.features.site.api import WebPage, no_page, number, redirect
 
 BRANCHES_OFFERED: Final = 500  # in the form for a new patch
+LINE_BOXES_MAX: Final = 200  # that are placed in a diff, which may run git; others follow it
 _PLURALS: Final = {ISSUE: "issues", PATCH: "patches"}
 # The visitor can mend these on the same page. Any other error gets a page of its own, with the typed text.
 _MENDABLE: Final = (errors.InvalidArgument, errors.TooLarge, errors.Stale, errors.Conflict)
@@ -53,15 +54,16 @@ async def answer(kind: str, place: RepositoryVisit) -> WebPage | Response:
         if show is _changes and "raw" in place.visit.query:
             return await commits.raw_diff(place, *await place.changes.compared(*_revisions(place, item)))
         return await show(place, item)
+    if "action" not in place.visit.form:  # a button that only changes what the page shows
+        return await show(place, item)
     try:
         fragment, address = await actions.perform(place, item), _address(place, item)
     except _MENDABLE as error:
         return (await show(place, place.tracker.item(item.number))).refused(error)
+    if unsent.typed(place.visit.form):  # a redirect would lose them
+        return await show(place, place.tracker.item(item.number))
     if show is _changes and fragment.startswith("#thread-"):  # the reader goes on in the same diff
-        view = {
-            name: value for name, value in place.visit.query.items() if name not in ("path", "side", "line")
-        }
-        address += f"/changes?{urlencode(view)}".removesuffix("?")
+        address += f"/changes?{urlencode(place.visit.query)}".removesuffix("?")
     return redirect(address + fragment)
 
 
@@ -202,7 +204,7 @@ def _threads(
 
 
 async def _changes(place: RepositoryVisit, patch: TrackerItem) -> WebPage:
-    """Shows a diff with threads below their lines, and the form for a new one if the query names a line."""
+    """Shows a diff with threads below their lines, and a box for each unsent one and for the query's line."""
     (shown, since), query = _revisions(place, patch), place.visit.query
     compared, threads = await place.changes.compared(shown, since), place.tracker.threads(patch.number)
     positions = await place.changes.positions(threads, shown)
@@ -211,22 +213,33 @@ async def _changes(place: RepositoryVisit, patch: TrackerItem) -> WebPage:
         mended = [one for one in threads if positions[one.number] is None and one.anchor.side == NEW]
         before = await place.changes.positions(mended, since)
         rows |= {number: at._replace(side=OLD) for number, at in before.items() if at}
-    below: dict[LinePosition, list[ShownThread | LinePosition]] = {}
+    below: dict[LinePosition, list[ShownThread | dict[str, Any]]] = {}
     found = _threads(place, patch, positions)
     for thread, at in sorted(rows.items()):
         if row := await place.changes.translate(at, compared.merge):
             below.setdefault(row, []).append(found.pop(thread))
-    refusal = None
+    refusal, boxes = None, dict[str, LinePosition | None]()
+    for one in (lines := unsent.line_comments(place.visit.form))[:LINE_BOXES_MAX]:
+        if one.revision == shown.number and (since is None or one.position.side == NEW):
+            boxes[one.field] = await place.changes.translate(one.position, compared.merge)
     if query.get("path"):
         at = LinePosition(
             query["path"].encode(), check_choice("side", query.get("side"), SIDES), number(query, "line")
         )
         if line := await place.changes.translate(at, compared.merge, to_revision=True):
-            below.setdefault(at, []).append(line)
+            boxes[unsent.line_field(shown.number, line)] = at
         else:
             refusal = errors.InvalidArgument(f"that line comes from {patch.branch}: choose one of the patch")
+    for field, row in boxes.items():
+        if row:
+            below.setdefault(row, []).append({"field": field, "line": row.line})
     diff = await commits.diff(place, *compared)
     added = await commits.between(place, shown.base.encode(), shown.commit.encode())
-    values = {"below": below, "apart": list(found.values()), "is_rebased": compared.rebase is not None}
+    values: dict[str, Any] = {
+        "below": below,
+        "apart": list(found.values()),
+        "is_rebased": compared.rebase is not None,
+    }
+    values["unplaced"] = [one._asdict() for one in lines if not boxes.get(one.field)]
     page = _page(place, "changes.html", patch, shown=shown, diff=diff, added=added, **values)
     return page.refused(refusal) if refusal else page

@@ -1,4 +1,4 @@
-"""The web page that searches the files of a commit for a text, by `git grep`."""
+"""The web pages that search the files of a commit: for a text, by `git grep`, and by name."""
 
 from collections.abc import Hashable
 from contextlib import suppress
@@ -63,3 +63,31 @@ async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, 
         cut = "time"
     found = {"output": bytes(kept), "cut": cut, "lines_max": FOUND_LINES_MAX, "time_s": SEARCH_S}
     return found if cut == "time" else _results.keep(key, found, len(kept) + len(at.path) + 1000)
+
+
+async def find(place: RepositoryVisit) -> WebPage:
+    """Shows the files below a path whose paths contain all words of the query's `q`, in any case."""
+    if unborn := place.unborn("code"):
+        return unborn
+    at, words = await place.position(), place.visit.query.get("q", "")[:TEXT_CHARS_MAX].casefold().split()
+    await place.history.entry(at.commit, at.path)
+    found, unread, is_cut = list[bytes](), b"", True
+
+    async def keep(data: bytes) -> None:
+        nonlocal unread
+        *paths, unread = (unread + data).split(b"\0")
+        for path in paths:
+            text = path.decode(errors="replace").casefold()
+            if all(word in text for word in words):
+                found.append(path)
+        if len(found) > FOUND_LINES_MAX or sum(map(len, (unread, *found))) > FOUND_BYTES_MAX:
+            raise _Enough
+
+    arguments: list[str | bytes] = ["ls-tree", "-r", "-z", "--name-only", at.commit.id, "--", at.path or b"."]
+    with suppress(_Enough, errors.Busy):
+        code, stderr = await place.git.scan(place.repository, arguments, keep, SEARCH_S)
+        if code:
+            raise errors.Unavailable(f"git ls-tree failed: {stderr.strip()[:200]!r}")
+        is_cut = False
+    values = await location_values(place, at)
+    return place.page("find.html", "code", found=found[:FOUND_LINES_MAX], is_cut=is_cut, **values)

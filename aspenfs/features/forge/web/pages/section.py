@@ -6,6 +6,7 @@ A URL path is /forge/REPOSITORY/-/PAGE/REST. No part of a repository's name can 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import accumulate
 from typing import Final
 from urllib.parse import quote
 
@@ -29,6 +30,7 @@ from aspenfs.features.forge.web.pages import (
 )
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, badges
 from aspenfs.features.site.api import Site, SiteSection, Visit, WebPage, no_page
+from aspenfs.limits import NAME_BYTES_MAX
 
 _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Response]]]] = {
     b"": files.tree,
@@ -37,6 +39,7 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
     b"raw": files.raw,
     b"archive": archives.archive,
     b"search": search.search,
+    b"find": search.find,
     b"log": commits.log,
     b"commit": commits.commit,
     b"compare": commits.compare,
@@ -79,6 +82,8 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     given, _, below = visit.path.partition(b"/")[2].partition(b"/-/")
     if not given:
         return await _repositories(visit, visitor, "")
+    if visit.query.get("go-get") == "1" and not below:
+        return _go_import(visit, visitor, given.decode(errors="replace"))
     page, _, rest = below.partition(b"/")
     try:
         name, handler = check_repository(given.decode(errors="replace")), _PAGES[page]
@@ -92,6 +97,16 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     if repository.settings.name != name:
         return _to_new_name(visit, repository.settings.name, below)
     return await handler(RepositoryVisit(visit, visitor, repository, rest))
+
+
+def _go_import(visit: Visit, visitor: authentication.Visitor, path: str) -> WebPage:
+    """Tells `go get` which repository has the package at `path` (https://go.dev/ref/mod#vcs-find)."""
+    name = path
+    for prefix in accumulate(path[:NAME_BYTES_MAX].split("/"), "{}/{}".format):
+        with suppress(errors.NotFound):
+            if visitor.may_read(visitor.service.forge.follow(prefix)):
+                name = prefix  # the longest, since a former name may be a folder by now
+    return WebPage("go_import.html", {"name": name, "repository": visitor.find(name).settings.name})
 
 
 def _to_new_name(visit: Visit, name: str, below: bytes) -> Response:

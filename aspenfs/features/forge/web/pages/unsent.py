@@ -1,0 +1,46 @@
+"""The texts of a review that its author has typed and not sent yet.
+
+All boxes on the page of a patch belong to one form, so each of its buttons brings all texts along, and the
+next page shows those that were not sent. The daemon stores none of them. The field `body` is the comment on
+the whole patch, `body:THREAD` a reply, and `body:REVISION:SIDE:LINE:PATH` the start of a thread, with the
+path in hex.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from aspenfs.features.forge.core.tracker.items import LinePosition
+
+BODY: Final = "body"
+_REPLY: Final = re.compile(r"body:([0-9]{1,9})")
+_LINE: Final = re.compile(r"body:([0-9]{1,9}):(old|new):([0-9]{1,9}):((?:[0-9a-f]{2})+)")
+
+
+def line_field(revision: int, at: LinePosition) -> str:
+    """`at` counts the lines of the revision itself, which stay when the target moves."""
+    return f"body:{revision}:{at.side}:{at.line}:{at.path.hex()}"
+
+
+class LineComment(NamedTuple):
+    field: str
+    revision: int
+    position: LinePosition
+
+
+def line_comments(form: Mapping[str, str]) -> list[LineComment]:
+    found = filter(None, map(_LINE.fullmatch, typed(form)))
+    return [
+        LineComment(one[0], int(one[1]), LinePosition(bytes.fromhex(one[4]), one[2], int(one[3])))
+        for one in found
+    ]
+
+
+def replies(form: Mapping[str, str]) -> dict[str, int]:
+    """Returns the thread of each reply, by its field."""
+    return {one[0]: int(one[1]) for one in map(_REPLY.fullmatch, typed(form)) if one}
+
+
+def typed(form: Mapping[str, str]) -> list[str]:
+    """Returns the fields that have a text."""
+    return [name for name, text in form.items() if name.partition(":")[0] == BODY and text.strip()]
