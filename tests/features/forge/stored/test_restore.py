@@ -69,7 +69,7 @@ class Taken(Hosted):
 def test_snapshots_have_each_kind_of_row_that_is_part_of_a_repository() -> None:
     """A new kind needs a decision, and a feature level if snapshots are to have it."""
     kept = {kind for kind in KINDS if snapshots.is_in_snapshots(kind + b"id")}
-    passing = {rows.COLLECTION, rows.REDIRECT, rows.LFS_UPLOAD, rows.LFS_LOCK}
+    passing = {rows.COLLECTION, rows.REDIRECT, rows.GIVEN_UP, rows.LFS_UPLOAD, rows.LFS_LOCK}
     assert KINDS - kept == passing | {rows.MIRROR}  # a mirror's address may have a password
     copied = {rows.NAME, rows.SETTINGS, rows.CHANGES, rows.COUNTS, rows.PACK, rows.LOOSE, rows.PART}
     assert kept == copied | {*rows.PLAIN, rows.LFS_OBJECT, rows.LFS_PART}
