@@ -330,7 +330,7 @@ class ClientServer:
         if has_lost or session.needs_replay:
             raise errors.OutcomeUnknown("writes of this session were lost since it was resumed")
         answered = ((number, value) for number, failure, value in session.outcomes or () if not failure)
-        session.slots = SlotTable(head, doubts, answered)
+        session.slots = SlotTable(head, doubts, answered, session.handles)
         self._kept_alive_at.pop(session.key, None)
         return session.slots.report()
 

@@ -65,26 +65,38 @@ def prefix_of(head: Head, kind: bytes) -> bytes:
 
 class SlotTable:
     """`doubts` are the numbers of the calls whose outcome the client lacks. `answered` has the results of
-    calls that have only changed this member's memory, if the session was resumed.
+    calls that have only changed this member's memory, if the session was resumed. The open `handles` keep
+    their slots, since the client may still have their writes, and would repeat those that no slot shows.
     """
 
-    def __init__(self, head: Head, doubts: Collection[int], answered: Iterable[tuple[int, Any]]) -> None:
+    def __init__(
+        self,
+        head: Head,
+        doubts: Collection[int],
+        answered: Iterable[tuple[int, Any]],
+        handles: Collection[int],
+    ) -> None:
         self.head, self._prefix = head, prefix_of(head, b"s")
         # By number: the call's name, or "" for any that returns no inode; and its result.
         self.done = {number: ("", result) for number, result in answered if number in doubts}
         self._written: dict[int, tuple[int, int]] = {}
+        self._of_handles: dict[int, bytes] = {}
         taken = set[bytes]()
         for key, row in head.store.scan(self._prefix, prefix_end(self._prefix)):
             number, name, result = msgpack.unpackb(row.value, use_list=False)
             if type(result) is tuple:
                 handle, failed = result
-                self._written[handle] = max((number, failed), self._written.get(handle, (0, 0)))
+                if (number, failed) > self._written.get(handle, (0, 0)):
+                    self._written[handle] = number, failed
+                    if handle in handles:
+                        self._of_handles[handle] = key
             elif number in doubts:
                 self.done[number] = name, result
                 taken.add(key)  # until the next connection: this one may end before the call is repeated
         self._free = deque(key for key in map(self._key, range(_CALL_SLOTS)) if key not in taken)
-        self._of_handles: dict[int, bytes] = {}
-        self._free_of_handles, self._unused = list[bytes](), count(_CALL_SLOTS)
+        taken.update(self._of_handles.values())
+        self._free_of_handles: list[bytes] = []
+        self._unused = (key for key in map(self._key, count(_CALL_SLOTS)) if key not in taken)
 
     def _key(self, index: int) -> bytes:
         return self._prefix + index.to_bytes(2, "big")
@@ -107,7 +119,7 @@ class SlotTable:
     def for_write(self, call: WireCall, handle: int, failed: int) -> Slot:
         if (key := self._of_handles.get(handle)) is None:
             spare = self._free_of_handles
-            key = self._of_handles[handle] = spare.pop() if spare else self._key(next(self._unused))
+            key = self._of_handles[handle] = spare.pop() if spare else next(self._unused)
         return Slot(self.head, key, call.number, call.name, (handle, failed))
 
     def released(self, handle: int) -> None:
