@@ -172,7 +172,10 @@ def test_a_change_whose_member_crashes_before_its_answer_happens_once(world, tre
     path = other.mountpoint / directory / name
 
     def state() -> bytes | bool:
-        return path.read_bytes() if path.is_file() else path.exists()
+        try:
+            return path.read_bytes()
+        except (FileNotFoundError, IsADirectoryError) as error:
+            return isinstance(error, IsADirectoryError)
 
     before = state()
     with world.away_after(lambda: caller.begin(line), lambda: state() != before):
@@ -181,6 +184,23 @@ def test_a_change_whose_member_crashes_before_its_answer_happens_once(world, tre
             path.write_text("two")
     assert (caller.result(), caller("close(log)")) == ("ok", "ok")
     assert " ".join(other.sh(f"cd {directory}; grep -H -d skip '' *").split()) == expected
+
+
+LINKS = "symlink('a', 'b')", "link('a', 'b')"
+
+
+@pytest.mark.parametrize(
+    ("tree", "line"),
+    cases(("kv", "mkdir('b')"), long=[("files", "mkdir('b')"), *(("kv", one) for one in LINKS)]),
+)
+def test_a_name_whose_answer_is_lost_is_not_made_again_after_another_host_has_removed_it(
+    world, tree, line
+) -> None:
+    directory, member = world.directory(tree), world.cluster[world.host.wait_connected()]
+    caller, seen = world.caller(directory).prepare("close(new('a'))"), member.mountpoint / directory
+    with world.away_after(lambda: caller.begin(line), lambda: "b" in os.listdir(seen)):
+        member.sh(f"rm -r {directory}/b")
+    assert (caller.result(), os.listdir(seen), caller("lstat('b')")) == ("ok", ["a"], "ENOENT")
 
 
 def test_files_without_a_name_outlast_a_power_loss_until_their_client_is_evicted() -> None:

@@ -6,6 +6,7 @@ directory (a *top*) has the ticket of its path, and so stands for whichever dire
 """
 
 from collections.abc import Mapping
+from itertools import count
 from typing import Any, Final
 
 from aspenfs import errors
@@ -110,9 +111,9 @@ class RemoteInodes:
                 self.by_ino.setdefault(ROOT, RemoteInode(self, ROOT, path.id)).ticket = path.id
                 return
             parent = ROOT
-            for count, name in enumerate(path.names[:-1], 1):
+            for depth, name in enumerate(path.names[:-1], 1):
                 unused = (_FILES_STEMS if self.tree == FILES else ROOT) + len(self._stem_numbers) + 1
-                ino = self._stem_numbers.setdefault(b"/".join(path.names[:count]), unused)
+                ino = self._stem_numbers.setdefault(b"/".join(path.names[:depth]), unused)
                 self.stems[parent][name], self.stem_parents[ino], parent = ino, parent, ino
                 self.stems.setdefault(ino, {})
             self.stems[parent][path.names[-1]] = path
@@ -164,6 +165,14 @@ class RemoteInodes:
         if not self.mount.knows(inode.ino):
             self.unused.pop(inode.ino, None)
             self.unused[inode.ino] = now_s
+        return inode
+
+    def stand_in(self, now_s: float) -> RemoteInode:
+        """Returns a new inode without a ticket, on which each call gives ESTALE."""
+        base = _FILES_STEMS if self.tree == FILES else 0
+        self._last_ino = next(n for n in count(self._last_ino + 1) if base + n not in self.by_ino)
+        inode = RemoteInode(self, base + self._last_ino, b"")
+        self.by_ino[inode.ino], self.unused[inode.ino] = inode, now_s
         return inode
 
     def with_ticket(self, number: int, ticket: bytes) -> RemoteInode | None:

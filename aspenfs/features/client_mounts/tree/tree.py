@@ -436,12 +436,26 @@ class RemoteTree(Tree):
         parent: int,
         name: bytes,
         *arguments: Any,
+        kind: int = 0,
         source: RemoteInode | None = None,
         **settings: Any,
     ) -> RemoteCall:
-        """Runs a call that makes or removes the name `name`. `source` is the inode that it links."""
-        directory = self._inodes.find(parent)
-        done = partial(self._names_changed, [(directory, name)], [source, self._child(parent, name)])
+        """Runs a call that removes the name `name`, or makes it for an inode of the type `kind`. `source` is
+        the inode that it links.
+        """
+        directory, child = self._inodes.find(parent), self._child(parent, name)
+
+        def done(call: RemoteCall) -> None:
+            is_other = source is None and call.entries and stat.S_IFMT(call.entries[0][1].mode) != kind
+            if kind and call.is_done and (call.error or is_other):
+                # Another host has since removed what it made. After ESTALE the kernel would make that again.
+                gone = self._inodes.stand_in(self._link.now_s())
+                call.error, call.entries = (
+                    None,
+                    [(gone, self._stem._replace(ino=gone.ino, mode=kind, nlink=1))],
+                )
+            self._names_changed([(directory, name)], [source, child], call)
+
         before = () if source is None else (source,)
         return await self._remote.call_by_path(
             method,
@@ -481,18 +495,23 @@ class RemoteTree(Tree):
 
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
         mode, user = _masked(mode, caller)
-        return self._entry(await self._change_name("mknod", parent, name, mode, user=user), parent)
+        call = await self._change_name("mknod", parent, name, mode, kind=stat.S_IFMT(mode), user=user)
+        return self._entry(call, parent)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
         mode, user = _masked(mode & 0o7777, caller)
-        return self._entry(await self._change_name("mkdir", parent, name, mode, user=user), parent)
+        call = await self._change_name("mkdir", parent, name, mode, kind=stat.S_IFDIR, user=user)
+        return self._entry(call, parent)
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
-        return self._entry(await self._change_name("symlink", parent, name, target), parent)
+        return self._entry(
+            await self._change_name("symlink", parent, name, target, kind=stat.S_IFLNK), parent
+        )
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
-        self._files.before_link(self._inodes.find(ino))
-        return self._entry(await self._change_name("link", parent, name, source=self._inodes.find(ino)))
+        self._files.before_link(source := self._inodes.find(ino))
+        kind = stat.S_IFMT(source.attr.mode) if source.attr else stat.S_IFREG
+        return self._entry(await self._change_name("link", parent, name, kind=kind, source=source))
 
     async def unlink(self, parent: int, name: bytes) -> None:
         writers = await self._secret_writers(parent, name)
