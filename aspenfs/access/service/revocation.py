@@ -20,11 +20,12 @@ from aspenfs.access.core.audit.acts import ADMIN, by_process, recorded
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.identity.rows import ENTITY
+from aspenfs.access.core.logins.approle import AppRoles
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import StoredToken
-from aspenfs.access.service.holders import Holder, Resolved, resolve, stored_tokens, unknown_name
+from aspenfs.access.service.holders import Holder, HolderLogin, Resolved, resolve, stored_tokens, unknown_name
 from aspenfs.access.service.rights.credentials import token_label
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
@@ -124,11 +125,7 @@ class _Revocation:
         holder, opened = self._holder, self._opened
         for mark in sorted(one for one in holder.marks if one.startswith(("entity:", "name:"))):
             await opened.tokens.rows.void_unstored(mark)
-        for login in (one for one in holder.logins if one.mount.type == "approle" and one.name):
-            role = f"{login.mount.path}/role/{login.name}"
-            for one in (await self._read("list", f"{role}/secret-id")).get("keys", ()):
-                path = f"{role}/secret-id-accessor/destroy"
-                await self._end(f"secret ID {one} of {login}", path, secret_id_accessor=one)
+        await self._end_secret_ids()
         tokens = await _tokens(self._core, holder)
         await opened.tokens.rows.revoke(*(one.id for one in tokens))
         for one in tokens:
@@ -143,6 +140,22 @@ class _Revocation:
             with suppress(errors.NotFound):
                 await opened.personal.remove_key(holder.ids[0], key.fingerprint)
                 await self._report(f"SSH key {key.fingerprint} ({key.title})")
+
+    async def _end_secret_ids(self) -> None:
+        """Ends those of its own roles, and those that it has created and therefore seen."""
+        for mount in list((await self._opened.mounts.table()).values()):
+            if isinstance(roles := self._opened.mounts.engine(mount), AppRoles):
+                own = {one.name for one in self._holder.logins if one.mount.accessor == mount.accessor}
+                for role, accessor in await roles.secret_ids_held(own, self._holder.marks):
+                    login = HolderLogin(mount, role, "")
+                    path = f"{mount.path}/role/{role}/secret-id-accessor/destroy"
+                    await self._end(f"secret ID {accessor} of {login}", path, secret_id_accessor=accessor)
+                    left = (
+                        f"tokens of {login} from logins with the secret IDs that it has created: "
+                        f"`aspen identity revoke {login}` ends all of that role"
+                    )
+                    if role not in own and left not in self.left:
+                        self.left.append(left)
 
     async def _end_certificates(self) -> None:
         for mount in list((await self._opened.mounts.table()).values()):
@@ -179,8 +192,8 @@ class _Revocation:
         if holder.uid is not None:
             self.left.append(f"the Unix account {holder.account}: lock it on each host")
         self.left.append(
-            "orphan tokens and secret IDs of other roles that it has created, and the secrets that it has "
-            "read: `aspen audit search` shows these requests"
+            "its orphan tokens, the secret IDs that it has created at release 0.4.0 or older, and the "
+            "secrets that it has read: `aspen audit search` shows these requests"
         )
 
     async def _send(self, operation: str, path: str, data: JSON) -> JSON:

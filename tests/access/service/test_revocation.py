@@ -72,3 +72,28 @@ def test_an_unknown_number_and_the_name_of_the_root_tokens_are_refused():
             await revoke(secrets, "token:root")
 
     run(main)
+
+
+def test_the_secret_ids_that_somebody_has_made_for_a_role_end_and_those_of_others_stay():
+    async def main():
+        secrets, made = await Secrets().init(), {}
+        await secrets("update", "sys/auth/userpass", {"type": "userpass"})
+        await secrets("update", "sys/auth/approle", {"type": "approle"})
+        await secrets("update", "auth/approle/role/ci", {"role_id": "ci"})
+        await secrets("update", "sys/policy/make", {"policy": rule("auth/approle/role/ci/*", "update")})
+
+        async def log_in(path, **data):
+            return (await secrets("update", path, data, caller=CallerCredentials())).auth["client_token"]
+
+        for name in ("ann", "bob"):
+            await secrets("update", f"auth/userpass/users/{name}", {"password": "p", "policies": "make"})
+            token = await log_in(f"auth/userpass/login/{name}", password="p")
+            made[name] = (await secrets("update", "auth/approle/role/ci/secret-id", {}, token=token)).data
+        answer = await revoke(secrets, "ann")
+        with pytest.raises(errors.InvalidArgument, match="invalid role or secret ID"):
+            await log_in("auth/approle/login", role_id="ci", secret_id=made["ann"]["secret_id"])
+        assert await log_in("auth/approle/login", role_id="ci", secret_id=made["bob"]["secret_id"])
+        assert "aspen identity revoke approle:ci" in str(answer["left"])
+        assert not answer["failed"]
+
+    run(main)

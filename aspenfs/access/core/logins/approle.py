@@ -8,7 +8,7 @@ The rows:
 """
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final
@@ -160,7 +160,7 @@ class AppRoles:
                 return names.listed(self._storage.names("role/"))
             case "role", _ if below.startswith(("secret-id", "custom-secret-id")) and below not in _FIELDS:
                 role = _existing(name, await self._get(name))
-                return await self._secrets.handle(role.name, _limits(role), below, operation, data)
+                return await self._secrets.handle(role.name, _limits(role), below, request)
             case "role", _:
                 retry = Retry()
                 while retry.attempt():
@@ -184,6 +184,9 @@ class AppRoles:
         """Returns the login of the role whose tokens have the name `entity`, if there is one."""
         role = await self._get(entity.removeprefix(_ENTITY)) if entity.startswith(_ENTITY) else None
         return role.login if role else None
+
+    async def secret_ids_held(self, roles: Set[str], marks: Set[str]) -> list[tuple[str, str]]:
+        return await self._secrets.held(roles, marks)
 
     async def name_of(self, role_id: str) -> str:
         """Returns the name of the role with this role ID, or ""."""

@@ -2,11 +2,13 @@
 
 secret/ROLE/DIGEST          a secret ID
 secret-accessor/ROLE/ID     its digest, by its accessor, which may be listed
+maker/ROLE/ID               who has created it: `CallerIdentity.marks`, one a line. Releases up to 0.4.0
+                            neither write nor delete this row
 expiry/SECONDS-ROLE/DIGEST  the index by expiry time, for `tidy`
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
 from itertools import islice, takewhile
 from typing import Any, Final
@@ -15,7 +17,7 @@ from aspenfs import errors, limits
 from aspenfs.access.core import fields
 from aspenfs.access.core.logins import addresses, names
 from aspenfs.access.core.mounts import Tuning, capped_warning
-from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsResponse
+from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.storage import EngineStorage, StorageEntry
 from aspenfs.access.core.tokens.digests import CredentialDigests
 from aspenfs.seams import Clock, Entropy
@@ -23,7 +25,7 @@ from aspenfs.state_machine.retry import Retry
 
 SECOND_NS: Final = 1_000_000_000
 TEXT_MAX: Final = 4_096
-_BATCH: Final = limits.TXN_OPS_MAX // 3
+_BATCH: Final = limits.TXN_OPS_MAX // 4
 _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
 
 
@@ -58,21 +60,20 @@ class SecretIds:
         self._tuned = tuned
         self._storage, self._clock, self._entropy, self._digests = storage, clock, entropy, digests
 
-    async def handle(
-        self, role: str, most: SecretId, path: str, operation: SecretsOperation, data: JSON
-    ) -> SecretsResponse:
+    async def handle(self, role: str, most: SecretId, path: str, request: SecretsRequest) -> SecretsResponse:
         """Handles the secret ID paths below `role/NAME/`. `most` holds the role's limits for its
         secret IDs.
         """
+        operation, data = request.operation, request.data
         if operation is SecretsOperation.LIST and path.rstrip("/") == "secret-id":
             return names.listed(self._storage.names(f"secret-accessor/{role}/"))
         if operation not in (*_WRITES, SecretsOperation.DELETE):
             raise errors.NotSupported("unsupported operation")
         match path:
             case "secret-id":
-                return await self._add(role, most, data, new_id(self._entropy))
+                return await self._add(role, most, request, new_id(self._entropy))
             case "custom-secret-id":
-                return await self._add(role, most, data, _needed(data, "secret_id"))
+                return await self._add(role, most, request, _needed(data, "secret_id"))
             case "secret-id/lookup" | "secret-id/destroy":
                 digest = await self._digests.of(_needed(data, "secret_id"))
             case "secret-id-accessor/lookup" | "secret-id-accessor/destroy":
@@ -116,6 +117,17 @@ class SecretIds:
             except errors.Conflict:
                 continue
 
+    async def held(self, roles: Set[str], marks: Set[str]) -> list[tuple[str, str]]:
+        """Returns role and accessor of each valid secret ID of `roles`, or that `marks` have created."""
+        found = []
+        for path in list(self._storage.walk("secret-accessor/")):
+            _, role, accessor = path.split("/")
+            digest, maker = await self._storage.get_many([path, f"maker/{role}/{accessor}"])
+            is_held = role in roles or (maker and not marks.isdisjoint(maker.value.decode().splitlines()))
+            if digest and is_held and await self._find(role, digest.value.decode()):
+                found.append((role, accessor))
+        return found
+
     async def _find(self, role: str, digest: str) -> tuple[SecretId, int] | None:
         entry = await self._storage.get(f"secret/{role}/{digest}")
         if entry is None:
@@ -133,8 +145,8 @@ class SecretIds:
             raise errors.NotFound(f'failed to find accessor entry for secret_id_accessor: "{accessor[:60]}"')
         return entry.value.decode()
 
-    async def _add(self, role: str, most: SecretId, data: JSON, shown: str) -> SecretsResponse:
-        now = self._clock.time_ns()
+    async def _add(self, role: str, most: SecretId, request: SecretsRequest, shown: str) -> SecretsResponse:
+        now, data = self._clock.time_ns(), request.data
         uses, ttl_s = fields.integer(data, "num_uses", most.uses), fields.duration_s(data, "ttl", most.ttl_s)
         if uses < 0 or (most.uses and not 0 < uses <= most.uses):
             raise errors.InvalidArgument("num_uses cannot be higher than the role's secret_id_num_uses")
@@ -159,10 +171,11 @@ class SecretIds:
             token_cidrs=token_cidrs,
         )
         digest = await self._digests.of(shown)
-        row, accessor, *others = _rows(role, digest, secret)
+        row, accessor, maker, *others = _rows(role, digest, secret)
         # The role's row must be there still: else this would outlive it.
         expected = {row: 0, **self._revision(f"role/{role}")}
         changes = {row: _packed(secret), accessor: digest.encode(), **dict.fromkeys(others, b"")}
+        changes[maker] = "\n".join(request.caller.marks).encode()
         try:
             await self._storage.commit(changes, expected)
         except errors.Conflict:
@@ -228,7 +241,11 @@ def _bounded(ttl_s: int, tuning: Tuning) -> tuple[int, list[str]]:
 
 
 def _rows(role: str, digest: str, secret: SecretId) -> list[str]:
-    rows = [f"secret/{role}/{digest}", f"secret-accessor/{role}/{secret.accessor}"]
+    rows = [
+        f"secret/{role}/{digest}",
+        f"secret-accessor/{role}/{secret.accessor}",
+        f"maker/{role}/{secret.accessor}",
+    ]
     if secret.expires_ns:
         rows.append(f"expiry/{secret.expires_ns // SECOND_NS + 1:012d}-{role}/{digest}")
     return rows
