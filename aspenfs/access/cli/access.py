@@ -25,7 +25,7 @@ Try:
 \b
 PATH is a secret or another path of Vault's API, kv/KEY, forge/NAME, topics/NAME or exports/NAME.
 It may be an absolute path inside the mount.
-NAME is an entity, a local user, a client, a login such as userpass:ann or approle:ci, or a token's accessor.
+NAME is an entity, a local user, a @group, a client, a login such as userpass:ann, or a token's accessor.
 
 {EXIT_CODES_HELP}"""
 )
@@ -59,6 +59,11 @@ def _table(head: str, rows: Iterable[Sequence[str]], empty: str) -> None:
     print_table(head.split(), [[escape_bytes(cell.encode()) for cell in row] for row in rows], empty=empty)
 
 
+def _called(answer: Mapping[str, Any], name: str) -> str:
+    """Returns a login in place of an entity's generated name. Daemons up to release 0.4.0 send none."""
+    return str(answer.get("known_as", {}).get(name, name))
+
+
 def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -> None:
     """Prints one line for all actions that a credential has by one rule."""
     lines: dict[tuple[str, str, str], dict[str, None]] = {}
@@ -76,7 +81,8 @@ def who(settings: GlobalOptions, path: str, as_json: bool) -> None:
     """List who may read or change PATH, and by which rule."""
     answer = _ask(settings, "who", as_json, path=_resolved(path))
     if not as_json:
-        _print_rights(answer["rights"], "name", "nobody")
+        rights = ({**one, "name": _called(answer, one["name"])} for one in answer["rights"])
+        _print_rights(rights, "name", "nobody")
 
 
 @access.command()
@@ -89,7 +95,8 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
     if as_json:
         return
     state = ", disabled" if answer["disabled"] else ""
-    click.echo(f"{answer['name']} ({'entity ' + answer['id'] if answer['id'] else 'no entity'}{state})")
+    called = escape_bytes(_called(answer, answer["name"]).encode())
+    click.echo(f"{called} ({'entity ' + answer['id'] if answer['id'] else 'no entity'}{state})")
     groups = [*answer["groups"], *(f"{group} (local)" for group in answer["local_groups"])]
     click.echo(f"groups: {', '.join(groups) or 'none'}\n")
     held = answer["credentials"]

@@ -228,9 +228,9 @@ If a member does not answer, the others' records are printed, and the exit code 
 def search(settings: GlobalOptions, name: str, count: int, since: str, until: str, as_json: bool) -> None:
     """Print what NAME has done on all members, the newest last.
 
-    NAME is an entity, also a deleted one, a login such as userpass:ann, a local user, a client mount or a
-    token's accessor. It can also be a path, such as secret/app/db, secret/app/ or forge/app. A name that
-    nothing knows is an error. Without NAME, everybody's records are printed.
+    NAME is an entity, also a deleted one, a login such as userpass:ann, a local user, a @group, a client
+    mount or a token's accessor. It can also be a path, such as secret/app/db, secret/app/ or forge/app. A
+    name that nothing knows is an error. Without NAME, everybody's records are printed.
     """
     answer = report(settings, "audit.search", name=name, count=count and count + 1, since=since, until=until)
     found = [json.loads(text) for page in answer.items for text in page or ()]
@@ -240,7 +240,9 @@ def search(settings: GlobalOptions, name: str, count: int, since: str, until: st
             print_json(record)
     else:
         head = "TIME", "MEMBER", "WHO", "ACT", "PATH", "RESULT", "DETAILS"
-        print_table(head, list(map(_row, records)), empty="no records")
+        print_table(
+            head, [_row(one, answer.result.get("known_as", {})) for one in records], empty="no records"
+        )
     flush()
     for note in answer.result.get("notes", ()):
         click.echo(f"aspen: {escape_bytes(note.encode())}", err=True)
@@ -257,9 +259,10 @@ def search(settings: GlobalOptions, name: str, count: int, since: str, until: st
         )
 
 
-def _row(record: Mapping[str, Any]) -> Sequence[str]:
+def _row(record: Mapping[str, Any], known_as: Mapping[str, str]) -> Sequence[str]:
     names = (record.get(field) for field in ("entity", "holder", "client", "token"))
     who = next(filter(None, names), "anonymous" if record["uid"] is None else f"uid {record['uid']}")
+    who = known_as.get(record.get("entity", ""), who)
     if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
         who += f" (login uid {record['login_uid']})"
     cells = (

@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from aspenfs.access.cli.requests import ask, resolve, unless_older
+from aspenfs.access.core.identity.index import generated_name
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 
@@ -99,6 +100,13 @@ def _aliases(entity: Mapping[str, Any]) -> list[str]:
     ]
 
 
+def _called(entity: Mapping[str, Any]) -> str:
+    """Returns an entity's name, or a login in place of a generated one."""
+    logins = [one for one in _aliases(entity) if ":" in one]
+    is_generated = entity["name"] == generated_name("entity", entity["id"])
+    return _printable(logins[0] if logins and is_generated else entity["name"])
+
+
 def _printable(text: str) -> str:
     """Returns a text that a login may have chosen in a form that is safe for a terminal."""
     return text if text.isprintable() else ascii(text)
@@ -159,7 +167,7 @@ def disable(settings: GlobalOptions, who: str) -> None:
     """
     entity = _entity(settings, who, creates=True)
     ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": True})
-    click.echo(f"{entity['name']} is disabled")
+    click.echo(f"{_called(entity)} is disabled")
 
 
 @identity.command()
@@ -169,7 +177,7 @@ def enable(settings: GlobalOptions, who: str) -> None:
     """Let WHO in again, also with the tokens that have not expired meanwhile."""
     entity = _entity(settings, who, to_grant=True)
     ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": False})
-    click.echo(f"{entity['name']} is enabled")
+    click.echo(f"{_called(entity)} is enabled")
     known = resolve(settings, entity["id"], with_tokens=True) if entity["disabled"] else None
     if known and (tokens := known["tokens"]):
         shown = ", ".join(tokens[:_TOKENS_SHOWN_MAX]) + ", ..." * (len(tokens) > _TOKENS_SHOWN_MAX)
@@ -206,7 +214,7 @@ def revoke(settings: GlobalOptions, who: str, as_json: bool) -> None:
     if as_json:
         print_json({**answer, "ended": ended})
     else:
-        lines = [] if ended else [f"{answer['name']} holds nothing that can be ended"]
+        lines = [] if ended else [f"{who} holds nothing that can be ended"]
         click.echo("\n".join(map(_printable, [*lines, *(f"not ended: {text}" for text in answer["left"])])))
     if answer["failed"]:
         raise Failure(f"not ended: {'; '.join(answer['failed'])}", advice="mend that, and run it again")
@@ -331,12 +339,13 @@ def group(
         _edit(settings, "group", name=name, add_ids=added, remove_ids=removed, alias=claim, policies=policies)
     if not (known := _lookup(settings, "group", name=name)):
         raise Failure(f"there is no group {name!r}", advice="create it with --add, --alias or --policies")
-    members = sorted(_lookup(settings, "entity", id=id_)["name"] for id_ in known["member_entity_ids"])
+    members = [_lookup(settings, "entity", id=id_) for id_ in known["member_entity_ids"]]
     source = _aliases({"aliases": [known["alias"]] if known["alias"] else []})
     if as_json:
-        print_json({**known, "members": members})
+        print_json({**known, "members": sorted(one["name"] for one in members)})
     else:
-        for label, values in {"members": members, "alias": source, "policies": known["policies"]}.items():
+        names = sorted(map(_called, members))
+        for label, values in {"members": names, "alias": source, "policies": known["policies"]}.items():
             click.echo(f"{label:<8}  {_printable(', '.join(values)) or '-'}")
     for policy in known["policies"] if policies else ():
         _warn_if_missing(settings, f"sys/policies/acl/{policy}", f"there is no policy {policy} yet")

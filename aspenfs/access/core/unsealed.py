@@ -134,7 +134,7 @@ class UnsealedCore:
             SYSTEM.storage: system_engine,
             TOKENS.storage: self.tokens,
             USERS.storage: UserGrants(
-                store, self.users, self.storage_of(USERS), self.policies, system, judge
+                store, self.users, self.storage_of(USERS), self.policies, system, judge, self.mounts
             ),
             WRAPPING.storage: self.wrapping,
             LEASES.storage: self.leases,

@@ -8,12 +8,14 @@ A name can denote several. They come in this order, and the commands use the fir
 4. the holder of tokens that have this name; a client; a token by its accessor; an SSH key's owner
 5. a user or role of any auth method, without METHOD
 6. the entity or user that has had the name last, also a deleted one
+7. many at once: a group, a role that many share, or the callers that nothing names
 
-A sealed node knows only entities and local users.
+A name may be inside a label (`identity/labels.py`). A sealed node knows only entities and local users.
 """
 
-import re
-from collections.abc import AsyncIterator, Sequence
+import grp
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -21,19 +23,21 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.identity.former_names import DELETED, USED
-from aspenfs.access.core.identity.index import TOKEN, UNIX, IdentityIndex
-from aspenfs.access.core.identity.rows import ENTITY, alias_name
+from aspenfs.access.core.identity.index import TOKEN, UNIX, IdentityIndex, generated_name
+from aspenfs.access.core.identity.labels import ANONYMOUS, LOGIN, OTHER_USERS, bare_name, without_origin
+from aspenfs.access.core.identity.rows import ENTITY, GROUP, alias_name
 from aspenfs.access.core.logins.approle import AppRoles
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.logins.users import ID_MAX
 from aspenfs.access.core.mounts import EngineMount
-from aspenfs.access.core.request import CallerIdentity
+from aspenfs.access.core.request import CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.tokens.token_rows import StoredToken
-from aspenfs.host.accounts import find_account
+from aspenfs.host.accounts import find_account, look_up
 
 _NAME_BYTES_MAX: Final = 256  # no longer one fits into the name of a row
-_PRINTED: Final = re.compile(r"uid[ :](?=\d+$)|entity[ :]|(batch )?token |SSH key ")  # before a name
+_LABEL_BYTES_MAX: Final = 4096
+SHARED_ROLES: Final = {"cert": "certs", "jwt": "role", "oidc": "role"}  # their folders, by type of method
 _CLIENT: Final = "token-client-"  # and its name: the display name of a client's token
 
 
@@ -54,6 +58,7 @@ class Holder:
 
     `account` is its local user, whose number on this host is `uid`. `names` are those that its tokens and
     records have in place of an entity, in lower case. A bare number that nothing names is not `is_known`.
+    If the name stands for several, `many` describes them; a group then has its `gid`, or its id as `group`.
     """
 
     name: str
@@ -65,6 +70,9 @@ class Holder:
     accessors: Sequence[str] = ()
     is_deleted: bool = False
     is_known: bool = True
+    many: str = ""
+    gid: int | None = None
+    group: str = ""
 
     @property
     def marks(self) -> frozenset[str]:
@@ -82,7 +90,9 @@ class Holder:
     def __str__(self) -> str:
         """Returns words that tell this holder from others of its name."""
         if self.ids:
-            return f"the {'deleted ' * self.is_deleted}entity {self.name} ({self.ids[0]})"
+            is_named = not self.logins or self.name != generated_name(ENTITY, self.ids[0])
+            name = self.name if is_named else self.logins[0]
+            return f"the {'deleted ' * self.is_deleted}entity {name} ({self.ids[0]})"
         if self.logins:
             return str(self.logins[0])
         return f"uid {self.uid}" if self.uid is not None else f"the tokens {', '.join(self.accessors[:3])}"
@@ -102,12 +112,41 @@ class Resolved(NamedTuple):
 
 async def resolve(core: AccessCore, given: str) -> Resolved | None:
     """Returns None for a name that the state does not know."""
-    if not 0 < len(given.encode(errors="replace")) <= _NAME_BYTES_MAX or "\0" in given:
+    if len(given.encode(errors="replace")) > _LABEL_BYTES_MAX or "\0" in given:
         return None
     if core.seal.is_open:
         await core.seal.prepare()
-    name = given[printed.end() :] if (printed := _PRINTED.match(given)) else given
-    search, found = _Search(core), list[Holder]()
+    search, label = _Search(core), bare_name(given)
+    for name in dict.fromkeys((label, without_origin(label))):
+        if 0 < len(name.encode(errors="replace")) <= _NAME_BYTES_MAX:
+            many, one = await search.many(name), await _resolve_one(search, given, name)
+            if many and (not one or given.startswith(LOGIN)):  # a provider's user may be called like a role
+                return Resolved(many, [f"{name} stands for {many.many}"])
+            if one:
+                return one
+    return None
+
+
+async def known_as(core: AccessCore, entities: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Takes names of entities with their ids, and returns for each generated one what people call it.
+
+    That is the name that it has got since, or else a login. An entity that has neither is left out.
+    """
+    search, index, found = _Search(core), IdentityIndex(core.store), {}
+    for name, id_ in {one for one in entities if one[0] == generated_name(ENTITY, one[1])}:
+        await trio.lowlevel.checkpoint()
+        present = index.name_of(id_ := index.one("merged", id_) or id_)
+        if present and present != generated_name(ENTITY, id_):
+            found[name] = present
+        elif logins := [one for one in await search.logins_of(id_) if one.name]:
+            found[name] = str(logins[0])
+        elif account := index.account_of(id_):
+            found[name] = f"unix:{account}"
+    return found
+
+
+async def _resolve_one(search: "_Search", given: str, name: str) -> Resolved | None:
+    found = list[Holder]()
     exact = [] if name.startswith(DELETED) else await search.present(name)
     for one in filter(
         None, [*exact, *await search.logins(name), *await search.former(name.removeprefix(DELETED))]
@@ -127,7 +166,7 @@ def unknown_name(core: AccessCore, given: str) -> errors.NotFound:
     is_sealed = core.seal.config is not None and not core.seal.is_open
     return errors.NotFound(
         f"nobody is called {given[:100]!r}{', as far as a sealed member knows' * is_sealed}: give an entity, "
-        "a local user, a client, a login such as userpass:ann or approle:ci, or a token's accessor"
+        "a local user, a @group, a client, a login such as userpass:ann or approle:ci, or a token's accessor"
     )
 
 
@@ -178,6 +217,69 @@ class _Search:
                 found.append(await self._entity(id_) or Holder(name, [id_], is_deleted=True))
         return found
 
+    async def many(self, name: str) -> Holder | None:
+        if name == ANONYMOUS:
+            return Holder(name, names=frozenset({name}), many="all callers without a credential")
+        if name == OTHER_USERS:
+            many = "the users that nothing names, whose records have their own uids"
+            return Holder(name, account=str(ID_MAX), names=frozenset({name}), many=many)
+        method, colon, below = name.partition(":")
+        group = self._index.named(GROUP, name.removeprefix("@"))
+        if method == "@group" and self._index.named(GROUP, self._index.name_of(below)) == below:
+            group = below
+        if self._opened is not None and colon and (mount := (await self._methods()).get(method)):
+            if await self._is_shared_role(mount, below):
+                many = "all who log in with that role, whose records have their own names"
+                return Holder(name, names=frozenset({name.lower()}), many=many)
+            aliased = await self._opened.identities.by_alias(GROUP, mount.accessor, below)
+            group = aliased.id if aliased else group
+        local = await self._local_group(name[1:].removeprefix("unix:")) if name.startswith("@") else None
+        if not group:
+            return local
+        many = f"the entities that are in the group {self._index.name_of(group)} now"
+        if local:
+            return replace(local, many=f"{many}, and {local.many}", group=group, is_known=True)
+        return Holder(f"@{self._index.name_of(group)}", many=many, group=group)
+
+    async def _is_shared_role(self, mount: EngineMount, name: str) -> bool:
+        """Whether many can log in with a role of this name. The empty name stands for an unknown role."""
+        assert self._opened is not None
+        if mount.type in SHARED_ROLES:
+            listing = SecretsRequest(SecretsOperation.LIST, SHARED_ROLES[mount.type])
+            with suppress(errors.NotFound):
+                engine = self._opened.mounts.engine(mount)
+                return not name or name in ((await engine.handle(listing)).data or {})["keys"]
+        return False
+
+    async def _local_group(self, name: str) -> Holder | None:
+        """Returns a group of this host, or one that a grant has named on another."""
+        rules = await self._opened.users.all() if self._opened is not None else ()
+        granted = {one.gid: one.account_name for one in rules if one.gid is not None}
+        gid = next((gid for gid, named in granted.items() if named and named.name == name), None)
+        with suppress(KeyError, ValueError):
+            gid = int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
+        if gid is None or gid >= ID_MAX:
+            return None
+        return Holder(
+            f"@{name}",
+            account=f"@{gid}",
+            names=frozenset({f"@{gid}"}),
+            is_known=gid in granted or bool(look_up(True, name, gid)[0]),
+            many=f"the processes whose primary group is {gid}",
+            gid=gid,
+        )
+
+    async def logins_of(self, id_: str) -> list[HolderLogin]:
+        """Returns an entity's aliases, without that of its local user."""
+        entity, logins = await self._opened.identities.get(ENTITY, id_) if self._opened else None, []
+        for mount in (await self._methods()).values():
+            if entity and (alias := entity.alias_in(mount.accessor)) and mount.accessor != UNIX:
+                shown = alias.name
+                if self._opened and isinstance(roles := self._opened.mounts.engine(mount), AppRoles):
+                    shown = await roles.name_of(alias.name) or alias.metadata.get("role_name", "")
+                logins.append(HolderLogin(mount, shown, alias.name))
+        return logins
+
     async def _methods(self) -> dict[str, EngineMount]:
         table = await self._opened.mounts.table() if self._opened is not None else {}
         return {path.removeprefix("auth/"): one for path, one in table.items() if path.startswith("auth/")}
@@ -187,17 +289,11 @@ class _Search:
         if not id_ or not (name := index.name_of(id_)):
             return None
         merged = [former for former in index.below("merged") if index.one("merged", former) == id_]
-        account, names, logins = index.account_of(id_) or name.lower(), {name.lower()}, list[HolderLogin]()
+        account, logins = index.account_of(id_) or name.lower(), await self.logins_of(id_)
         uid, own = _account(account)
         uid = uid if index.of_account(uid, own) == id_ else None
-        entity = await self._opened.identities.get(ENTITY, id_) if self._opened is not None else None
-        for mount in (await self._methods()).values():
-            if entity and (alias := entity.alias_in(mount.accessor)) and mount.accessor != UNIX:
-                shown = alias.name
-                if self._opened and isinstance(roles := self._opened.mounts.engine(mount), AppRoles):
-                    shown = await roles.name_of(alias.name) or alias.metadata.get("role_name", "")
-                logins.append(HolderLogin(mount, shown, alias.name))
-                names.add(alias.name.lower() if mount.accessor == TOKEN else str(logins[-1]).lower())
+        others = (one.alias if one.mount.accessor == TOKEN else str(one) for one in logins)
+        names = {one.lower() for one in (name, *others)}
         return Holder(
             name, [id_, *merged], account, uid, logins, frozenset(names | await self._rule_names(uid))
         )

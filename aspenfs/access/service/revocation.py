@@ -47,6 +47,8 @@ def identity_commands(core: AccessCore) -> Mapping[str, Command]:
         await core.permit(by, update, path, lambda who: who.may(update, path))
         if (found := await resolve(core, name := fields.text(call.params, "name"))) is None:
             raise unknown_name(core, name)
+        if found.holder.many:
+            raise errors.NotFound(f"{name} stands for {found.holder.many}: name one of them")
         return found
 
     async def describe(call: Call) -> JSON:

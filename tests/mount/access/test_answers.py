@@ -9,6 +9,7 @@ import sys
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
+from itertools import takewhile
 
 import pytest
 from click.testing import CliRunner
@@ -275,6 +276,100 @@ def test_a_search_knows_every_spelling_and_fails_for_what_nothing_knows(site):
     }.items():
         assert said in aspen(f"audit search {name}", REFUSED)
     assert "my-password" not in aspen("audit search -n 0 --json")
+
+
+def cells(text, head):
+    """Returns the column `head` of the first table that has it."""
+    lines = text.splitlines()
+    at = next(at for at, line in enumerate(lines) if head in line.split())
+    start, end = re.search(rf"{head} +", lines[at]).span()
+    return {
+        line[start:end].strip()
+        for line in takewhile(lambda one: one[:6] not in ("", "aspen:"), lines[at + 1 :])
+    }
+
+
+def test_each_name_that_a_command_prints_is_taken_by_the_reports(site):
+    aspen, admin, joy = Aspen(site.node.state), site.admin, Person(site, "joy", 5230)
+    admin.write("secret/data/named/it", data={"value": "v"})
+    admin.write("sys/auth/named", type="jwt")
+    admin.write("auth/named/role/all", role_type="jwt", user_claim="sub", bound_subject="s", policies="work")
+    admin.write("auth/userpass/users/kim", password="kim", policies="work", token_bound_cidrs="127.0.0.0/8")
+    admin.call("forge.create", name="named", readers=["*", "anonymous"])
+    aspen("identity group namers --add joy --policies work")
+    assert request("/v1/secret/data/named/it")(joy)()
+    names = {"@namers", "namers", "daemon (local)", "uid 0 (login uid 5290)"}
+    for user in ("@daemon", "@5231", "5232 --host n1"):
+        names.add(re.search(r"(?m)^([^ ,]+).* may read", aspen(f"secrets allow {user} secret/named/"))[1])
+    for path in ("secret/named/it", "forge/named"):
+        names |= cells(text := aspen(f"access who {path}"), "NAME") | cells(text, "WITH")
+    names |= cells(aspen("access show joy"), "CREDENTIAL") | cells(aspen("audit search secret/named/"), "WHO")
+    for name in sorted(names):
+        site.server.call("access.check", name=name, action="read", path="secret/named/it")
+        site.server.call("audit.search", name=name, count=1)
+    assert names >= {"@daemon", "gid 5231", "uid 5232 on n1", "login auth/named/role/all", "no credential"}
+
+    for name in cells(aspen("access show joy"), "CREDENTIAL"):
+        shown = json.loads(aspen(f"access show '{name}' --json"))
+        assert name in [one["credential"] for one in shown["credentials"]]
+    assert "secret/data/named/*" in aspen("access show @daemon")
+    assert "may read" in aspen("access check @namers read secret/named/it")
+    with acting_as(5231):
+        (site.node.mountpoint / "secrets/secret/named/it").read_bytes()
+    for name, who in (("@5231", 5231), ("@namers", "joy")):
+        reads = [one for one in searched(site, name) if one["path"] == "secret/data/named/it"]
+        assert {one.get("entity", one["uid"]) for one in reads} == {who}
+    for name in ("@namers", "@daemon", "named:all"):
+        assert "name one of them" in aspen(f"identity revoke {name}", REFUSED)
+    for name in ("@typo", "@987654", "named:typo"):
+        assert "nobody is called" in aspen(f"audit search {name}", REFUSED)
+    admin.call("forge.delete", name="named")
+
+
+def test_reports_call_somebody_without_a_chosen_name_by_the_login(site):
+    aspen = Aspen(site.cluster[1].state)
+    site.admin.write("auth/userpass/users/lee", password="right", token_policies="work")
+    auth = log_in(site, "lee", "right")
+    site.admin.call("secrets.request", operation="read", path="secret/data/app", token=auth["client_token"])
+    generated = f"entity_{auth['entity_id'][:8]}"
+    for line in ("access who secret/app", "access show lee", "audit search lee"):
+        assert generated in aspen(f"{line} --json")
+        assert "userpass:lee" in (said := aspen(line))
+        assert generated not in said
+    for line in ("group lees --add userpass:lee", "disable lee", "enable userpass:lee"):
+        assert "userpass:lee" in aspen(f"identity {line}")
+
+
+def test_a_search_follows_a_repository_back_through_its_renames(site):
+    aspen = Aspen(site.cluster[1].state)
+    aspen("forge create one/a --reader before")
+    site.admin.call("forge.delete", name="one/a")
+    for line in ("create one/a --reader own", "rename one/a one/b", "create one/a --reader after"):
+        aspen(f"forge {line}")
+    site.node.catch_up()
+    os.rename(site.node.mountpoint / "forge/one", site.node.mountpoint / "forge/two")
+    records = [one for one in searched(site, "forge/two/b") if one["result"] == "ok"]
+    assert [(one["act"], one["path"]) for one in records] == [
+        ("forge.create", "forge/one/a"),
+        ("forge.rename", "forge/one/a"),
+        ("forge.rename", "forge/one/b"),
+    ]
+    assert records[0]["details"]["readers"] == ["own"]
+    assert "after" in str(searched(site, "forge/two/"))
+    for name in ("two/a", "two/b"):
+        site.admin.call("forge.delete", name=name)
+
+
+def test_the_records_of_a_path_have_its_grants_and_no_probes_of_allow(site):
+    aspen = Aspen(site.cluster[1].state)
+    site.admin.write("secret/data/pg/db", data={"value": "v"})
+    for line in ("allow 5240 secret/pg/", "allow 5241 secret/pg/db", "allow 5242 secret/pg2/new"):
+        aspen(f"secrets {line}")
+    aspen("secrets disallow 5241 secret/pg/db")
+    for path, uids in (("secret/pg/", [5240, 5241, 5241]), ("secret/pg/db", [5241, 5241])):
+        assert [one["details"]["uid"] for one in searched(site, path) if "details" in one] == uids
+    assert {one["operation"] for one in searched(site, "secret/pg2/")} == {"update"}
+    assert "write keys/open/" in aspen("secrets allow 5243 keys/open", REFUSED)
 
 
 def test_a_search_finds_the_failed_logins_of_somebody_who_has_never_logged_in(site):

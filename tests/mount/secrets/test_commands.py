@@ -186,6 +186,7 @@ def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None
     )
     for path, said in (
         ("secret/deep", "write secret/deep/"),
+        ("secret", "write secret/"),
         ("secret/deep/down.d/value", "allow secret/deep/down,"),
     ):
         assert said in aspen(f"secrets allow 4713 {path}", REFUSED)

@@ -69,6 +69,13 @@ def revealed(details: Mapping[str, Any], reveal: Callable[[str], str]) -> dict[s
     return {name: [*map(reveal, value)] if name in _GRANTS else value for name, value in details.items()}
 
 
+def granted_paths(record: Mapping[str, Any]) -> list[str]:
+    """Returns the paths in a parsed record of `allow` or `disallow`: in clear, or else their hashes."""
+    details = {} if "act" in record else record.get("details", {})
+    paths = (path for verb in _GRANTS for path in details.get(verb, ()))
+    return [path.partition(" ")[0] if path.startswith("hmac-sha256:") else path for path in paths]
+
+
 def _shown(value: Any, depth: int, listed: re.Pattern[str]) -> Any:
     if isinstance(value, str | bytes):
         text = value if isinstance(value, str) else value.decode(errors="backslashreplace")

@@ -23,7 +23,9 @@ from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.grant_effects import GrantJudge
+from aspenfs.access.core.logins.grant_paths import check_is_secret
 from aspenfs.access.core.logins.users import USERS_MAX, UnixUser, UnixUsers, changed_rule
+from aspenfs.access.core.mounts import MountTable
 from aspenfs.access.core.policies import rules
 from aspenfs.access.core.policies.policy_store import ROWS, PolicyStore
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest, SecretsResponse
@@ -41,6 +43,7 @@ class UserGrants:
     """The engine of auth/unix. It serves writes with `allow` or `disallow`, and leaves the rest to `users`.
 
     Either field lists paths of policies. The caller needs the rights to make the same changes one by one.
+    `secrets` lists the paths as the user has typed them, for `check_is_secret`.
     """
 
     def __init__(
@@ -51,7 +54,9 @@ class UserGrants:
         policies: PolicyStore,
         policy_rows: SealedStorage,
         judge: GrantJudge,
+        mounts: MountTable,
     ) -> None:
+        self._mounts = mounts
         self._users, self._user_rows, self._judge = users, user_rows, judge
         self._store, self._policies, self._policy_rows = store, policies, policy_rows
 
@@ -74,6 +79,9 @@ class UserGrants:
         ):
             data = {**data, "account": ""}
         subject, retry = Subject(request.caller, await self._policies.acl(request.caller)), Retry()
+        for path in fields.texts(data, "secrets"):
+            await check_is_secret(self._mounts, subject, path)
+        data = {name: value for name, value in data.items() if name != "secrets"}
         while retry.attempt():
             revision, expected = self._users.revision, dict[str, int]()
             draft = GrantDraft(

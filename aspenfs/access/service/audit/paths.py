@@ -1,11 +1,13 @@
 """Finds the paths that audit records have for a secret, a folder or another resource."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core.audit.details import granted_paths
 from aspenfs.access.core.audit.paths import versioned_paths
+from aspenfs.access.core.audit.records import OK
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore
@@ -15,18 +17,56 @@ RECORDS_PATH: Final = "sys/audit-records"  # in policies
 NO_RECORD: Final = (
     "no record has this path: end a folder with /, and note that the mount's kv/ is not recorded"
 )
+RENAME, _ = GIVING_UP = ("forge.rename", "forge.delete")  # the acts that free a repository's name
+
+
+class FormerPath(NamedTuple):
+    """A path that the searched repositories have had after `since` and up to `until`: times as in records."""
+
+    path: str
+    since: str
+    until: str
 
 
 class SearchedPath(NamedTuple):
-    """`paths` are in clear. `recorded` adds their hashes; it is empty if all below them counts too."""
+    """`paths` are in clear. `recorded` adds their hashes; it is empty if all below them counts too.
+
+    `former` has the paths that repositories had before their renames.
+    """
 
     paths: Sequence[str]
     recorded: Sequence[str]
+    is_in_forge: bool = False
+    former: Sequence[FormerPath] = ()
 
-    def has(self, path: str) -> bool:
-        if self.recorded:
-            return path in self.recorded
-        return any(f"{path}/".startswith(f"{one}/") for one in self.paths)
+    def has(self, record: Mapping[str, Any]) -> bool:
+        """Whether a record with its paths in clear concerns this place, also as a grant or a rename."""
+        used = [one.path for one in self.former if one.since < record["time"] <= one.until]
+        places = [*self.paths, *self.recorded, *used]
+        return any(
+            self._is_at(one, places) for one in (record["path"], _new_path(record), *granted_paths(record))
+        )
+
+    def _is_at(self, path: str, places: Sequence[str]) -> bool:
+        return path in places if self.recorded else any(f"{path}/".startswith(f"{one}/") for one in places)
+
+    def with_former_paths(self, records: Iterable[Mapping[str, Any]]) -> "SearchedPath":
+        """Follows the records of `GIVING_UP` back in time. A former path counts only while it was theirs."""
+        former, done = list[FormerPath](), (one for one in records if one["result"] == OK)
+        for record in sorted(done, key=lambda one: one["time"], reverse=True):
+            old, time = record["path"], record["time"]
+            is_ours = self._is_at(
+                _new_path(record), [*self.paths, *(one.path for one in former if not one.since)]
+            )
+            former = [one._replace(since=one.since or time) if one.path == old else one for one in former]
+            former += [FormerPath(old, "", time)] if is_ours else []
+        return self._replace(former=former)
+
+
+def _new_path(record: Mapping[str, Any]) -> str:
+    """Returns the path that a rename gives, or "" for another record."""
+    name = record.get("details", {}).get("new_name") if record.get("act") == RENAME else None
+    return f"forge/{name}".removesuffix(".git") if name else ""
 
 
 def may_see(subject: Subject, path: str) -> bool:
@@ -40,7 +80,8 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
     if top == "forge":  # which most records have in clear
         paths = [resource.removesuffix(".git")]
         hashes = [(await core.opened().path_hashes.load())(paths[0])] if subject else []
-        return SearchedPath(paths, () if given.endswith("/") else [*paths, *map(str, hashes)])
+        recorded = () if given.endswith("/") else [*paths, *map(str, hashes)]
+        return SearchedPath(paths, recorded, is_in_forge=True)
     if subject is None:
         raise core.seal.refusal()
     opened, path = core.opened(), {"secrets": below, "kv": f"keys/{below}"}.get(top, resource)

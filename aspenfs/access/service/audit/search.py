@@ -20,12 +20,23 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, TRAILS, recorded
-from aspenfs.access.core.audit.details import HIDDEN, TOKEN, revealed
+from aspenfs.access.core.audit.details import HIDDEN, TOKEN, granted_paths, revealed
 from aspenfs.access.core.decision import Act, Subject
+from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.labels import ANONYMOUS, bare_name, without_origin
+from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.audit.paths import NO_RECORD, RECORDS_PATH, SearchedPath, find_path, may_see
+from aspenfs.access.service.audit.paths import (
+    GIVING_UP,
+    NO_RECORD,
+    RECORDS_PATH,
+    RENAME,
+    SearchedPath,
+    find_path,
+    may_see,
+)
 from aspenfs.access.service.audit.trail import directory_of, files
-from aspenfs.access.service.holders import Resolved, resolve, unknown_name
+from aspenfs.access.service.holders import Resolved, known_as, resolve, unknown_name
 from aspenfs.access.service.inquiry import Inquiry, require_auditor
 from aspenfs.host.accounts import find_account
 from aspenfs.limits import MIB
@@ -36,7 +47,7 @@ PAGE_BYTES: Final = 1 * MIB
 _ANSWER_S: Final = 30.0
 _BARRIER_S: Final = 5.0  # to learn of new names; a search works without a quorum too
 _OLDER_FIELDS: Final = 5  # of `AuditQuery`
-_ANONYMOUS: Final = "anonymous"
+_NAME_CHARS_MAX: Final = 4096
 _NEWEST: Final = 2**63 - 1
 _ENCRYPTED: Final = re.compile(rb'"path":"(hmac-sha256:\w+)","encrypted_path":"([^"]+)"')
 
@@ -45,8 +56,9 @@ class AuditQuery(NamedTuple):
     """Selects records. Without a `name` it selects everybody's.
 
     `ids` are those of the entity that has the name now, and `account` is its local user. The times are
-    written as in records. `holders` are its other names and its tokens' accessors, in lower case. With
-    `paths`, which are as in records, only those count.
+    written as in records. `holders` are its other names and its tokens' accessors, in lower case. `gid`
+    adds the processes of that primary group. With `paths`, which are as in records, or with `acts`, only
+    those count, and the grants of those paths.
     """
 
     name: str = ""
@@ -56,13 +68,18 @@ class AuditQuery(NamedTuple):
     until: str = "~"
     holders: Sequence[str] = ()
     paths: Sequence[str] = ()
+    acts: Sequence[str] = ()
+    gid: int | None = None
 
     def selects(self, record: Mapping[str, Any], uid: int | None) -> bool:
         """Whether a record is wanted. `uid` is that of `account` on the host that wrote it."""
         if "path" not in record or not self.since <= record["time"] < self.until:
             return False
-        if self.paths:
-            return record["path"] in self.paths
+        if self.paths or self.acts:
+            paths = record["path"], *granted_paths(record)
+            return record.get("act") in self.acts or any(path in self.paths for path in paths)
+        if self.gid is not None and self.gid == record["gid"]:
+            return True
         if not self.name or self.name in (record["token"], record.get("client"), record.get("entity_id")):
             return True
         if self.name == record.get("details", {}).get("accessor"):
@@ -75,7 +92,7 @@ class AuditQuery(NamedTuple):
             return True
         names = {record.get(one, "").lower() for one in ("entity", "holder", "client", "token")} - {""}
         if not names and record["uid"] is None:
-            return self.name == _ANONYMOUS
+            return self.name == ANONYMOUS
         names = {name.removeprefix("batch token ") for name in names}
         return not names.isdisjoint((self.name.lower(), *self.holders))
 
@@ -93,9 +110,10 @@ def _read_page(
     older = [file for file in files(directory) if file.stem.isdecimal() and int(file.stem) < before]
     if not older:
         return {"records": [], "before": 0}
-    wanted = query.paths or (query.name, *query.ids, *query.holders)
+    wanted = (*query.paths, *query.acts) or (query.name, *query.ids, *query.holders)
     words = [json.dumps(word)[1:-1].lower().encode() for word in wanted]
-    words += [f'uid":{uid}'.encode(), *[b'"uid":null'] * (query.name == _ANONYMOUS)]
+    words += [f'uid":{uid}'.encode(), *[f'"gid":{query.gid}'.encode()] * (query.gid is not None)]
+    words += [*[b'"uid":null'] * (query.name == ANONYMOUS)]
     with older[-1].open("rb") as opened:
         lines = list(opened)
     encrypted = {found[1].decode(): found[2].decode() for line in lines if (found := _ENCRYPTED.search(line))}
@@ -115,12 +133,16 @@ def _read_page(
 
 @dataclass(slots=True)
 class _Search:
-    """One search, with the error of each member that has failed, and whether any member knows the name."""
+    """One search, with the error of each member that has failed, and whether any member knows the name.
+
+    `entities` has the name and the id of each entity in the records that were found.
+    """
 
     query: AuditQuery
     place: SearchedPath | None
     missing: dict[str, str] = field(default_factory=dict)
     is_known: bool = False
+    entities: set[tuple[str, str]] = field(default_factory=set)
 
 
 class AuditSearch:
@@ -156,8 +178,8 @@ class AuditSearch:
         """Sends, as lists of JSON texts, the newest `count` records of `name` in each trail of each member.
 
         `name` is somebody or a path. `since` and `until` bound the times. Returns `missing`: the error of
-        each member that has failed, `removed`: the names of former members, which are not asked, and `notes`.
-        Raises NotFound if neither the state nor any record knows the name.
+        each member that has failed, `removed`: the names of former members, which are not asked, `notes`, and
+        `known_as` for generated names. Raises NotFound if neither the state nor any record knows the name.
         """
         core, name = self._core, fields.text(call.params, "name", "")
         shown = {"name": HIDDEN}  # until that name is known: it could be a password or a token
@@ -172,15 +194,16 @@ class AuditSearch:
                 subject = await call.rights()
             with suppress(errors.ClusterError):
                 resolved = await resolve(core, name)
-            is_path = not resolved and "/" in name and ":" not in name.partition("/")[0]
+            bare = name if resolved else without_origin(bare_name(name[:_NAME_CHARS_MAX]))
+            is_path = not resolved and "/" in bare and ":" not in bare.partition("/")[0]
             place = await find_path(core, subject, name, self._mountpoint()) if is_path else None
-            search = _Search(
-                _query(name, resolved) if place is None else AuditQuery(paths=place.recorded), place
+            search = (
+                await self._of_place(place, subject) if place else _Search(_query(core, bare, resolved), None)
             )
             since, until = fields.text(call.params, "since", ""), fields.text(call.params, "until", "") or "~"
             count = fields.integer(call.params, "count", 0) or _NEWEST
             await self._search(search, subject, since, until, count, call.item)
-            is_known = name in ("", _ANONYMOUS) or bool(resolved and resolved.holder.is_known)
+            is_known = name in ("", ANONYMOUS) or bool(resolved and resolved.holder.is_known)
             if not (is_known or search.is_known) and (since, until) != ("", "~"):
                 await self._search(search, subject, "", "~", 1, None)
             if is_known or search.is_known:
@@ -200,7 +223,24 @@ class AuditSearch:
                 "this member is sealed or has no quorum, and cannot tell whose a login or token is, so "
                 "records may be missing"
             )
-        return {"missing": search.missing, "removed": sorted(removed), "notes": notes}
+        called = {}
+        with suppress(errors.Sealed, errors.ClusterError):
+            called = await known_as(core, search.entities)
+        return {"missing": search.missing, "removed": sorted(removed), "notes": notes, "known_as": called}
+
+    async def _of_place(self, place: SearchedPath, subject: Subject | None) -> _Search:
+        """Returns the search for a path. In the forge, it first looks for the former paths."""
+        if not place.is_in_forge:
+            return _Search(AuditQuery(paths=place.recorded), place)
+        renames, found = _Search(AuditQuery(acts=GIVING_UP), None), list[Mapping[str, Any]]()
+
+        async def keep(page: list[str]) -> None:
+            found.extend(one for one in map(json.loads, page) if one.get("act") in GIVING_UP)
+
+        await self._search(renames, subject, "", "~", _NEWEST, keep)
+        place = place.with_former_paths(found)
+        query = AuditQuery(paths=[*place.recorded, *(one.path for one in place.former)], acts=[RENAME])
+        return _Search(query if place.recorded else AuditQuery(), place, renames.missing)
 
     def _members(self) -> Mapping[int, str]:
         core = self._core
@@ -230,8 +270,11 @@ class AuditSearch:
                             node, {**sent, "trail": trail, "before": before, "count": most}
                         )
                         found = [readable(json.loads(text)) for text in page["records"]]
-                        found = [one for one in found if place is None or place.has(one["path"])][:left]
+                        found = [one for one in found if place is None or place.has(one)][:left]
                         before, left = page["before"], left - len(found)
+                        search.entities |= {
+                            (one.get("entity", ""), one.get("entity_id", "")) for one in found
+                        }
                         search.is_known |= bool(found or page.get("has_account"))
                         if send is not None:
                             await send(
@@ -277,9 +320,13 @@ class AuditSearch:
         return readable
 
 
-def _query(name: str, resolved: Resolved | None) -> AuditQuery:
+def _query(core: AccessCore, name: str, resolved: Resolved | None) -> AuditQuery:
     if resolved is None:
         return AuditQuery(name, (), name)
     holder = resolved.holder
     holders = sorted({*holder.names, *map(str.lower, holder.accessors)})
-    return AuditQuery(holder.name, holder.ids, holder.account, holders=holders)
+    ids, index = holder.ids, IdentityIndex(core.store)
+    if holder.group:
+        group = index.name_of(holder.group)
+        ids = [id_ for id_ in index.below(ENTITY) if group in index.group_names(id_, ())]
+    return AuditQuery(holder.name, ids, holder.account, holders=holders, gid=holder.gid)

@@ -9,6 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.labels import OTHER_USERS
 from aspenfs.access.core.identity.rows import ENTITY, IdentitySubject
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.users import ID_MAX
@@ -16,13 +17,12 @@ from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.tokens.token_rows import Token
-from aspenfs.access.service.holders import stored_tokens
+from aspenfs.access.service.holders import SHARED_ROLES, stored_tokens
 from aspenfs.access.service.rights.ports import Credential
 from aspenfs.host.accounts import find_account
 from aspenfs.host.local_user import LocalUser
 
-OTHER_USERS: Final = "any other local user"
-_ROLES: Final = {"approle": "role", "cert": "certs", "jwt": "role", "oidc": "role", "userpass": "users"}
+_ROLES: Final = {"approle": "role", "userpass": "users", **SHARED_ROLES}
 
 
 async def known_users(core: AccessCore) -> set[str]:
@@ -75,12 +75,17 @@ async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]
                 [id_ := index.one("group-alias", mount.accessor, key)]
             )
             if id_ in groups and (alias := groups[id_].alias_in(mount.accessor)):
-                person = await opened.people.in_groups([id_])
-                subject = await core.subject_of(CallerIdentity(name="", policies=["default"], person=person))
                 label = f"{mount.path.removeprefix('auth/')}:{alias.name}"
-                member = Credential(groups[id_].listed_name, "login", label, subject)
+                member = await group_member(core, id_, groups[id_].listed_name, label)
                 found.append((member, {group.listed_name for group in groups.values()}))
     return found
+
+
+async def group_member(core: AccessCore, id_: str, name: str, label: str) -> Credential:
+    """Returns a login that has nothing but the membership in a group. Raises Sealed."""
+    person = await core.opened().people.in_groups([id_])
+    subject = await core.subject_of(CallerIdentity(name="", policies=["default"], person=person))
+    return Credential(name, "login", label, subject)
 
 
 async def _of_token(core: AccessCore, token: Token, label: str, unnamed: str) -> Credential:
@@ -96,7 +101,7 @@ async def _of_logins(
 ) -> list[Credential]:
     """Returns the tokens that logins at an auth method would get."""
     engine, folder, found = core.opened().mounts.engine(mount), _ROLES[mount.type], list[Credential]()
-    is_shared = mount.type not in ("userpass", "approle")  # one role admits many
+    is_shared = mount.type in SHARED_ROLES
     by_role: dict[str, list[str]] = {}
     for entity in entities:
         if alias := entity.alias_in(mount.accessor):

@@ -19,15 +19,17 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.index import IdentityIndex, generated_name
+from aspenfs.access.core.identity.labels import OTHER_USERS
+from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.logins.account_names import AccountName
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.holders import Holder, Resolved, resolve, unknown_name
+from aspenfs.access.service.holders import Holder, Resolved, known_as, resolve, unknown_name
 from aspenfs.access.service.inquiry import Inquiry, Report, require_auditor
 from aspenfs.access.service.rights.credentials import (
-    OTHER_USERS,
     all_credentials,
+    group_member,
     known_users,
     provider_groups,
     user_credentials,
@@ -118,6 +120,9 @@ class RightsMethods:
             for one in await self._credentials(users)
             if holder.has(one.subject.identity) or (not holder.ids and one.holder.lower() in holder.names)
         ]
+        if holder.group and self._core.seal.is_open:
+            held.append(await group_member(self._core, holder.group, holder.name, holder.name))
+            notes.append(f"only the rights that policies give to every member of {holder.name} are shown")
         if not held and not found:
             raise unknown_name(self._core, name)
         notes += [
@@ -204,9 +209,12 @@ class RightsMethods:
         rights, more = _merged(by_host)
         for credential in await self._credentials(()):
             rights += await self._allowed(credential, path)
+        index = IdentityIndex(core.store)
+        generated = {row["name"] for row in rights if row["name"].startswith(generated_name(ENTITY, ""))}
         return {
             "path": path,
             "rights": rights,
+            "known_as": await known_as(core, ((name, index.named(ENTITY, name)) for name in generated)),
             "notes": notes + more + await self._unlisted(path) + self._scope(path, is_local=self._is_sealed),
         }
 
@@ -263,11 +271,13 @@ class RightsMethods:
             with suppress(errors.NotFound, errors.Stale):  # deleted meanwhile
                 rights += (row for row in await self._rows(held, path) if row["allowed"])
         entity = holder.ids[0] if holder.ids else held[0].subject.identity.person.id if held else ""
+        entity = "" if holder.many else entity
         accounts = (find_account(str(one.user.uid)) for one in held if one.user)
         local = {group for account in accounts if account for group in account.groups}
         return {
             "name": index.name_of(entity) or name,
             "id": entity or None,
+            "known_as": await known_as(self._core, [(index.name_of(entity), entity)]),
             "disabled": index.is_disabled(entity),
             "groups": sorted(index.group_names(entity, local)),
             "local_groups": sorted(group for group in local if not group.isdecimal()),

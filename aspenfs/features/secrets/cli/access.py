@@ -14,6 +14,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask, prefers_login, resolve, unless_older
+from aspenfs.access.core.identity.labels import bare_name
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.options import GlobalOptions, json_option
@@ -92,8 +93,6 @@ def _change_grants(
     as_json: bool,
 ) -> None:
     name, kind, number = _numbers(settings, user)
-    for path in paths if verb == "allow" else ():
-        _check_is_secret(settings, path)
     first, ids = f"{kind}-{name}".lower(), {"uid" if kind == "user" else "gid": number}
 
     def in_policies(path: str) -> list[str]:
@@ -101,7 +100,7 @@ def _change_grants(
             return _policy_paths(settings, path)
         except Failure as failure:  # a grant outlives its engine
             if verb == "disallow" and failure.name == errors.AccessDenied.__name__:
-                rules = _send(settings, first, {verb: [], **ids, "write": False}, "")["rules"]
+                rules = _send(settings, first, {verb: [], **ids, "write": False}, {})["rules"]
                 if found := [one for rule in rules for one in rule["paths"] if _stands_for(path, one)]:
                     return list(dict.fromkeys(found))
             raise
@@ -112,7 +111,8 @@ def _change_grants(
         **({"hosts": [host for given in hosts for host in given.split(",")]} if hosts else {}),
         "write": writes,
     }
-    answer = _send(settings, first, data, "" if name.isdecimal() else name)
+    newer = {"account": "" if name.isdecimal() else name, "secrets": list(paths) * (verb == "allow")}
+    answer = _send(settings, first, data, {field: value for field, value in newer.items() if value})
     if as_json:
         print_json({kind: name, **answer})
         return
@@ -128,10 +128,10 @@ def _change_grants(
     click.echo("\n".join(lines) or f"{user} has no grants")
 
 
-def _send(settings: GlobalOptions, rule: str, data: JSON, account: str) -> JSON:
-    """Returns `rules` and `effects`. Daemons up to release 0.4.0 take no `account`, and report only rules."""
+def _send(settings: GlobalOptions, rule: str, data: JSON, newer: JSON) -> JSON:
+    """Returns `rules` and `effects`. Daemons up to release 0.4.0 refuse `newer`, and report only rules."""
     answer = None
-    for given in [{**data, "account": account}] * bool(account) + [data]:
+    for given in [{**data, **newer}] * bool(newer) + [data]:
         with unless_older("allow is unknown"), unless_older("allow goes with uid or gid"):
             answer = ask(settings, "update", f"auth/unix/users/{rule}", given)["data"]
             break
@@ -171,33 +171,10 @@ def _rights(effects: Sequence[JSON]) -> Mapping[tuple[str, str], Sequence[str]]:
     return rights
 
 
-def _check_is_secret(settings: GlobalOptions, path: str) -> None:
-    """Raises Failure for a folder without its slash, and for a field's file, which no rule can name."""
-
-    def names(folder: str) -> Sequence[str]:
-        with suppress(Failure):  # it is empty, or the caller may not list it
-            is_key = folder.split("/")[0] == "keys"
-            listed = f"{folder}/" if is_key else Secret.at(settings, folder).api_path("metadata")
-            return list(ask(settings, "list", listed)["data"]["keys"])
-        return ()
-
-    def exists(secret: str) -> bool:
-        folder, _, name = secret.rpartition("/")
-        return bool(folder) and name in names(folder)
-
-    if not path.endswith(("/", "*")) and ("/" not in path or (names(path) and not exists(path))):
-        raise Failure(f"{path} is a folder, and no secret", advice=f"nothing was changed: write {path}/")
-    secret = path.rpartition(".d/")[0]
-    if secret and not path.startswith("keys/") and exists(secret) and not names(f"{secret}.d"):
-        raise Failure(
-            f"{secret}.d/ shows the fields of {secret}, and a grant covers a whole secret",
-            advice=f"nothing was changed: allow {secret}, or keep that field in a secret of its own",
-        )
-
-
 def _numbers(settings: GlobalOptions, user: str) -> tuple[str, str, int]:
     """Resolves USER or @GROUP to (name, "user" or "group", uid or gid)."""
-    is_group, name = user.startswith("@"), user.removeprefix("@")
+    is_group = bare_name(user).startswith("@")
+    name = bare_name(user)[1:] if is_group else user
     kind = "group" if is_group else "user"
     if name.isdecimal():
         return name, kind, int(name)

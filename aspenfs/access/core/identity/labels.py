@@ -1,0 +1,33 @@
+"""Finds the name in the words that commands print for a caller or a credential, such as "uid 1000 on n1"."""
+
+import re
+from typing import Final
+
+ANONYMOUS: Final = "anonymous"
+OTHER_USERS: Final = "any other local user"
+LOGIN: Final = "login auth/"  # before the path of a user or role
+_FROM: Final = r"(?: from [\d.:a-f/, ]+)?"
+_LABELS: Final = {
+    r"(?:login )?uid[ :](\d+)(?: (?:on |from |\().*)?": r"\1",
+    r"gid (\d+)(?: on .*)?": r"@\1",
+    r"(\S+) \(local\)": r"@unix:\1",
+    r"its uid(?: on .*)?": OTHER_USERS,
+    r"no credential": ANONYMOUS,
+    rf"{LOGIN}(.+?)/(?:(?:users|role|certs)/([^/ ]+))?{_FROM}": r"\1:\2",
+    r"(?:(?:batch )?token|SSH key) (\S+)(?: .*)?": r"\1",
+    r"the (?:deleted )?entity .* \((.+)\)": r"\1",
+    r"entity[ :](.+)": r"\1",
+}
+
+
+def bare_name(label: str) -> str:
+    """Returns the name in a label. Any other text is returned as it is."""
+    for pattern, name in _LABELS.items():
+        if found := re.fullmatch(pattern, label):
+            return found.expand(name)
+    return label
+
+
+def without_origin(name: str) -> str:
+    """Drops what `aspen audit search` prints after a name. A name of a provider's can end like that too."""
+    return re.sub(rf"(?: \(login uid \d+\))?{_FROM}$", "", name)

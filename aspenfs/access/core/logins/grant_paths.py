@@ -1,0 +1,47 @@
+"""Refuses the paths of `aspen secrets allow` that are written like a secret, and are something else.
+
+It asks the engines directly, so that a grant is one request with one audit record.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from aspenfs import errors
+from aspenfs.access.core.decision import Subject
+from aspenfs.access.core.mounts import MountTable
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.target import RequestTarget
+
+
+async def check_is_secret(mounts: MountTable, subject: Subject, path: str) -> None:
+    """Raises InvalidArgument for a folder without its slash, and for a field's file, which no rule can name.
+
+    It sees only the folders that `subject` may list.
+    """
+
+    async def names(folder: str) -> Sequence[str]:
+        if (found := await mounts.find(folder)) is None:
+            return ()
+        mount, below = found
+        if mount.type == "kv" and mount.options.get("version") != "1":
+            below = f"metadata/{below}".rstrip("/")
+        listed, operation = f"{mount.path}/{below}".rstrip("/"), SecretsOperation.LIST
+        with suppress(errors.NotFound, errors.AccessDenied, errors.InvalidArgument, errors.NotSupported):
+            target = RequestTarget(mounts, (mount, below), listed, operation)
+            target.decide(subject, operation, {}).require()
+            return list(((await target.handle(operation, {}, subject.identity)).data or {}).get("keys", ()))
+        return ()
+
+    async def exists(secret: str) -> bool:
+        folder, _, name = secret.rpartition("/")
+        return name in await names(folder)
+
+    path = path.lstrip("/")
+    if not path.endswith(("/", "*")) and ("/" not in path or (await names(path) and not await exists(path))):
+        raise errors.InvalidArgument(f"{path} is a folder, so nothing was changed: write {path}/")
+    secret = path.rpartition(".d/")[0]
+    if secret and not path.startswith("keys/") and await exists(secret) and not await names(f"{secret}.d"):
+        raise errors.InvalidArgument(
+            f"{secret}.d/ shows the fields of {secret}, and a grant covers a whole secret, so nothing was "
+            f"changed: allow {secret}, or keep that field in a secret of its own"
+        )
