@@ -373,7 +373,7 @@ class PathTracker:
         is_repeated = call and call.repeats([name], () if name in call.request else former)
         is_unknown = self._unknown.state == OUTDATED and self._inodes.knows(inode) and not names.of(inode)
         if is_unknown and stat.S_ISREG(attr.mode) and not self._was_refused(caller.pid):
-            if self._host.callers.is_renaming(caller.pid):  # a crashed daemon may have given its source
+            if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
                 self.note_refused(caller)
                 raise await self._refusal(caller, repr(name[1]))
         elif former and stat.S_ISDIR(attr.mode):
@@ -549,7 +549,7 @@ class PathTracker:
             await tasks.wait(passed, SHARED_TIMEOUT_S)
         if wanted is None and not (search or inode in self._inodes.open_counts):  # so it is not fstat(2)
             wanted = os.R_OK | os.W_OK
-        outdated = [one for one in self._names.above([inode]) if one.state == OUTDATED]
+        outdated = [one for one in (*self._names.above([inode]), self._unknown) if one.state == OUTDATED]
         if wanted and outdated and not self._was_refused(caller.pid) and await is_denied(wanted | search):
             self.suspect_refusal(caller)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
@@ -652,6 +652,7 @@ class PathTracker:
             one.thread: (one.symlinks, one.refused_at, one.renewed, one.absent) for one in self.calls.values()
         }
         self._inodes.table("paths").update({"names": names, "calls": (self._ageing.changes, numbers, calls)})
+        self._inodes.table("paths")["requests"] = {one.thread: (*one.request,) for one in self.calls.values()}
 
     def take_over(self) -> None:
         """Tracks the names that the previous daemon has left, and finds those that have changed since.
@@ -659,6 +660,7 @@ class PathTracker:
         """
         names, left, locate = self._names, self._inodes.table("paths"), self._inodes.locate
         self._ageing.changes, numbers, calls = left.pop("calls", (0, {}, {}))
+        requests = left.pop("requests", {})
         if "names" not in left:
             calls = dict.fromkeys(self._refused, ((), 0))
             if not self._coherence.is_uncached:
@@ -666,7 +668,7 @@ class PathTracker:
         for thread in self._refused.keys() - calls.keys() | {0}:  # release 0.4.0 has recorded hidden callers
             self._refused.pop(thread, None)
         for thread in calls.keys() - {0}:
-            self._keep(_Call(thread, *calls[thread]))
+            self._keep(_Call(thread, *calls[thread])).request = frozenset(requests.get(thread, ()))
         self._inodes.table("paths.left").clear()  # of release 0.4.0
         self.all_permissions_changed()
         for name, (inode, is_long) in left.pop("names", {}).items():

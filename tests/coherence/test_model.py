@@ -36,6 +36,10 @@ FOUND = {
     138436157: "an open that would create a file is refused only once for its directory's mode",
     138436466: "a copy whose answer was lost with a connection gets its length",
     138436879: "after a crash a file is found in the directory that has replaced a cached one",
+    698061860: "a job is claimed once after a crash, also by a caller whose system call is unknown",
+    698061961: "a reader that opens a key during an append gets no zeros",
+    698062154: "a successor does not refuse a repeated lookup",
+    698062448: "after a crash an open is not denied by the file that its name has had",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

@@ -9,7 +9,7 @@ LOOKUP is for a path. That is a guess, so its reply is never smaller than a read
 way.
 
 - A reader *claims* them until its last byte or its close, for a second at most. So does a writer, from its
-  truncation to its next request, and from its first byte until the draft is stored.
+  truncation to its next request, from its first byte until the draft is stored, and during a write in place.
 - An open for reading waits for the claims of writers and of other values. A truncation and a first write wait
   for those of readers. No call waits more than two seconds, and read(2) is right without any claim.
 - These times leave out stalls of the daemon, its start, and up to 20 s in which a client has no member

@@ -276,12 +276,16 @@ class WriterHandle(ValueHandle):
                     return await self._draft.write(offset, data)
             self._is_editor |= bool(offset and self.reader and not (self._ended_count or appends))
         await self.view.store_drafts()
-        if not mapped:
-            await self.view.wait_for(ValueHandle.is_outgrown)
-        target.request, target.appends = request, appends
         try:
+            if not mapped:
+                async with self.view.turn():  # a reader that opened now would get the shorter value
+                    self.claim_ends_ns = self.shared.host.clock.monotonic_ns() + WAIT_NS_MAX
+                await self.view.wait_for(ValueHandle.is_outgrown)
+            target.request, target.appends = request, appends
             return await target.write(offset, data, mapped, unprivileged)
         finally:
+            if self.draft_size is None:
+                self.end_claim()
             self.loosen()
             self.view.resized()
             if self.direct_io and not mapped:

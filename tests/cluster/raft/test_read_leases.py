@@ -266,7 +266,13 @@ def test_a_deposed_leader_does_not_vote_while_its_leases_run(cluster: Replicas) 
     raft = cluster[1].raft
     raft.step(Message(MessageType.APP_RESP, 1, 2, raft.term + 1))
     assert raft.role is Role.FOLLOWER
-    assert raft.is_sticky
+    request = Message(MessageType.VOTE, 1, 3, raft.term + 1, raft.term, 10**6)
+    raft.step(request)
+    assert raft.vote != 3
+    for _ in range(ELECTION_TICKS):
+        raft.tick()
+    raft.step(request)
+    assert raft.vote == 3
 
 
 def test_a_transfer_recalls_the_leases_and_takes_no_time(cluster: Replicas) -> None:
