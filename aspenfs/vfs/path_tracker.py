@@ -59,6 +59,7 @@ class _Call(Record):
     gone: int = 0  # the inode for which `check_gone` has refused the call
     is_certain: bool = True  # that it is repeated
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
+    is_second: bool = False  # that request was the second LOOKUP of its name
 
     def renew(self, name: Name, inode: int) -> bool:
         """Records a LOOKUP. Returns True if the repeated walk sends it for the first time."""
@@ -70,6 +71,12 @@ class _Call(Record):
             return False
         self.renewed[name] = inode
         return True
+
+    def has_begun_anew(self, name: Name) -> bool:
+        """Whether a LOOKUP belongs to the repeated walk. A refused revalidation is followed by a plain LOOKUP
+        of the same name, and only the refusal of that makes the kernel repeat the call.
+        """
+        return bool(self.renewed or self.is_second or (self.request and name not in self.request))
 
     def repeats(self, names: Sequence[Name] = (), outdated: Sequence[Entry] = ()) -> bool:
         """Whether a request for `names` repeats the refused one, and has not used these outdated names."""
@@ -372,9 +379,10 @@ class PathTracker:
         former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
         is_repeated = call and call.repeats([name], () if name in call.request else former)
         is_unknown = self._unknown.state == OUTDATED and self._inodes.knows(inode) and not names.of(inode)
-        if is_unknown and stat.S_ISREG(attr.mode) and not self._was_refused(caller.pid):
+        if is_unknown and stat.S_ISREG(attr.mode) and not (call and call.has_begun_anew(name)):
             if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
-                self.note_refused(caller)
+                refused = self.note_refused(caller)
+                refused.request, refused.is_second = frozenset([name]), bool(call and name in call.request)
                 raise await self._refusal(caller, repr(name[1]))
         elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller)

@@ -40,6 +40,9 @@ FOUND = {
     698061961: "a reader that opens a key during an append gets no zeros",
     698062154: "a successor does not refuse a repeated lookup",
     698062448: "after a crash an open is not denied by the file that its name has had",
+    23576915: "a secret's writer is not told of an earlier draft that was lost",
+    23577302: "after a crash a thread's earlier refusal does not let its next rename pass",
+    23578465: "after a crash a refused revalidation does not let a rename pass",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

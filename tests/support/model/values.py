@@ -100,6 +100,8 @@ class Values(Workload):
             except OSError as failure:
                 # After EINVAL, programs use read(2).
                 permitted = [errno.EINVAL] * (way == "sendfile" and self.path == SECRET)
+                if len(self.value.since(start_s, process.host)) > 2:  # the kernel repeats a call only once
+                    permitted.append(errno.ESTALE)
                 return self.check_error(process, failure, permitted, start_s)
             if data not in (values := self.value.since(start_s, process.host)) and not (
                 is_late or self._may_be_partial

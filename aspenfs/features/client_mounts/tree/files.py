@@ -176,9 +176,10 @@ class RemoteFiles:
     def take_error(self, file: "RemoteFile") -> errors.AspenError | None:
         """Returns the error for fsync(2), which then counts as reported."""
         error = self._sync_errors.pop(file.number, None)
-        if self._lost_inodes.pop(file.key, None) is not None:
+        was_lost = self._lost_inodes.pop(file.key, None) is not None
+        if was_lost and not (file.key[0] == SECRETS and file.flags & os.O_ACCMODE):  # a new draft is whole
             error = error or errors.Lost(_CHANGES_LOST)
-        self._is_record_old |= error is not None
+        self._is_record_old |= was_lost or error is not None
         return error
 
     async def sync_directory(self, ino: int) -> None:
