@@ -186,6 +186,14 @@ def test_a_change_whose_member_crashes_before_its_answer_happens_once(world, tre
     assert " ".join(other.sh(f"cd {directory}; grep -H -d skip '' *").split()) == expected
 
 
+def test_an_exclusive_key_is_not_made_again_after_another_host_has_removed_it(world) -> None:
+    directory, member = world.directory("kv"), world.cluster[world.host.wait_connected()]
+    caller, seen = world.caller(directory), member.mountpoint / directory
+    with world.away_after(lambda: caller.begin("new('b', flags=O_EXCL)"), lambda: "b" in os.listdir(seen)):
+        member.sh(f"rm {directory}/b; touch {directory}/a")
+    assert (caller.result(), os.listdir(seen)) == ("EIO", ["a"])
+
+
 LINKS = "symlink('a', 'b')", "link('a', 'b')"
 
 

@@ -163,14 +163,17 @@ class ClientCall:
         known = await self._find(reference, changes=True)
         if name in ("open", "setattr"):
             attr = await self._existing(known)
-        elif known.path.tree == FILES:
-            attr = await self._existing(self._cache.keep(known.path, result))
         else:
-            await self._directory(known, SEARCH)
             try:
-                attr = await known.scope.tree.lookup_by(known.ino, entry, self._user)
-            except errors.NotFound:
-                raise errors.Stale("what this call has made is gone again") from None
+                if known.path.tree == FILES:
+                    attr = await self._existing(self._cache.keep(known.path, result))
+                else:
+                    await self._directory(known, SEARCH)
+                    attr = await known.scope.tree.lookup_by(known.ino, entry, self._user)
+            except (errors.NotFound, errors.Stale):
+                # After ESTALE the kernel would create the file once more.
+                kind = errors.Lost if name == "create" and arguments[4] & os.O_EXCL else errors.Stale
+                raise kind("what this call has made is gone again") from None
         known = self._give(known, attr)
         if name not in ("open", "create"):
             return None
