@@ -411,7 +411,7 @@ def test_leader_and_follower_of_another_cluster_serve_each_others_pushes(members
         assert git(work.parent / tip, "rev-parse", "HEAD") == tip
 
 
-@pytest.mark.parametrize("seed", range(1, 1 + sized(1, long=3)))
+@pytest.mark.parametrize("seed", range(4, 4 + sized(1, long=3)))  # 4 deletes the last ref of a directory
 def test_random_commands_from_any_host_do_what_they_do_on_a_disk(members, ext4: Path, seed: int) -> None:
     (directory := ext4 / f"sequence{seed}").mkdir()
     difference = first_difference(seed, sized(25, long=80), members, directory)
