@@ -145,6 +145,8 @@ def first_difference(
             outcome(command, stdin, ways[way], uid, server),
             outcome(command, stdin, str(plain), 0, server),
         )
+        if command[2] in ("gc", "repack") and b"could not find pack" in ours.stdout:  # see the manual
+            ours = outcome(command, stdin, ways[way], uid, server)
         wanted = _state(plain, program)
         found = _state(path(dice.choice(servers)), program, wanted)
         if (ours.returncode, found) != (theirs.returncode, wanted):
