@@ -387,8 +387,9 @@ class FileSystem:
                 attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
             if (left := self.values.of_removed(inode)) is None:
-                # A member answers for a removed file only to the connections that knew it.
-                if caller and tree.is_remote and tree.checks_paths and not tree.has_keys:
+                # A removed file is kept only for the connections and the daemon that knew it.
+                is_forgotten = tree.is_remote or self.paths.follows_crash
+                if caller and is_forgotten and tree.checks_paths and not tree.has_keys:
                     self.paths.check_gone(inode, caller)
                 raise
             return UNCACHED, left

@@ -103,6 +103,11 @@ class PathTracker:
         """Whether this tree's calls are checked now: it opts in, and other hosts can change it."""
         return tree.checks_paths and not self._coherence.alone
 
+    @property
+    def follows_crash(self) -> bool:
+        """Whether the kernel may still use names that a crashed daemon has given."""
+        return self._unknown.state == OUTDATED
+
     # --- replies ---
 
     def given(
@@ -268,7 +273,7 @@ class PathTracker:
         while True:
             try:
                 outdated = await self._outdated(reached, symlinks, inode, moved, only_reads=only_reads)
-                if self._unknown.state == OUTDATED:
+                if self.follows_crash:
                     outdated.append(self._unknown)
                 if checks_permissions and (self._has_new_permissions or (removes and not tree.is_remote)):
                     await self._check_permissions(caller, call, inode, access, names, removes=removes)
@@ -360,7 +365,7 @@ class PathTracker:
         call = self.calls.get(caller.pid)
         outdated = await self._outdated([name[0]], only_reads=True)
         outdated = [one for one in outdated if caller.pid not in one.bypassers]
-        if self._unknown.state == OUTDATED:
+        if self.follows_crash:
             outdated.append(self._unknown)
         if outdated and not (call and call.repeats([name], outdated)) and await self._exists_elsewhere(name):
             await self._changed.wait_queued()
@@ -378,7 +383,7 @@ class PathTracker:
         names, call = self._names, self.calls.get(caller.pid)
         former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
         is_repeated = call and call.repeats([name], () if name in call.request else former)
-        is_unknown = self._unknown.state == OUTDATED and self._inodes.knows(inode) and not names.of(inode)
+        is_unknown = self.follows_crash and self._inodes.knows(inode) and not names.of(inode)
         if is_unknown and stat.S_ISREG(attr.mode) and not (call and call.has_begun_anew(name)):
             if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
                 refused = self.note_refused(caller)
@@ -415,7 +420,7 @@ class PathTracker:
 
     async def _exists_elsewhere(self, name: Name) -> bool:
         """Whether a recorded path to the name's directory now leads to another one that has the name."""
-        entries = self._names.above([name[0]], with_dormant=self._unknown.state == OUTDATED)
+        entries = self._names.above([name[0]], with_dormant=self.follows_crash)
         steps = [(*one.name, one.inode) for one in entries]
         leads_to = {inode: {inode} for step in steps for inode in (step[0], step[2])}
         for parent, part, child in reversed(steps):  # from the top down

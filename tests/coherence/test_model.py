@@ -43,6 +43,7 @@ FOUND = {
     23576915: "a secret's writer is not told of an earlier draft that was lost",
     23577302: "after a crash a thread's earlier refusal does not let its next rename pass",
     23578465: "after a crash a refused revalidation does not let a rename pass",
+    468006364: "after a crash a walk is repeated that has met a removed directory",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 
