@@ -82,7 +82,9 @@ class _Call(Record):
         """Whether a request for `names` repeats the refused one, and has not used these outdated names."""
         if self.refused_at is None or not (self.absent is None or self.absent in names):
             return False
-        later = [one for one in outdated if one.change > self.refused_at]
+        later = [
+            one for one in outdated if one.change > self.refused_at or (one.inode and not self.is_certain)
+        ]
         return all(one.name in self.renewed or one.inode in self.renewed.values() for one in later)
 
 

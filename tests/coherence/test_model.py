@@ -44,6 +44,7 @@ FOUND = {
     23577302: "after a crash a thread's earlier refusal does not let its next rename pass",
     23578465: "after a crash a refused revalidation does not let a rename pass",
     468006364: "after a crash a walk is repeated that has met a removed directory",
+    468007354: "after a reconnection a call that only seems repeated does not pass through a former name",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

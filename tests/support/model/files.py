@@ -387,8 +387,6 @@ class Names(Workload):
     ) -> bool:
         parent, entry, found = view.place(path)
         view.errors.add(errno.EEXIST) if found else view.check_change(parent)
-        if errno.ENOENT in view.errors:  # it fails either way, and EEXIST takes no request that is checked
-            view.errors.add(errno.EEXIST)
         return await self._change(area, view, program, (entry, node))
 
     async def _mkdir(self, area: str, path: str = "") -> None:

@@ -72,6 +72,8 @@ class Workload:
         # It matters that a call without permission fails, and not which of its errors comes first.
         if failure.errno in permitted or (DENIALS & {*permitted} and failure.errno in _REFUSALS):
             return
+        if failure.errno == errno.EEXIST and errno.ENOENT in permitted:  # it takes no request that is checked
+            return
         # The kernel sends no request before it denies a removal by the sticky bit.
         is_sticky = failure.errno == errno.EPERM and process.call[0] in ("unlink", "rmdir", "rename")
         if is_lost or is_sticky or isinstance(failure, MoveInUse) or self._is_forced(process, failure):
