@@ -403,7 +403,8 @@ class Client:
                 "uncommitted_bytes": remote.files.kept_bytes,
                 "handles": len(self._filesystem.handles),
                 "inodes_known": len(self._filesystem.inodes.known),
-                "invalidations_pending": self._notifier.statistics().pending,
+                "invalidations_pending": self._notifier.statistics().pending
+                + self._filesystem.coherence.inodes.held_count,
                 "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
                 **self._outage.figures(),
                 **(self._takeover.figures() if self._takeover else {}),

@@ -126,6 +126,11 @@ class KernelInodes:
         record = self._records.get(inode)
         return bool(record and record.due) or inode in self.bypassed or self._kernel.holds_old_pages(inode)
 
+    @property
+    def held_count(self) -> int:
+        """The number of invalidations that a hold with a time limit keeps back."""
+        return sum(record.due is not None for record in self._timed)
+
     # --- transitions ---
 
     def _record(self, inode: int) -> _Inode:

@@ -86,7 +86,7 @@ class NodeStatus:
             "blob_total_bytes": chunks.total_bytes,
             "blob_damaged": chunks.damaged,
             "invalidations": notified.calls,
-            "invalidations_pending": notified.pending,
+            "invalidations_pending": notified.pending + filesystem.coherence.inodes.held_count,
             "problems": len(problems),
             "warnings": len(warnings),
             **_disk_metrics(options.state_dir),
