@@ -2,7 +2,8 @@
 
 `dedup.py` does that for a client with one transaction in flight. A mounted client has many calls under way,
 a call may plan several transactions, and those may be committed in groups. So it has a table of *slots*, as
-in NFSv4.1's reply cache (RFC 8881, section 2.10.6). They are ordinary rows, and need no feature level.
+in NFSv4.1's reply cache (RFC 8881, section 2.10.6). They are ordinary rows. A cluster uses them from
+`levels.CLIENT_SLOTS` on, since a client may go on at any member.
 
     f/m TABLE         the head: the client's name. Each connection writes it anew
     f/y TABLE SLOT    msgpack (the call's number, its name, its result)
@@ -58,6 +59,11 @@ class Slot:
     name: str
     result: Any = 0
     is_completing: bool = False  # see `completing`
+
+    @property
+    def is_of_handle(self) -> bool:
+        """Whether the call is a write to files/. Those share their handle's slot, and so must run in turn."""
+        return type(self.result) is tuple
 
 
 CURRENT: Final[ContextVar[Slot | None]] = ContextVar("slot", default=None)

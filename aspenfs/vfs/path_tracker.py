@@ -263,10 +263,8 @@ class PathTracker:
             self._ageing.drop(call)
             if call.target and call.target.isdisjoint(self._target(inode, names)):
                 call.refused_at = None
-        symlinks, request = (
-            call.symlinks if call else (),
-            frozenset[int | Name](filter(None, (inode, *names))),
-        )
+        symlinks = call.symlinks if call else ()
+        request = frozenset[int | Name](filter(None, (inode, *names)))
         # A repeated walk looks up all that it uses, which is nothing above a working directory.
         is_walked = call and call.request & request and call.renewed and call.repeats(names)
         moved = [entry for entry in map(self._names.get, names) if entry and entry.inode] if moves else []

@@ -217,7 +217,7 @@ def revoke(settings: GlobalOptions, who: str, as_json: bool) -> None:
         lines = [] if ended else [f"{who} holds nothing that can be ended"]
         click.echo("\n".join(map(_printable, [*lines, *(f"not ended: {text}" for text in answer["left"])])))
     if answer["failed"]:
-        raise Failure(f"not ended: {'; '.join(answer['failed'])}", advice="mend that, and run it again")
+        raise Failure(f"not ended: {'; '.join(answer['failed'])}", advice="fix that, and run it again")
 
 
 @identity.command()

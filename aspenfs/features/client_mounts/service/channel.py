@@ -203,10 +203,10 @@ class ClientChannel(PeerChannel):
         """Cancels the calls. The client may repeat them elsewhere, and late writes would undo newer ones."""
         for scope in self._running.values():
             scope.cancel()
-        for opened in self.session.handles.values() if self.session.kept is None else ():
-            if (
-                opened.is_changed and opened.path.tree == FILES
-            ):  # its buffered writes too, which no slot fences
+        if self.session.kept is not None:  # its slots fence its buffered writes
+            return
+        for opened in self.session.handles.values():
+            if opened.is_changed and opened.path.tree == FILES:  # its buffered writes too
                 self.session.member.files.tree.gate.abandon(opened.ino)
 
     def keep_unnamed(self) -> None:
@@ -240,7 +240,7 @@ class ClientChannel(PeerChannel):
             call = self._queue.popleft()
             scope = self._running.setdefault(call.number, trio.CancelScope())
             written, slot = self._marks.begin(self.session, self.notify, call), self.session.slot_for(call)
-            if call.name in protocol.ORDERED or _is_of_handle(slot):
+            if call.name in protocol.ORDERED or (slot is not None and slot.is_of_handle):
                 await self._run(call, scope, written, slot)
             else:
                 self._tasks.start_soon(self._run, call, scope, written, slot)
@@ -292,7 +292,7 @@ class ClientChannel(PeerChannel):
                 self._note_failure(slot)
         if self.session.writes_files and self.session.tag:
             self.session.member.reserve.report(self.session.key, self.notify)
-        is_in_slot = slot is not None and (wire.name in WITH_INODE or _is_of_handle(slot))
+        is_in_slot = slot is not None and (wire.name in WITH_INODE or slot.is_of_handle)
         if is_change(wire.name, wire.arguments) and not (is_in_slot or isinstance(outcome, ChangedSteps)):
             self._note_outcome(
                 wire, call, errors.OutcomeUnknown() if scope.cancelled_caught else outcome, result
@@ -310,7 +310,7 @@ class ClientChannel(PeerChannel):
             self._check_memory()
 
     def _note_failure(self, slot: Slot) -> None:
-        if _is_of_handle(slot) and (opened := self.session.handles.get(slot.result[0])) is not None:
+        if slot.is_of_handle and (opened := self.session.handles.get(slot.result[0])) is not None:
             opened.failed_write = slot.number
         with suppress(errors.AspenError):  # this node's state is bad, so its clients are sent away anyway
             if not slot.head.is_current:
@@ -389,11 +389,6 @@ class ClientChannel(PeerChannel):
         with trio.move_on_after(_LAST_WORD_S):  # a reset could take the frame from the client
             await self.over.wait()
         self.end(goodbye.cause)
-
-
-def _is_of_handle(slot: Slot | None) -> bool:
-    """Whether a call is a write to files/. Those share their handle's slot, and so must run in turn."""
-    return slot is not None and type(slot.result) is tuple
 
 
 def _failure(error: errors.AspenError) -> dict[str, Any]:

@@ -113,7 +113,7 @@ class SlotTable:
         return Slot(self.head, self._free.popleft(), call.number, call.name)
 
     def free(self, slot: Slot) -> None:
-        if slot.key and type(slot.result) is not tuple:
+        if slot.key and not slot.is_of_handle:
             self._free.append(slot.key)
 
     def for_write(self, call: WireCall, handle: int, failed: int) -> Slot:
