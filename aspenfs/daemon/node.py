@@ -398,6 +398,7 @@ class Node:
                 calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
                 fast_paths = lock_fast_paths(self.filesystem)
                 echo, initialised = Echo(operations, options.mountpoint), self._handshake().initialised
+                self.filesystem.guests.refresh = None if os.geteuid() else echo.refresh
                 try:
                     stays = await serve(
                         operations,
@@ -414,6 +415,8 @@ class Node:
                     )
                 finally:
                     self._announcing.cancel()
+                    if self._inotify is None:  # which would stop it
+                        await echo.stop()
                     if self._is_unmounted or not self._is_kept:
                         progress.unmounted()
                         await self._finish(hands_over=False)

@@ -1,4 +1,5 @@
-"""Raises inotify events: has the echo process (`host/echo.py`) make a call, and answers its requests.
+"""Has the echo process (`host/echo.py`) make a call, and answers its requests. The call raises an inotify
+event, or makes the kernel take new attributes (`vfs/guests.py`).
 
 Nothing here changes a tree. A name that the call needs in another state, such as one that is removed already,
 is *made up* for that process alone. The kernel may cache none of these replies.
@@ -23,6 +24,7 @@ import time
 from contextlib import suppress
 from typing import Any, Final
 
+import trio
 from pyfuse3 import FUSEError
 
 from aspenfs import errors
@@ -43,14 +45,16 @@ _OPEN_OUT: Final = struct.pack("=QI4x", 0, FOPEN_KEEP_CACHE | FOPEN_NOFLUSH)  # 
 _ATTR_AT: Final = 40  # in struct fuse_entry_out; struct fuse_attr_out has 16 bytes before it
 _HIDDEN: Final = 2  # the inode of a directory in the root that only the echo process sees
 _MOUNTS_S: Final = 0.05  # for which the mount table is not read again
+_REFRESH_S: Final = 5.0  # a call before it may be waiting for a lock that the guest holds
 
 
 class Echo:
-    """Raises one event at a time. `reached` collects the calls that real inodes got, as (kind, inode)."""
+    """Makes one call at a time. `reached` collects the calls that real inodes got, as (kind, inode)."""
 
     def __init__(self, operations: Operations, mountpoint: str) -> None:
         self._operations, self._inodes, self._mountpoint = operations, operations.fs.inodes, mountpoint
         self._process = children.Answerer(self._prepare)
+        self._turn = trio.Lock()
         self._device: int | None = None
         self._mounts: tuple[float, list[str]] = 0, []  # inside this one, valid until that time
         self._hidden = secrets.token_hex(16).encode()
@@ -64,7 +68,8 @@ class Echo:
 
     async def search(self) -> tuple[set[int], float]:
         """Returns the watched inodes, and the CPU time that it took to find them. Raises OSError."""
-        found: tuple[set[int], float] = await self._process.request(None)
+        async with self._turn:
+            found: tuple[set[int], float] = await self._process.request(None)
         self._mounts = 0, []
         return found
 
@@ -83,6 +88,17 @@ class Echo:
 
     async def send(self, notice: Notice) -> None:
         """Raises the events of a notice. Raises OSError or AspenError, as when its path has just changed."""
+        async with self._turn:
+            await self._send(notice)
+
+    async def refresh(self, inode: int, mode: int) -> bool:
+        """Makes the kernel ask for the attributes of an inode. Returns whether it has."""
+        with suppress(OSError, errors.AspenError), trio.move_on_after(_REFRESH_S):
+            await self.send(Notice("stat", (inode, ITSELF), mode))
+            return True
+        return False
+
+    async def _send(self, notice: Notice) -> None:
         kind, (inode, name), mode, target, moved = notice
         is_directory, is_edit = stat.S_ISDIR(mode), kind not in ("create", "delete", "move")
         self._names, self._types = {(ROOT_INODE, self._hidden): _HIDDEN}, {_HIDDEN: stat.S_IFDIR}
@@ -94,7 +110,7 @@ class Echo:
             # A program could not be run while the echo process had the real file open for writing.
             if not is_edit or (kind == "close_write" and mode & 0o111):
                 if self._has_mounts(route) or (second and self._has_mounts(second)):
-                    return await self.send(Notice("attrib", target if second else notice.place, mode))
+                    return await self._send(Notice("attrib", target if second else notice.place, mode))
                 self._names[route[1:]] = 0 if kind == "create" else self._typed(moved, mode)
                 self._names |= {second[1:]: 0} if second else {}
         elif (kind, inode) in self.reached or (kind, inode) == ("delete", ROOT_INODE):

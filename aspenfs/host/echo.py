@@ -165,6 +165,9 @@ def _call(stack: ExitStack, call: str, at: int, name: bytes) -> None:
         case "forget":
             with suppress(FileNotFoundError):
                 os.lstat(name, dir_fd=at)
+        case "stat":  # the second, in case an invalidation has overtaken the first
+            os.lstat(name, dir_fd=at)
+            os.lstat(name, dir_fd=at)
         case "attrib":
             os.utime(name, dir_fd=at, follow_symlinks=False)
         case "modify":

@@ -9,18 +9,21 @@ way.
    attributes, and the kernel caches none while a guest is *present*, which is for a second after its request.
 2. The kernel checks by the reply that it has applied last, which may be another caller's. So each reply that
    it keeps also admits the others who are present, by the bits for the group or for everybody.
-3. It discards a reply that another one has overtaken. So a newcomer's first reply waits a moment, in which
-   the replies to the others begin to admit it.
+3. It discards a reply that another one has overtaken, and a newcomer's call has only that one GETATTR. So its
+   reply waits until the echo has asked for the attributes, which the kernel then keeps. A daemon without the
+   privileges for that waits a moment, in which the replies to the others begin to admit the newcomer.
 4. Once the kernel admits them all, it is made to pass replies on without keeping them. So stat(2) shows
    those further bits only when a user arrives or the size changes.
 """
 
 import stat
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import reduce
 from operator import or_
 from typing import Final
 
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, UserInodes
@@ -35,12 +38,20 @@ _FOREVER: Final = 1 << 63
 
 @dataclass(slots=True)
 class _User:
-    """A user with these `bits` of "rwx". It is a newcomer until its second request, whose reply is kept."""
+    """A user with these `bits` of "rwx". It is a newcomer until the kernel admits it for certain."""
 
     gid: int
     bits: int
     present_until_ns: int
     new_until_ns: int = 0
+    arrival: Signal | None = None  # set when its first reply may be sent
+
+    @property
+    def is_arriving(self) -> bool:
+        return self.new_until_ns == _FOREVER
+
+    def is_present(self, now_ns: int) -> bool:
+        return self.present_until_ns > now_ns or self.is_arriving
 
 
 @dataclass(slots=True)
@@ -50,6 +61,9 @@ class _Presence:
     users: dict[int, _User] = field(default_factory=dict)
     ends_ns: int = 0
     kept: Attr | None = None  # the last reply that the kernel was to keep
+
+    def lasts(self, now_ns: int) -> bool:
+        return self.ends_ns > now_ns or any(user.is_arriving for user in self.users.values())
 
     def needs_reply(self, caller: Caller, bits: int, now_ns: int) -> bool:
         """Whether the kernel must keep the reply to a caller. Root may lack its capabilities."""
@@ -61,7 +75,7 @@ class _Presence:
 
     def for_all(self, attr: Attr, now_ns: int) -> Attr:
         """Returns attributes that also admit the other users who are present."""
-        others = [one for uid, one in self.users.items() if uid != attr.uid and one.present_until_ns > now_ns]
+        others = [one for uid, one in self.users.items() if uid != attr.uid and one.is_present(now_ns)]
         if not any(user.bits for user in others):
             return attr
         gid = max(others, key=lambda user: user.bits).gid
@@ -75,7 +89,12 @@ class _Presence:
 
 
 class Guests:
-    """The guests of a mount. Inode numbers are the kernel's."""
+    """The guests of a mount. Inode numbers are the kernel's.
+
+    `refresh` makes the kernel ask for the attributes of an inode with this mode, and returns whether it has.
+    """
+
+    refresh: Callable[[int, int], Awaitable[bool]] | None = None
 
     def __init__(self, inodes: MountInodes, values: WholeValues) -> None:
         self._inodes, self._values, self._host = inodes, values, values.host
@@ -84,7 +103,7 @@ class Guests:
 
     def _presence(self, inode: int) -> _Presence | None:
         presence = self._present.get(inode)
-        return presence if presence and presence.ends_ns > self._host.clock.monotonic_ns() else None
+        return presence if presence and presence.lasts(self._host.clock.monotonic_ns()) else None
 
     # --- attributes ---
 
@@ -95,9 +114,10 @@ class Guests:
         is_newcomer = False
         if users.is_guest(attr.ino, caller):
             own = await self._attributes_of(users, inode, attr, caller)
-            is_newcomer, attr = self._note(inode, attr, caller, own), own or attr
-        if is_newcomer:
-            await self._host.tasks.wait(self._host.tasks.event(), _ARRIVAL_NS / 1e9)
+            user, attr = self._note(inode, attr, caller, own), own or attr
+            if user is not None and user.is_arriving:
+                is_newcomer = True
+                await self._admit(inode, attr.mode, user)
         if (presence := self._presence(inode)) is None:
             return None
         values, now_ns = self._values, self._host.clock.monotonic_ns()
@@ -109,11 +129,27 @@ class Guests:
             self._inodes.coherence.kernel.drop_attributes(inode)
             return reply
         presence.kept = shared
-        if caller.uid in presence.users and not is_newcomer:
-            presence.users[caller.uid].new_until_ns = 0
+        if (user := presence.users.get(caller.uid)) and not (is_newcomer or user.is_arriving):
+            user.new_until_ns = 0
         if (view := values.views.get(inode)) is not None:
             view.doubt_access()
         return await values.for_caller(inode, UNCACHED, shared, caller.pid, file)
+
+    async def _admit(self, inode: int, mode: int, user: _User) -> None:
+        """Waits until the kernel has attributes that admit a newcomer."""
+        if user.arrival is not None:  # for another thread of it
+            await user.arrival.wait()
+            return
+        tasks, presence, is_certain = self._host.tasks, self._present[inode], False
+        user.arrival = tasks.event()
+        try:
+            if not (is_certain := self.refresh is not None and await self.refresh(inode, mode)):
+                await tasks.wait(tasks.event(), _ARRIVAL_NS / 1e9)
+        finally:
+            now_ns = self._host.clock.monotonic_ns()
+            presence.ends_ns = user.present_until_ns = now_ns + _PRESENT_NS
+            user.new_until_ns = 0 if is_certain else now_ns + _NEW_NS
+            user.arrival.set()
 
     async def _attributes_of(self, users: UserInodes, inode: int, attr: Attr, caller: Caller) -> Attr | None:
         """A guest who may not see the file gets the inode's own attributes, since fstat(2) of an inherited
@@ -124,23 +160,24 @@ class Guests:
             return own._replace(mode=own.mode & ~0o444)  # the kernel would give it the owner's listing
         return own
 
-    def _note(self, inode: int, attr: Attr, caller: Caller, own: Attr | None) -> bool:
-        """Records a guest's request. Returns whether it is its first, or has other rights."""
+    def _note(self, inode: int, attr: Attr, caller: Caller, own: Attr | None) -> _User | None:
+        """Records a guest's request, and returns that user unless the kernel admits it anyway. With other
+        rights, it arrives anew.
+        """
         now_ns = self._host.clock.monotonic_ns()
         if (presence := self._presence(inode)) is None:
-            self._present = {key: one for key, one in self._present.items() if one.ends_ns > now_ns}
+            self._present = {key: one for key, one in self._present.items() if one.lasts(now_ns)}
             presence = self._present[inode] = _Presence()
             if attr.uid:
                 presence.users[attr.uid] = _User(attr.gid, _owner_bits(attr), _FOREVER)
         presence.ends_ns = now_ns + _PRESENT_NS
         if caller.uid in (0, attr.uid):
-            return False
+            return None
         user, bits = presence.users.get(caller.uid), 0 if own is None else _owner_bits(own)
-        if user and user.present_until_ns > now_ns and user.bits == bits:
-            user.gid, user.present_until_ns = caller.gid, presence.ends_ns
-            return False
-        presence.users[caller.uid] = _User(caller.gid, bits, presence.ends_ns, now_ns + _NEW_NS)
-        return True
+        if not (user and user.is_present(now_ns) and user.bits == bits):
+            user = presence.users[caller.uid] = _User(caller.gid, bits, 0, _FOREVER)
+        user.gid, user.present_until_ns = caller.gid, presence.ends_ns
+        return user
 
     def for_kernel(self, inode: int, timeouts: CacheTimeouts, attr: Attr) -> tuple[CacheTimeouts, Attr]:
         """Adapts another reply that the kernel keeps, such as that to a LOOKUP."""

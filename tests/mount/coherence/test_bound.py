@@ -11,6 +11,7 @@ from tests.support.mount.clients import ClientHost, add_client, open_secrets
 from tests.support.mount.clusters import WAIT_S
 from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.forking.confinement import CALLERS
+from tests.support.mount.mounting import IS_UML
 from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import pause, wait_for
@@ -210,7 +211,7 @@ def test_a_bound_directory_is_listed_only_for_those_who_may_list_it_while_others
     script = " & ".join(
         f"{as_user(uid)} sh -c '{listing}' > {member.base}/{uid}" for uid in (0, ANN, BOB, EVE)
     )
-    member.sh(f"{as_user(ANN)} ls {directory}; {script} || true; wait")  # her first call has no rival
+    member.sh(f"{script} || true; wait")
     seen = {uid: (member.base / str(uid)).read_text() for uid in (0, ANN, BOB, EVE)}
     assert [text.count("other") for text in seen.values()] == [40, 40, 0, 0]
 
@@ -226,3 +227,18 @@ def test_users_who_read_one_bound_secret_at_once_are_never_refused(hosts, binds,
     for _ in range(sized(1, long=10)):
         assert member.sh(f"{' & '.join(commands)}; wait") == ""
         pause(1.1)  # they are newcomers again
+
+
+@pytest.mark.parametrize(("name", "below"), [("db", ""), ("", "/db")])
+def test_a_first_call_passes_although_the_only_request_of_another_user_overtakes_it(
+    hosts, binds, app, name, below
+):
+    member = hosts[1]
+    bound, out = bind(binds, member, f"{app}/{name}"), member.base / "first-call"
+    script = f"""
+        queued() {{ until grep -qs request_wait_answer /proc/$!/{"stack" if IS_UML else "wchan"}; do sleep
+        0.01; done; }} cd /; trap 'kill -CONT {member.pid}' EXIT; kill -STOP {member.pid}
+        stat --cached=never {bound} > /dev/null & queued
+        {as_user(ANN)} cat {bound}{below} > {out} 2>&1 & queued
+        kill -CONT {member.pid}; wait; cat {out}"""
+    assert member.sh(script) == "hunter2"
