@@ -562,6 +562,8 @@ class PathTracker:
             await tasks.wait(passed, SHARED_TIMEOUT_S)
         if wanted is None and not (search or inode in self._inodes.open_counts):  # so it is not fstat(2)
             wanted = os.R_OK | os.W_OK
+        elif wanted is None and search and await is_denied(os.R_OK):  # nor is this: it could not open it
+            wanted = search
         outdated = [one for one in (*self._names.above([inode]), self._unknown) if one.state == OUTDATED]
         if wanted and outdated and not self._was_refused(caller.pid) and await is_denied(wanted | search):
             self.suspect_refusal(caller)

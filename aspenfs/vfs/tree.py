@@ -496,7 +496,7 @@ class TreeLocks:
         return False
 
     async def renew(self, ino: int, file: OpenFile) -> None:
-        """Makes an open file that keeps its own value go on in the newest. Called when it has got a lock."""
+        """Makes an open file that keeps its own value go on in the newest. Called after it has waited."""
 
     def may_have_locks(self, ino: int) -> bool:
         """Whether processes on this node may have locks on the file."""

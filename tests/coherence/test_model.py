@@ -45,6 +45,9 @@ FOUND = {
     23578465: "after a crash a refused revalidation does not let a rename pass",
     468006364: "after a crash a walk is repeated that has met a removed directory",
     468007354: "after a reconnection a call that only seems repeated does not pass through a former name",
+    468005840: "a client's reader gets the append for which its open has waited",
+    468007273: "a secret's reader that has waited for a writer does not keep the former size",
+    468007385: "an unknown caller is not denied by a directory that another host has removed",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

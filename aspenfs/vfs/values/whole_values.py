@@ -68,7 +68,7 @@ class WholeValues:
             value = Value(b"") if flags & os.O_ACCMODE else await target.load()
             is_first = inode not in self.views
             handle = self._new_handle(inode, target, flags, caller.pid, caller.uid, now_ns)
-            view, handle.is_opened_here = handle.view, True
+            view, handle.is_opened_here, stored_count = handle.view, True, handle.view.stored_count
             try:
                 if (
                     is_first
@@ -81,7 +81,7 @@ class WholeValues:
                         if isinstance(handle, WriterHandle):
                             await self._open_writer(handle, request_of(caller), now_ns + WAIT_NS_MAX)
                         else:
-                            await self._open_reader(handle, value, now_ns + WAIT_NS_MAX)
+                            await self._open_reader(handle, value, stored_count, now_ns + WAIT_NS_MAX)
             except errors.AspenError:
                 self._remove(handle)
                 raise
@@ -130,18 +130,29 @@ class WholeValues:
         handle.claim_ends_ns = now_ns + CLAIM_NS if value.content and not handle.writes else 0
         handle.view.handles.append(handle)
 
-    async def _open_reader(self, handle: ValueHandle, value: Value, end_ns: int) -> None:
+    async def _open_reader(self, handle: ValueHandle, value: Value, stored_count: int, end_ns: int) -> None:
+        """`stored_count` is the view's when `value` was loaded. A reader that has waited for a writer gets
+        the new value, since its claim would keep the former size for a hidden caller's stat(2).
+        """
         view, clock = handle.view, self.host.clock
 
         def is_in_the_way(other: ValueHandle) -> bool:
             return other.writes or other.is_outdated(value.content) or other.is_outgrown(len(value.content))
 
-        value = await handle.newest(value)
+        async def newest() -> Value:
+            nonlocal stored_count
+            if handle.is_key or stored_count == view.stored_count:
+                return await handle.newest(value)
+            stored_count, (tree, ino) = view.stored_count, self.inodes.locate(view.inode)
+            await tree.renew(ino, handle.target)
+            return await handle.target.load()
+
+        value = await newest()
         may_be_locked = view.claimed_ns(is_in_the_way) or view.may_have_unlocked_draft
         if may_be_locked and await view.notice_lock():
-            value = await handle.newest(value)
+            value = await newest()
         while await view.wait_for(is_in_the_way, end_ns):
-            value = await handle.newest(value)
+            value = await newest()
         self._add_reader(handle, value, clock.monotonic_ns())
         await view.show(handle, value.content)
 

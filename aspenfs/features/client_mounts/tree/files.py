@@ -742,6 +742,8 @@ class RemoteFile(OpenFile):
     def _accepted(self, call: RemoteCall) -> None:
         self.unanswered.pop(call.order, None)
         self._files.uploads.ended(call.order)
+        if self.key[0] == KV:  # a later read may have been answered before this change was committed
+            self._files.data_changed(self.inode)
         if call.error is None:
             self.accepted_by = max(self.accepted_by, call.order)
             if call.name not in WRITES and not self._files.slots:

@@ -726,7 +726,7 @@ class RemoteTree(Tree):
         await self._files.unlock(self._inodes.find(ino), owner)
 
     async def renew(self, ino: int, file: OpenFile) -> None:
-        if isinstance(file, RemoteSecret):
+        if isinstance(file, RemoteSecret) and self._link.knows("secret locks"):
             await file.renew()
 
     def may_have_locks(self, ino: int) -> bool:
