@@ -48,6 +48,7 @@ FOUND = {
     468005840: "a client's reader gets the append for which its open has waited",
     468007273: "a secret's reader that has waited for a writer does not keep the former size",
     468007385: "an unknown caller is not denied by a directory that another host has removed",
+    161318317: "a directory that a holder with nowsync has closed cannot be passed on another host",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

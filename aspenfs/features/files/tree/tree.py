@@ -241,7 +241,7 @@ class FilesTree(Tree):
         # tar and cp -p set owner, mode and times between their last write and close(2).
         is_writer = (ino, caller.pid) in self.open_files.writers
         close_follows = is_writer and size is None and self.volume.delegations.is_under_way(ino)
-        inode = None
+        inode, closes = None, wanted.changes_permissions and self._may_close_directory(ino, wanted)
         # Owner first, size, then times and mode, which also undo what a size change did to the times.
         if size is not None:
             owners: dict[str, int] = {name: change.pop(name) for name in _OWNER if name in change}
@@ -251,8 +251,22 @@ class FilesTree(Tree):
         if change or size is None:  # chown(path, -1, -1) changes ctime alone
             inode = await self.attributes.change(ino, change, owner)
         self.stats.on_setattr(ino, wanted)
+        if closes:
+            await self.volume.delegations.wait_committed(ino)
         await self.gate.leave(ino, close_follows=close_follows)
         return self.stats.current(ino) if inode is None else self.stats.after_change(ino, inode)
+
+    def _may_close_directory(self, ino: int, wanted: SetAttr | None = None) -> bool:
+        """Whether a change may take a right to a directory away; None stands for one of its ACL. That is
+        committed even with `nowsync`, since other hosts pass through a directory without asking its holder.
+        """
+        if not self.volume.delegations.nowsync or not stat.S_ISDIR((old := self.stats.existing(ino)).mode):
+            return False
+        if wanted is None or wanted.uid not in (None, old.uid) or wanted.gid not in (None, old.gid):
+            return True
+        return wanted.mode is not None and bool(
+            (old.mode ^ stat.S_ISVTX) & ~(wanted.mode ^ stat.S_ISVTX) & 0o1777
+        )
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
@@ -458,6 +472,11 @@ class FilesTree(Tree):
         keeps_group = await self._check_acl_change(ino, name, caller)
         cleared = set_ids_cleared_by(caller) | (0 if keeps_group else stat.S_ISGID)
         await self.attributes.set(ino, name, value, cleared=cleared)
+        await self._leave_xattr(ino, name)
+
+    async def _leave_xattr(self, ino: int, name: bytes) -> None:
+        if name == acl.ACCESS and ino not in self.stats.deleted and self._may_close_directory(ino):
+            await self.volume.delegations.wait_committed(ino)
         await self.gate.leave(ino)
 
     async def _check_acl_change(self, ino: int, name: bytes, caller: Caller | None) -> bool:
@@ -479,7 +498,7 @@ class FilesTree(Tree):
         except errors.NoAttribute:
             if not name.startswith(b"system."):
                 raise  # removing an access control list that does not exist succeeds
-        await self.gate.leave(ino)
+        await self._leave_xattr(ino, name)
 
     # --- takeover ---
 
