@@ -5,7 +5,7 @@ refuses. Names of files are recorded only while other hosts can change them. Ino
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -93,12 +93,17 @@ class KernelNames:
     def of(self, inode: int) -> Sequence[Entry]:
         return self._by_inode.get(inode, ())
 
-    def above(self, inodes: Iterable[int], *, with_dormant: bool = False) -> list[Entry]:
-        """Returns the names through which a recent walk may have reached these inodes, the lowest first."""
+    def above(
+        self, inodes: Iterable[int], *, with_dormant: bool = False, walked: Container[Name] = ()
+    ) -> list[Entry]:
+        """Returns the names through which a recent walk may have reached these inodes, the lowest first. If
+        it is known to have `walked` one name of an inode, the others are left out.
+        """
         found, seen = list[Entry](), set(inodes)
         queue = list(seen)
         for inode in queue:
-            for entry in self._by_inode.get(inode, ()):
+            entries = self._by_inode.get(inode, ())
+            for entry in (walked and [one for one in entries if one.name in walked]) or entries:
                 if with_dormant or entry.state != DORMANT:
                     found.append(entry)
                     if (parent := entry.name[0]) not in seen:

@@ -273,6 +273,9 @@ class PathTracker:
         while True:
             try:
                 outdated = await self._outdated(reached, symlinks, inode, moved, only_reads=only_reads)
+                if outdated and call and call.renewed:
+                    unused = self._former_paths(call, [*reached, *symlinks]).difference(moved)
+                    outdated = [one for one in outdated if one not in unused]
                 if self.follows_crash:
                     outdated.append(self._unknown)
                 if checks_permissions and (self._has_new_permissions or (removes and not tree.is_remote)):
@@ -334,6 +337,12 @@ class PathTracker:
                     await (self._coherence.for_read(barrier) if only_reads else barrier)
             outdated += [one for one in entries if one.state == OUTDATED]
         return outdated
+
+    def _former_paths(self, call: _Call, reached: list[int]) -> set[Entry]:
+        """Returns the names that only lead to directories which a call has looked up elsewhere."""
+        names = self._names
+        walked = {name for name, inode in call.renewed.items() if names.directories.get(inode) == name}
+        return set(names.above(reached)).difference(names.above(reached, walked=walked))
 
     async def with_cached_path(
         self,

@@ -49,6 +49,7 @@ FOUND = {
     468007273: "a secret's reader that has waited for a writer does not keep the former size",
     468007385: "an unknown caller is not denied by a directory that another host has removed",
     161318317: "a directory that a holder with nowsync has closed cannot be passed on another host",
+    161319465: "a repeated walk is not refused for the former path of a moved directory",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

@@ -736,7 +736,9 @@ def test_drafts_and_readers_of_keys_go_on_under_a_successor(site, whose, event):
         os.write(writers[2], A)
         os.pwrite(stack.enter_context(opened(edited := site.fresh(), os.O_WRONLY)), b"L", 1)
         getattr(getattr(site, whose), event)()
-        assert (os.fstat(reader).st_size, os.read(reader, 99)) == (4, b"b\n")
+        sizes = (4, len(BIG)) if IS_HIDDEN else (4,)  # a hidden caller may have named the path
+        assert os.fstat(reader).st_size in sizes
+        assert os.read(reader, 99) == b"b\n"
         assert (os.fstat(orphan).st_size, os.read(orphan, 99), os.pread(orphan, 99, 0)) == (4, OLD, OLD)
         for writer in writers:
             os.write(writer, b"b\n")

@@ -43,6 +43,7 @@ class Inode:
     """`users` counts what holds it besides its entries. `pages` has those that are up to date."""
 
     version = lookups = users = 0
+    is_from_reply = False  # that version
     expires_s = -1.0
     is_size_invalid = is_size_unstable = is_dead = False
     target: str | None = None  # of a symbolic link
@@ -108,6 +109,7 @@ class Caches:
 
     def touch(self, inode: Inode) -> None:
         inode.version = self.version = self.version + 1
+        inode.is_from_reply = False
 
     def written(self, inode: Inode, end: int) -> None:
         """fuse_write_update_attr"""
@@ -117,6 +119,7 @@ class Caches:
     def take(self, inode: Inode, entry: Entry) -> None:
         """fuse_change_attributes_common"""
         self.touch(inode)
+        inode.is_from_reply = True
         inode.attributes, inode.size, inode.is_size_invalid = entry.attributes, entry.attributes.size, False
         inode.expires_s = trio.current_time() + entry.attributes_s
 

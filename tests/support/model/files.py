@@ -258,10 +258,16 @@ class Names(Workload):
             except OSError as failure:
                 if view.errors and failure.errno == errno.EINVAL:  # the kernel's own, by a cached name
                     return False
-                self.check_error(process, failure, view.errors, start_s)
+                paths = [one for one in process.call[1] if isinstance(one, str)]
+                has_existed = paths and View(self.root, 0, start_s - _CACHED_S).nodes(paths[-1])
+                if not (failure.errno == errno.EEXIST and has_existed):  # it can lag like stat(2)
+                    self.check_error(process, failure, view.errors, start_s)
                 if view.errors:
                     return False
                 raise Undecided from None
+            if view.errors and self._follows_directory(process, start_s):
+                self.world.counts["errors that the manual allows"] += 1
+                return False
             if view.errors:
                 self._unrefused(process, view.errors, process.call[0])
                 for register, value in effects:
@@ -273,6 +279,14 @@ class Names(Workload):
                 closed = rewritten[0].content.begin(rewritten[1], self.world.now())
                 closed.ended_s = self.world.now()
             return True
+
+    def _follows_directory(self, process: Process, start_s: float) -> bool:
+        """Whether a rename has led from the former path of a name to its present one, in one directory."""
+        if process.call[0] != "rename":
+            return False
+        (old, _, name), (new, _, same) = (path.rpartition("/") for path in process.call[1][:2])
+        former = View(self.root, 0, start_s - _CACHED_S).nodes(old)
+        return name == same and old != new and any(one in former for one in self._view(0).nodes(new))
 
     async def _write(
         self,

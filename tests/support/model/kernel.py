@@ -22,11 +22,13 @@ from tests.support.model.world import World
 
 
 class Denial(PermissionError):
-    """EACCES by an inode's mode. `is_discarded`: an invalidation has overtaken an allowing reply."""
+    """EACCES by an inode's mode. `is_discarded`: something has overtaken an allowing reply, which was an
+    earlier reply if `is_by_reply`.
+    """
 
-    def __init__(self, inode: int, *, is_discarded: bool) -> None:
+    def __init__(self, inode: int, *, is_discarded: bool, is_by_reply: bool) -> None:
         super().__init__(*error(errno.EACCES).args)
-        self.inode, self.is_discarded = inode, is_discarded
+        self.inode, self.is_discarded, self.is_by_reply = inode, is_discarded, is_by_reply
 
 
 class Thread(Protocol):
@@ -123,7 +125,8 @@ class Kernel:
         if inode.expires_s <= trio.current_time() or not may(thread.uid, *inode.attributes[3:], wanted):
             answered = await self._getattr(thread, inode)
             if not may(thread.uid, *inode.attributes[3:], wanted):
-                raise Denial(inode.number, is_discarded=may(thread.uid, *answered[3:], wanted))
+                is_discarded = may(thread.uid, *answered[3:], wanted)
+                raise Denial(inode.number, is_discarded=is_discarded, is_by_reply=inode.is_from_reply)
 
     async def setattr(
         self, thread: Thread, dentry: Dentry, valid: int, value: int, file: File | None = None

@@ -91,7 +91,7 @@ class Workload:
             return False
         daemon = next(one.daemon for one in self.cluster.keepers if one.host is process.host)
         is_open = hasattr(daemon, "filesystem") and failure.inode in daemon.filesystem.inodes.open_counts
-        return (failure.is_discarded and bool(self.world.plan.faults)) or (
+        return (failure.is_discarded and (failure.is_by_reply or bool(self.world.plan.faults))) or (
             is_open and process.visibility != VISIBLE
         )
 

@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from aspenfs.fuse import handshake
 from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.scripts import KEPT_S, ORPHANS_S, SOON_S, at_once, holding, orphans, python
@@ -575,7 +576,7 @@ def test_a_strict_mount_reads_no_mixture_of_a_file_that_another_one_rewrites(clu
     assert int(written) > 100
     assert int(read) > 100
     # A shared mapping works there too, and agrees with what the other host writes and reads.
-    for text in ("one", "two"):
+    for text in ("one", "two") if handshake.kernel_release() >= handshake.DIRECT_IO_MMAP_SINCE else ():
         first.sh(f"printf {text} > files/mapped")
         python(
             second,

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.forking.confinement import CALLERS
 from tests.support.sizes import cases, sized
 
 
@@ -26,11 +27,18 @@ def listed(top: Path) -> dict[str, str]:
     return found
 
 
+def write(path: Path, text: str) -> None:
+    with path.open("wb", buffering=0) as file:
+        file.write(text.encode())
+        if CALLERS:  # other hosts see an unknown caller's key only after it
+            os.fsync(file)
+
+
 def prepare(top: Path) -> None:
     for release in ("v1", "v2"):
         (top / release / "sub").mkdir(parents=True)
-        (top / release / "sub" / "conf").write_text(release)
-    (top / "v2" / "sub" / "new").write_text("only in v2")
+        write(top / release / "sub" / "conf", release)
+    write(top / "v2" / "sub" / "new", "only in v2")
     (top / "current").symlink_to("v1")
 
 
@@ -51,7 +59,7 @@ def replace_file(top: Path) -> str:
 
 
 def create_file(top: Path) -> str:
-    (top / "v1/sub/new").write_text("created")
+    write(top / "v1/sub/new", "created")
     return "v1"
 
 
@@ -75,8 +83,8 @@ def switch_link(top: Path) -> str:
 CALLS: dict[str, Callable[[Path], object]] = {
     "read": lambda at: (at / "conf").read_text(),
     "read new": lambda at: (at / "new").read_text(),
-    "write": lambda at: (at / "conf").write_text("written"),
-    "create": lambda at: (at / "made").write_text("made"),
+    "write": lambda at: write(at / "conf", "written"),
+    "create": lambda at: write(at / "made", "made"),
     "truncate": lambda at: os.truncate(at / "conf", 1),
     "unlink": lambda at: (at / "conf").unlink(),
     "rename": lambda at: ((at / "conf").rename(at / "moved").name, (at / "moved").read_text()),
