@@ -5,7 +5,7 @@ refuses. Names of files are recorded only while other hosts can change them. Ino
 """
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -94,7 +94,7 @@ class KernelNames:
         return self._by_inode.get(inode, ())
 
     def above(
-        self, inodes: Iterable[int], *, with_dormant: bool = False, walked: Container[Name] = ()
+        self, inodes: Iterable[int], *, with_dormant: bool = False, walked: Collection[Name] = ()
     ) -> list[Entry]:
         """Returns the names through which a recent walk may have reached these inodes, the lowest first. If
         it is known to have `walked` one name of an inode, the others are left out.
@@ -103,7 +103,8 @@ class KernelNames:
         queue = list(seen)
         for inode in queue:
             entries = self._by_inode.get(inode, ())
-            for entry in (walked and [one for one in entries if one.name in walked]) or entries:
+            known = [one for one in entries if one.name in walked] if walked else ()
+            for entry in known or entries:
                 if with_dormant or entry.state != DORMANT:
                     found.append(entry)
                     if (parent := entry.name[0]) not in seen:
