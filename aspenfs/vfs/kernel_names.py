@@ -5,7 +5,7 @@ refuses. Names of files are recorded only while other hosts can change them. Ino
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
