@@ -40,6 +40,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "leader": ("aspenfs.cli.leader", "leader", "The Raft leader: transfer."),
     "member": ("aspenfs.cli.member", "member", "The members: list, promote, demote, remove."),
     "recover": ("aspenfs.cli.recover", "recover", "Continue as a new cluster after the quorum is lost."),
+    "requests": ("aspenfs.cli.top", "requests", "Follow the log of requests, with callers and latencies."),
     "restart": (
         "aspenfs.cli.restart",
         "restart",
@@ -50,6 +51,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a power loss."),
     "status": ("aspenfs.cli.status", "status", "Show the health of the cluster, and how to fix it."),
     "ticket": ("aspenfs.cli.ticket", "ticket", "Tickets for new members: create, list, revoke."),
+    "top": ("aspenfs.cli.top", "top", "Show the busiest callers, and rates and latencies, live."),
     "version": (__name__, "version", "Print the installed version."),
 }
 for _record in records():
@@ -64,7 +66,7 @@ SECTIONS = {
     "Messages and events": ("topic", "watch", "hook"),
     "People and access": ("account", "login", "logout", "identity", "access", "audit"),
     "Clients": ("export", "client", "attach"),
-    "Run the cluster": ("member", "leader", "restart", "ca", "chunks"),
+    "Run the cluster": ("member", "leader", "top", "requests", "restart", "ca", "chunks"),
     "Back up and repair": ("backup", "restore", "pruning", "check", "recover"),
     "This installation": ("help", "version", "completion", "install-system"),
 }

@@ -26,6 +26,7 @@ from aspenfs.daemon.client_users import name_callers
 from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
+from aspenfs.daemon.status.requests import RequestMonitor
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.value_host import value_host
@@ -133,10 +134,13 @@ class Client:
             if options.subtree != "/":
                 await filesystem.inodes.use_subtree(os.fsencode(options.subtree))
                 nursery.start_soon(follow_subtree, remote, options.subtree)
+            requests = RequestMonitor(filesystem.inodes)
+            requests.begin()
             control = ControlServer(
                 self._status,
                 {"sync": Command(self._sync)}
                 | dict.fromkeys(("kv.history", "kv.erase"), Command(_no_history)),
+                requests.commands(),
                 release=installed.release(),
                 late_writes=filesystem.values,
             )

@@ -46,8 +46,10 @@ from aspenfs.daemon.status.backups import BackupStatus
 from aspenfs.daemon.status.certificates import CertificateExpiry
 from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
+from aspenfs.daemon.status.metrics import timing_series
 from aspenfs.daemon.status.next_start import NextStart
 from aspenfs.daemon.status.recent_events import RecentEvents
+from aspenfs.daemon.status.requests import RequestMonitor
 from aspenfs.daemon.subtree import replace_removed_root
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
@@ -231,6 +233,10 @@ class Node:
             notifier,
             filesystem,
         )
+        self._requests = requests = RequestMonitor(filesystem.inodes)
+        requests.timings["commit", "", ""] = store.consensus.commits
+        requests.timings["sync", "", ""] = store.pipeline.syncer.durations
+        status.series.append(lambda: timing_series(requests.all_timings()))
         self._writers = OpenWriters(
             filesystem, peers, lambda: cluster.members.configuration.members - {store.node_id}
         )
@@ -266,11 +272,15 @@ class Node:
                 writers=self._writers,
                 open_listener=self.listeners.open,
                 ports=self.listeners.ports,
+                timings=requests.timings,
             ),
             filesystem,
         )
         self.front = HttpServer(
-            trees.routes, wants_certificates=trees.wants_certificates, late_writes=filesystem.values
+            trees.routes,
+            wants_certificates=trees.wants_certificates,
+            late_writes=filesystem.values,
+            observer=requests.note_http,
         )
 
         cluster.health_checks.add(
@@ -394,6 +404,7 @@ class Node:
                     gc.collect()
                 gc.freeze()
                 gc.set_threshold(*GC_THRESHOLDS)
+                self._requests.begin()
                 operations = Operations(self.filesystem, self.overrides, acl=self.cluster.acl.is_on)
                 calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
                 fast_paths = lock_fast_paths(self.filesystem)
@@ -511,6 +522,7 @@ class Node:
         return ControlServer(
             partial(self.status.document, with_paths=True),
             *self.trees.control({method: ControlCommand(handler) for method, handler in handlers.items()}),
+            self._requests.commands(),
             release=installed.release(),
             has_leader=lambda: bool(store.consensus.replica.raft.leader),
             late_writes=self.filesystem.values,

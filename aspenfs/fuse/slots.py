@@ -33,7 +33,7 @@ _PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")  # of a request;
 
 _FORGETS: Final = frozenset({2, 42})
 _UNANSWERED: Final = _FORGETS | {36}  # INTERRUPT
-_OPEN, _READ, _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 14, 15, 16, 21, 24, 33
+_LOOKUP, _OPEN, _READ, _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 1, 14, 15, 16, 21, 24, 33
 # They may wait for a request that is not read yet, and can be repeated: SETLK, SETLKW, READDIRPLUS, LSEEK.
 _LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
 # LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, OPENDIR, GETLK, STATX
@@ -160,7 +160,7 @@ class Slots:
             elif _may_happen_twice(opcode, arguments) and not outcome:
                 log.warning("a change under way may have happened: opcode=%d inode=%d", opcode, header.inode)
                 failed.append(header.unique)
-                names += _names(header, arguments)
+                names += names_in(header, arguments)
             else:
                 repeated.append((header.unique, number))
         for unique in self._syncing.keys() - dict(repeated).keys():
@@ -188,10 +188,11 @@ def _may_happen_twice(opcode: int, arguments: bytes) -> bool:
     return opcode in _NAMES_AT or opcode == _REMOVEXATTR
 
 
-def _names(header: tap.FuseInHeader, arguments: bytes) -> list[tuple[int, bytes]]:
-    if header.opcode not in _NAMES_AT:
+def names_in(header: tap.FuseInHeader, arguments: bytes) -> list[tuple[int, bytes]]:
+    """Returns the names that a request looks up or changes, each with its directory."""
+    if header.opcode not in _NAMES_AT and header.opcode != _LOOKUP:
         return []
-    first, second, *_ = arguments[_NAMES_AT[header.opcode] :].split(b"\0")
+    first, _, rest = arguments[_NAMES_AT.get(header.opcode, 0) :].partition(b"\0")
     if header.opcode in _RENAMES:
-        return [(header.inode, first), (_U64.unpack_from(arguments)[0], second)]
+        return [(header.inode, first), (_U64.unpack_from(arguments)[0], rest.partition(b"\0")[0])]
     return [(header.inode, first)]

@@ -63,6 +63,81 @@ int tap_patch(uint64_t unique, uint32_t offset, uint32_t set, uint32_t clear)
     return 0;
 }
 
+/* --- counts and durations of all requests that take a reply: see request_counts.py --- */
+
+enum { TREES = 32, OPCODES = 64, BOUNDS = 14, PENDING_MAX = 16384, OBSERVED_BYTES = 4096 };
+
+struct counts {
+    void (*on_request)(const void *start, uint32_t size); /* both are set only while requests are observed */
+    void (*on_reply)(uint64_t unique, int error, int has_failed, int64_t ns, uint32_t size, uint64_t word);
+    int64_t bounds_ns[BOUNDS];
+    struct histogram {
+        uint64_t errors, sum_ns, buckets[BOUNDS + 1];
+    } histograms[TREES][OPCODES];
+    uint64_t pending_count;
+    struct pending {
+        uint64_t unique;
+        int64_t began_ns;
+        uint32_t thread, uid;
+        uint16_t tree, opcode;
+    } pending[PENDING_MAX];
+    unsigned char tree_of[1 << 16]; /* by the upper bits of an inode's number */
+} tap_counts;
+
+static int takes_reply(uint32_t opcode)
+{
+    return opcode != FUSE_FORGET && opcode != FUSE_BATCH_FORGET && opcode != FUSE_INTERRUPT;
+}
+
+static int64_t monotonic_ns(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * 1000000000LL + now.tv_nsec;
+}
+
+static void count_request(const struct fuse_in_header *header)
+{
+    if (!takes_reply(header->opcode) || header->opcode >= OPCODES || tap_counts.pending_count == PENDING_MAX)
+        return;
+    if (tap_counts.on_request)
+        tap_counts.on_request(header, header->len < OBSERVED_BYTES ? header->len : OBSERVED_BYTES);
+    tap_counts.pending[tap_counts.pending_count++] = (struct pending){
+        header->unique, monotonic_ns(), header->pid, header->uid, tap_counts.tree_of[header->nodeid >> 48],
+        header->opcode};
+}
+
+/* These say that something is absent or unsupported, or have the kernel repeat the call. */
+static int is_routine(int error)
+{
+    return error == ENOENT || error == ENODATA || error == ENOSYS || error == EOPNOTSUPP || error == ESTALE;
+}
+
+static void count_reply(const struct iovec *parts, int count)
+{
+    const struct fuse_out_header *header = parts[0].iov_base;
+    uint64_t n = tap_counts.pending_count, word = 0;
+    while (n && tap_counts.pending[n - 1].unique != header->unique) /* nearly always the last one */
+        n--;
+    if (!n)
+        return;
+    struct pending *request = &tap_counts.pending[n - 1];
+    struct histogram *histogram = &tap_counts.histograms[request->tree][request->opcode];
+    int64_t ns = monotonic_ns() - request->began_ns;
+    int bucket = 0, has_failed = header->error && !is_routine(-header->error);
+    *request = tap_counts.pending[--tap_counts.pending_count];
+    while (bucket < BOUNDS && ns > tap_counts.bounds_ns[bucket])
+        bucket++;
+    histogram->buckets[bucket]++;
+    histogram->sum_ns += ns;
+    histogram->errors += has_failed;
+    if (!tap_counts.on_reply)
+        return;
+    if (count > 1 && parts[1].iov_len >= sizeof word)
+        memcpy(&word, parts[1].iov_base, sizeof word);
+    tap_counts.on_reply(header->unique, -header->error, has_failed, ns, header->len - sizeof *header, word);
+}
+
 /* --- slots --- */
 
 enum { SLOTS = 16384, FIRST_SLOT_AT = 1 << 16, RESIDENT_SLOTS = 256, COPIED_BYTES = 4096 };
@@ -120,11 +195,6 @@ static void free_slot(int n)
     uniques[n] = 0;
     while (shared->used && !uniques[shared->used - 1])
         shared->used--;
-}
-
-static int takes_reply(uint32_t opcode)
-{
-    return opcode != FUSE_FORGET && opcode != FUSE_BATCH_FORGET && opcode != FUSE_INTERRUPT;
 }
 
 static ssize_t interrupted(void)
@@ -278,7 +348,10 @@ int tap_invalidate(int fd, const uint64_t *inodes, int count)
 static ssize_t read_request(int fd, void *request, size_t size)
 {
     uncopied = NULL;
-    return shared ? read_through_slot(fd, request, size) : read(fd, request, size);
+    ssize_t got = shared ? read_through_slot(fd, request, size) : read(fd, request, size);
+    if (got >= (ssize_t)sizeof(struct fuse_in_header))
+        count_request(request);
+    return got;
 }
 
 /* --- bursts, in which requests are answered here: see prepared_reads.py and vfs/quick_opens.py --- */
@@ -518,6 +591,8 @@ static ssize_t tap_writev(int fd, struct iovec *parts, int count, void *userdata
 {
     (void)userdata;
     const struct fuse_out_header *header = parts[0].iov_base;
+    if (header->unique)
+        count_reply(parts, count);
     if (patch_count && header->unique) /* notifications, which other threads send, have unique 0 */
         for (int i = patch_count; i--;)
             if (patches[i].unique == header->unique) {

@@ -79,6 +79,11 @@ _is_mute: Final = ctypes.c_int.in_dll(_library, "tap_is_mute")
 _taker: Any = None  # the library keeps its address
 
 
+def variable(kind: type[ctypes.Structure], name: str) -> Any:
+    """Returns a global structure of `tap.c`."""
+    return kind.in_dll(_library, name)
+
+
 # --- mounting ---
 
 

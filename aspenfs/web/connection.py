@@ -8,6 +8,7 @@ import os
 import socket
 import ssl
 import termios
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import Final, NamedTuple, cast
@@ -39,6 +40,10 @@ class HttpPeer(NamedTuple):
     gid: int | None = None
     pid: int | None = None
     certificates: tuple[bytes, ...] = ()
+
+
+# Gets a request's client, method and path, its response's status, and the nanoseconds until that began.
+HttpObserver = Callable[[HttpPeer, str, str, int, int], None]
 
 
 class _Transport(trio.abc.Stream):

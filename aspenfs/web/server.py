@@ -27,7 +27,7 @@ from aspenfs.host.ports import Ports
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
 from aspenfs.seams import LateWrites
 from aspenfs.web.certificate import ReloadingCertificate
-from aspenfs.web.connection import HttpConnection, HttpPeer
+from aspenfs.web.connection import HttpConnection, HttpObserver, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 
 if TYPE_CHECKING:
@@ -55,7 +55,9 @@ class HttpServer:
         connections_max: int = HTTP_CONNECTIONS_MAX,
         wants_certificates: Callable[[], Awaitable[bool]] | None = None,
         late_writes: LateWrites | None = None,
+        observer: HttpObserver | None = None,
     ) -> None:
+        self._observer = observer
         self._wants_certificates, self._late_writes = wants_certificates, late_writes
         self._routes, self._connections_max = routes, connections_max
         self._addresses: list[ConnectionLimiter] = []
@@ -210,7 +212,8 @@ class HttpServer:
             if self._worker is None:
                 # In a thread, because the import would block the event loop.
                 module = await trio.to_thread.run_sync(importlib.import_module, f"{__package__}.worker")
-                self._worker = module.Worker(await trio.to_thread.run_sync(self._routes), self._late_writes)
+                routes = await trio.to_thread.run_sync(self._routes)
+                self._worker = module.Worker(routes, self._late_writes, self._observer)
             return self._worker
 
 

@@ -9,9 +9,10 @@ its multiplexed requests would bypass the limits of a connection.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from math import inf
+from time import monotonic_ns
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -23,7 +24,7 @@ from starlette.types import ASGIApp
 
 from aspenfs.limits import HTTP_HEAD_S, HTTP_HEADER_BYTES_MAX, HTTP_IDLE_S, HTTP_LINGER_S, HTTP_PAUSE_S
 from aspenfs.seams import LateWrites
-from aspenfs.web.connection import HttpConnection
+from aspenfs.web.connection import HttpConnection, HttpObserver
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.framing import CONTINUE, ResponseFraming, has_token
 from aspenfs.web.pacer import StepPacer
@@ -69,8 +70,13 @@ def lasting_request(scope: Scope, holder: str) -> Iterator[None]:
 class Worker:
     """Serves HTTP on accepted connections."""
 
-    def __init__(self, routes: Sequence[BaseRoute], late_writes: LateWrites | None = None) -> None:
-        self._pace, self._late_writes = StepPacer(), late_writes
+    def __init__(
+        self,
+        routes: Sequence[BaseRoute],
+        late_writes: LateWrites | None = None,
+        observer: HttpObserver | None = None,
+    ) -> None:
+        self._pace, self._late_writes, self._observer = StepPacer(), late_writes, observer
         self._router = Router(routes, redirect_slashes=False, default=_not_found)
 
     async def serve(self, client: HttpConnection, connections: ConnectionLimiter) -> None:
@@ -85,17 +91,26 @@ class Worker:
         await self._router(scope, receive, send)
 
     async def _converse(self, client: HttpConnection, connections: ConnectionLimiter) -> None:
-        unparsed = await _Exchange(client, connections, b"").run(self._route, is_idle=False)
+        unparsed = await _Exchange(client, connections, b"", self._observer).run(self._route, is_idle=False)
         while unparsed is not None:
-            unparsed = await _Exchange(client, connections, unparsed).run(self._route, is_idle=True)
+            unparsed = await _Exchange(client, connections, unparsed, self._observer).run(
+                self._route, is_idle=True
+            )
         await client.close()
 
 
 class _Exchange:
     """One request and its response. `unparsed` was read from the connection behind the previous request."""
 
-    def __init__(self, client: HttpConnection, connections: ConnectionLimiter, unparsed: bytes) -> None:
-        self._client, self._connections = client, connections
+    def __init__(
+        self,
+        client: HttpConnection,
+        connections: ConnectionLimiter,
+        unparsed: bytes,
+        observer: HttpObserver | None,
+    ) -> None:
+        self._client, self._connections, self._observer = client, connections, observer
+        self._method, self._path, self._began_ns = "", "", 0  # of a request whose head has been read
         self._parser = h11.Connection(h11.SERVER, HTTP_HEADER_BYTES_MAX)
         if unparsed:
             self._parser.receive_data(unparsed)
@@ -112,6 +127,7 @@ class _Exchange:
         """
         if (request := await self._read_head(is_idle)) is None:
             return None
+        self._began_ns = monotonic_ns()
         self._client.begin_request()
         await self._connections.begin_request()
         self._has_slot = True
@@ -145,13 +161,14 @@ class _Exchange:
         if self._parser.they_are_waiting_for_100_continue:
             await self._write(CONTINUE)
         path, _, query = request.target.partition(b"?")
+        self._method, self._path = method, unquote(path.decode())
         self._scope = {
             "type": "http",
             "asgi": {"spec_version": "2.1", "version": "3.0"},
             "http_version": version,
             "method": method,
             "scheme": "https" if client.is_secured else "http",
-            "path": unquote(path.decode()),
+            "path": self._path,
             "raw_path": path,
             "query_string": query,
             "root_path": "",
@@ -255,17 +272,24 @@ class _Exchange:
         if message["type"] == "http.response.start":
             response.closes |= self._connections.is_crowded  # else busy clients could starve the new one
             response.closes |= self._connections.is_draining
-            await self._write(response.head(message["status"], message.get("headers", ())))
+            await self._write(self._head(message["status"], message.get("headers", ())))
         else:
             await self._write(response.body(message.get("body", b""), is_last=not message.get("more_body")))
             if response.is_whole:
                 self._ended.set()
 
+    def _head(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> bytes:
+        head = self._response.head(status, headers)
+        if self._observer is not None and self._method:
+            duration_ns = monotonic_ns() - self._began_ns
+            self._observer(self._client.peer, self._method, self._path, status, duration_ns)
+        return head
+
     async def _refuse(self, status: int) -> None:
         """Answers with `status` alone and ends the connection, unless a response has begun."""
         if not self._response.is_begun:
             self._response.closes = True
-            self._response.head(status, [(b"content-length", b"0")])
+            self._head(status, [(b"content-length", b"0")])
             await self._write(self._response.release())
             self._is_mute = True
 

@@ -8,16 +8,25 @@ from aspenfs.daemon.status import metric_help
 from aspenfs.daemon.status.metrics import SUCCESSORS
 from tools.reference_pages.markdown import escaped, prose, table
 
-_LABELS = {  # by the beginning of a name
+_LABELS = {  # by the beginning of a name; the last one that fits
     "build_info": "{release}",
     "cluster_hook_": "{hook}",
+    "etcd_": "{method}",
+    "fuse_": "{tree,operation}",
+    "fuse_request_duration": "{tree}",
     "http_": "{address}",
+    "http_request_duration": "{api}",
+    "http_responses": "{api,code}",
     "secrets_certificate_": "{id,uid}",
     "topics_group_": "{topic,group}",
     "topics_topic_": "{topic}",
 }
 _NOTES = {
     "the node": "A mount with `nokeeper` has neither `aspen_takeovers` nor `aspen_crashes`.",
+    "requests and their latency": """A series appears with its first request, and is not in
+        `aspen status --json`. The buckets range from 25 µs to 10 s. The label `tree` is a directory at the
+        top of the mount, or `/`, and `api` is `vault`, `git`, `api` or `pages`. A read that waits for an
+        event or a message counts with that wait.""",
     "the object store": "Only a cluster with an [object store](../object-store.md) has these metrics.",
     "secrets and the forge": "A sealed node reports no unrenewed certificates.",
     "topics": """Every member reports the same values, so aggregate them with `max without (instance)`. The
@@ -40,7 +49,8 @@ def blocks() -> Iterator[str]:
     yield prose("""Each member shows these metrics in the file `cluster/metrics`, and can
         [serve them to Prometheus](../monitoring.md). Labels are shown in braces.
 
-        A metric whose name ends in `_total` is a counter, and the others are gauges. The counters of topics
+        A metric whose name ends in `_total` is a counter, one in `_duration_seconds` is a histogram, and the
+        others are gauges. The counters of topics
         and hooks are stored in the cluster; all others start at 0 with the daemon. Ages compare the wall
         clocks of two nodes, so they include any clock skew.""")
     notes = dict(_NOTES)
@@ -62,5 +72,5 @@ def blocks() -> Iterator[str]:
 
 
 def _row(name: str) -> tuple[str, str]:
-    labels = "".join(labels for prefix, labels in _LABELS.items() if name.startswith(prefix))
+    *_, labels = "", *(labels for prefix, labels in _LABELS.items() if name.startswith(prefix))
     return f"`aspen_{name}{labels}`", escaped(metric_help.HELP[name])

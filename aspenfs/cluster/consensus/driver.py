@@ -29,6 +29,7 @@ from aspenfs.cluster.state.applier import Applier
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.cluster.wal.syncer import Syncer
+from aspenfs.histogram import Histogram
 from aspenfs.host.kernel_timer import run_with_pauses
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
@@ -114,6 +115,7 @@ class Consensus:
         self.replica: Replica
         self._waiting: trio.lowlevel.Task | None = None
         self._awake = False
+        self.commits = Histogram()  # from this node's proposal to its result
         self._next_request_s = 0.0  # for `request_commits`
         # Observers. Those of `unreadable` may be called in the middle of applying an entry.
         self.unreadable: Final[list[Callable[[errors.Corrupt], object]]] = []
@@ -131,6 +133,7 @@ class Consensus:
     ) -> Replica:
         """Creates the replica, once the log is replayed."""
         self._pending = PendingEntries(raft.node_id, self._engine.is_shown, self._schema)
+        self._monotonic_ns = monotonic_ns
         self.replica = make_replica(raft, self, monotonic_ns, incarnation=incarnation)
         return self.replica
 
@@ -263,9 +266,14 @@ class Consensus:
         patience: Callable[[], bool] | None = None,
     ) -> None:
         """As `propose`, but calls `done` with the result. Must not be called while an entry is applied."""
-        is_idle = self.replica.is_idle
+        is_idle, began_ns = self.replica.is_idle, self._monotonic_ns()
+
+        def count(result: object) -> None:
+            self.commits.note(self._monotonic_ns() - began_ns, isinstance(result, errors.ClusterError))
+            done(result)
+
         self.replica.propose(
-            encoded, (command, origin), done, repeatable=command.dedup is not None, patience=patience
+            encoded, (command, origin), count, repeatable=command.dedup is not None, patience=patience
         )
         if is_idle:
             self._guarded(self.replica.pump)  # saves a turn of the loop; there is no batch to wait for

@@ -70,7 +70,7 @@ class NodeStore:
         essential: Sequence[bytes],
     ) -> None:
         """Recovers the store from `storage`. Blocks. `open` describes the options."""
-        self._storage = storage
+        self._storage, self._clock = storage, clock
         self.identity, self.directory, self.state = storage.identity, storage.directory, storage.state
         self.damage = StateDamage(self._on_unreadable_state)
         self.state.report_damage_to(self.damage.note)
@@ -367,6 +367,10 @@ class NodeStore:
                 self.pipeline.syncer.request()
             else:
                 self.pipeline.sync_now()
+            if self._replica.alone:  # it makes no proposals
+                began_ns = self._clock.monotonic_ns()
+                await self.engine.committed(wanted)
+                self.consensus.commits.note(self._clock.monotonic_ns() - began_ns)
         return await self.engine.committed(wanted)
 
     @property

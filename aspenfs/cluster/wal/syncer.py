@@ -19,6 +19,7 @@ from typing import Protocol
 from aspenfs.cluster.wal.kernel_sync import KernelSync
 from aspenfs.cluster.wal.log import PendingSync, Wal
 from aspenfs.errors import Busy, SyncFailed
+from aspenfs.histogram import Histogram
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +63,7 @@ class Syncer:
         self._pending: tuple[PendingSync, int, int] | None = None  # the kernel's; ticket, clock
         self.syncs = 0
         self.last_ns = self.longest_ns = self.total_ns = 0
+        self.durations = Histogram()
 
     def use_kernel(self, kernel: KernelSync | None, hooks_due: Callable[[], bool] | None) -> None:
         """Enables asynchronous syncs; call it before `start`.
@@ -156,6 +158,7 @@ class Syncer:
         self.longest_ns = max(self.longest_ns, self.last_ns)
         self.total_ns += self.last_ns
         self.syncs += 1
+        self.durations.note(self.last_ns)
 
     def stop(self) -> None:
         """Waits for the sync in flight and stops the thread. Call it after `run` has ended. Idempotent."""

@@ -22,6 +22,17 @@ HELP: Final = {
     "outage_reads_active": "1 while the mount reads from this node's copy, because it has no quorum.",
     "outage_reads_left_seconds": "How much longer the mount would serve reads without a quorum.",
     "takeovers": "Times that a successor has taken this mount over, after a restart or a crash.",
+    # --- requests and their latency ---
+    "fuse_requests_total": "Requests of the kernel that this mount has answered.",
+    "fuse_errors_total": "Answers with an error other than ENOENT, ENODATA, ENOSYS, EOPNOTSUPP and ESTALE.",
+    "fuse_request_duration_seconds": "Time from reading a request to its answer, without waits for locks.",
+    "commit_duration_seconds": "Time from a proposal of this node to its result; alone, a wait for the disk.",
+    "commit_errors_total": "Proposals of this node that got no result, as for lack of a quorum.",
+    "sync_duration_seconds": "Time that a sync of the log takes, with that of its chunks.",
+    "http_responses_total": "Responses at the HTTP addresses.",
+    "http_request_duration_seconds": "Time from the head of a request to the head of its response.",
+    "etcd_request_duration_seconds": "Time that a call of etcd's API takes, without streams such as watches.",
+    "etcd_errors_total": "Calls of etcd's API that were refused or have failed.",
     # --- log and state ---
     "newest_revision": "Newest revision on this node, committed or not.",
     "committed_revision": "Newest revision that this node knows to be committed.",

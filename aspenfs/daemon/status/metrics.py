@@ -2,20 +2,34 @@
 (docs/reference/metrics.md).
 
 A metric's name is `aspen_` plus the number's key, which may end in labels: `failed_total{hook="site"}`. A
-name that ends in `_total` is a counter. The numbers are collected in `document.py`, and
-`features/cluster_status/tree/tree.py` renders the text format.
+name that ends in `_total` is a counter, and one in `_duration_seconds` a histogram. The numbers are
+collected in `document.py`, and `features/cluster_status/tree/tree.py` renders the text format.
 """
 
+import re
 from collections.abc import Mapping
+from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 from aspenfs.daemon.status.metric_help import HELP
+from aspenfs.histogram import BOUNDS_NS, Histogram, Timings, new_timings
 from aspenfs.host import installed
 
 Metrics = dict[str, dict[str, Any]]
 
 _COUNTERS: Final = {"revision", "committed", "applied", "durable", "syncs", "applied_batches"}
 _UNITS: Final = {1: ".", 1000: ", in milliseconds.", 10**6: ", in microseconds."}
+_HISTOGRAM: Final = "_duration_seconds"
+_HISTOGRAM_PART: Final = re.compile(f"(?<={_HISTOGRAM})_(bucket|sum|count)$")
+_BOUNDS: Final = (*(f"{bound_ns / 1e9:f}".rstrip("0").rstrip(".") for bound_ns in BOUNDS_NS), "+Inf")
+# By the kind of `Timings`: the histogram, the label of a group, the counter, and the label of a detail.
+_TIMED: Final = {
+    "fuse": ("fuse_request", "tree", "fuse_requests_total", "operation"),
+    "http": ("http_request", "api", "http_responses_total", "code"),
+    "etcd": ("etcd_request", "method", "", ""),
+    "commit": ("commit", "", "", ""),
+    "sync": ("sync", "", "", ""),
+}
 
 
 class Successor(NamedTuple):
@@ -40,6 +54,41 @@ SUCCESSORS: Final = {
 }
 
 
+def timing_series(timings: Timings) -> dict[str, float]:
+    """Returns a histogram for each group of requests, and counters for their details and errors."""
+    series: dict[str, float] = {}
+    groups = new_timings()
+    for (kind, group, detail), one in timings.items():
+        if kind not in _TIMED:
+            continue
+        _, group_label, counter, detail_label = _TIMED[kind]
+        labels = _labels({group_label: group, detail_label: detail})
+        if counter:
+            series[counter + labels] = one.count
+        if kind in ("fuse", "etcd", "commit"):  # HTTP has its codes, and a failed sync stops the node
+            series[f"{kind}_errors_total{labels}"] = one.errors
+        if detail != "setlkw":  # it waits for another program's lock
+            groups[kind, group, ""] += one
+    for (kind, group, _), one in groups.items():
+        name, group_label, *_ = _TIMED[kind]
+        series |= _histogram_series(name + _HISTOGRAM, {group_label: group}, one)
+    return series
+
+
+def _histogram_series(name: str, labels: Mapping[str, str], histogram: Histogram) -> dict[str, float]:
+    counts = zip(_BOUNDS, accumulate(histogram.buckets), strict=True)
+    return {
+        **{f"{name}_bucket{_labels({**labels, 'le': bound})}": count for bound, count in counts},
+        f"{name}_sum{_labels(labels)}": histogram.sum_ns / 1e9,
+        f"{name}_count{_labels(labels)}": histogram.count,
+    }
+
+
+def _labels(labels: Mapping[str, str]) -> str:
+    text = ",".join(f'{label}="{value}"' for label, value in labels.items() if label)
+    return text and f"{{{text}}}"
+
+
 def with_types(figures: Mapping[str, float]) -> Metrics:
     """Returns the status field `metrics`: each value with its type, plus `aspen_build_info`."""
     found = {f"aspen_{name}": {"type": _type(name), "value": value} for name, value in figures.items()}
@@ -60,16 +109,18 @@ def for_prometheus(figures: Mapping[str, float]) -> Metrics:
             families.setdefault(successor.name, {})[successor.name + name[len(family) :]] = scaled
     together = {name: value for series in families.values() for name, value in series.items()}
     return {
-        name: {**metric, "help": _help(_family(name).removeprefix("aspen_"))}
+        name: {**metric, "family": _family(name), "help": _help(_family(name).removeprefix("aspen_"))}
         for name, metric in with_types(together).items()
     }
 
 
 def _family(name: str) -> str:
-    return name.partition("{")[0]
+    return _HISTOGRAM_PART.sub("", name.partition("{")[0])
 
 
 def _type(name: str) -> str:
+    if _family(name).endswith(_HISTOGRAM):
+        return "histogram"
     return "counter" if name in _COUNTERS or _family(name).endswith("_total") else "gauge"
 
 

@@ -3,8 +3,9 @@
 import re
 
 from aspenfs.daemon.status.metric_help import HELP
-from aspenfs.daemon.status.metrics import SUCCESSORS, for_prometheus
+from aspenfs.daemon.status.metrics import SUCCESSORS, for_prometheus, timing_series
 from aspenfs.features.cluster_status.tree.tree import metrics
+from aspenfs.histogram import new_timings
 
 
 def test_a_released_name_stays_beside_its_successor_and_series_of_one_name_are_together() -> None:
@@ -24,6 +25,22 @@ def test_a_released_name_stays_beside_its_successor_and_series_of_one_name_are_t
         "# TYPE aspen_of_a_tree gauge",
         "aspen_of_a_tree 1",
     ]
+
+
+def test_a_tree_has_one_cumulative_histogram_without_the_waits_for_locks() -> None:
+    timings, name = new_timings(), "aspen_fuse_request_duration_seconds"
+    for operation, duration_ns in ("open", 25_000), ("read", 2 * 10**9), ("setlkw", 10**11):
+        timings["fuse", "kv", operation].note(duration_ns)
+    lines = metrics({"metrics": for_prometheus(timing_series(timings))}).splitlines()
+    assert [line for line in lines if line.startswith(f"# TYPE {name}")] == [f"# TYPE {name} histogram"]
+    assert {
+        f'{name}_bucket{{tree="kv",le="0.000025"}} 1',
+        f'{name}_bucket{{tree="kv",le="1"}} 1',
+        f'{name}_bucket{{tree="kv",le="2.5"}} 2',
+        f'{name}_bucket{{tree="kv",le="+Inf"}} 2',
+        f'{name}_sum{{tree="kv"}} 2.000025',
+        'aspen_fuse_requests_total{tree="kv",operation="setlkw"} 1',
+    } <= set(lines)
 
 
 def test_all_names_but_the_former_ones_follow_the_conventions_of_prometheus() -> None:

@@ -42,7 +42,8 @@ def test_a_scraper_gets_every_metric_of_the_alert_rules_and_help_for_all() -> No
         text = scraper.getresponse().read().decode()
         for served in text, (node.mountpoint / "cluster/metrics").read_text():
             assert '\naspen_topics_group_skipped_total{topic="t",group="g"} 2\n' in served
-    names = set(re.findall(r"^aspen_(\w+)", text, re.MULTILINE))
+    series = set(re.findall(r"^aspen_(\w+)", text, re.MULTILINE))
+    names = {re.sub(r"(?<=_duration_seconds)_(bucket|sum|count)$", "", name) for name in series}
     assert names <= {*HELP, *SUCCESSORS}, "each needs a line in daemon/status/metric_help.py"
     assert sorted(re.findall(r"^# HELP aspen_(\w+) .", text, re.MULTILINE)) == sorted(names)
     needed = set(re.findall(r"\baspen_(\w+)", RULES))

@@ -112,13 +112,13 @@ def revision(status: Status) -> str:
 
 def metrics(status: Status) -> str:
     """Renders the metrics in the Prometheus text exposition format, version 0.0.4. A metric's name may end in
-    labels.
+    labels. The series of a histogram name their `family`.
     """
     lines, family = [], ""
     for name, metric in (status.get("metrics") or {}).items():
         labels = ""
         if isinstance(metric, Mapping):
-            if (plain := name.partition("{")[0]) != family:
+            if (plain := metric.get("family") or name.partition("{")[0]) != family:
                 if metric.get("help"):
                     lines.append(f"# HELP {plain} {_escaped(metric['help'], quotes=False)}")
                 lines.append(f"# TYPE {plain} {metric.get('type', 'untyped')}")
@@ -281,9 +281,11 @@ class ClusterTree(Tree):
         if not ROOT < ino <= ROOT + len(_NAMES):
             raise errors.Stale(ino)
         before, now_ns = self._made.get(ino), self._time_ns()
-        if before is not None and not anew and 0 <= now_ns - before.made_ns < _KEPT_NS:
-            return before
         name = _NAMES[ino - ROOT - 1]
+        # Reading the metrics changes them, and tar relies on the size that it gets after the open.
+        is_kept = name == METRICS and self.mount.is_open(ino)
+        if before is not None and not anew and (is_kept or 0 <= now_ns - before.made_ns < _KEPT_NS):
+            return before
         content = FILES[name](self._source(name)).encode()
         same = before is not None and before.content == content
         made = self._made[ino] = _RenderedFile(

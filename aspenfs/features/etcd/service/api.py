@@ -3,6 +3,7 @@ Cluster, Maintenance and Auth.
 """
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from contextlib import aclosing, suppress
 from functools import partial
@@ -114,17 +115,20 @@ class EtcdApi:
 
     async def admit(self, method: str, caller: EtcdCaller) -> None:
         """Raises EtcdError if a call is refused whatever its request. Call it before reading that."""
-        if caller.needs_leader and self.is_leaderless:
-            raise no_leader()
+        began_ns = time.monotonic_ns()
         try:
+            if caller.needs_leader and self.is_leaderless:
+                raise no_leader()
             if method not in _WITHOUT_TOKEN:
                 await caller.authenticate()
-        except errors.AspenError as error:
-            raise translate(error) from None
+        except (errors.AspenError, EtcdError) as error:
+            self._link.note_call(method, began_ns, has_failed=True)
+            raise error if isinstance(error, EtcdError) else translate(error) from None
 
     async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Returns the response of a method that has one. Raises EtcdError."""
         self.call_count += method not in _WAITING
+        began_ns, has_failed = time.monotonic_ns(), False
         try:
             if method == "Authenticate":
                 token = await caller.log_in(request.name, request.password)
@@ -134,10 +138,12 @@ class EtcdApi:
             if method in _WAITING and self.is_checked:
                 return await self._contend(method, request, caller)
             return await self._handlers[method](request)
-        except errors.AspenError as error:
-            raise translate(error) from None
+        except (errors.AspenError, EtcdError) as error:
+            has_failed = True
+            raise error if isinstance(error, EtcdError) else translate(error) from None
         finally:
             self.call_count -= method not in _WAITING
+            self._link.note_call(method, began_ns, has_failed=has_failed)
 
     async def _contend(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Waits for a lock or an election. A caller that loses its rights meanwhile loses its place."""

@@ -6,6 +6,8 @@ sends is read at once: a slow client of the API must not hold up the others.
 
 import asyncio
 import os
+import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -14,12 +16,14 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.control import protocol
 from aspenfs.features.etcd.core.messages import pb
+from aspenfs.histogram import Histogram
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_LEADERLESS_SECONDS, CONTROL_REQUESTS_MAX
 
 _CALL_CONNECTIONS_MAX: Final = 32  # further calls get Overloaded
 _WATCH_CONNECTIONS_MAX: Final = 512  # likewise; the rest of the daemon's connections is for other programs
 _RECHECKS_MAX: Final = 32  # of streams at a time, so that a round leaves room for other calls
 _VIEW_S: Final = 1.0  # between two requests for the view
+_REPORT_S: Final = 0.1  # for which the timings of calls are collected
 
 Receiver = Callable[[protocol.Message], object]  # gets each {item}, and at last a {result} or an {error}
 
@@ -112,6 +116,21 @@ class DaemonLink:
         self.lost_leader = asyncio.Event()  # is set while there is none, for longer than an election takes
         self._recheck: asyncio.Task[Any] | None = None
         self._recheck_turns = asyncio.Semaphore(_RECHECKS_MAX)
+        self._timings = defaultdict[str, Histogram](Histogram)
+
+    def note_call(self, method: str, began_ns: int, *, has_failed: bool) -> None:
+        """Counts a call of the API that has just ended, for the daemon's metrics."""
+        if not self._timings:
+            asyncio.get_running_loop().call_later(_REPORT_S, self._report)
+        self._timings[method].note(time.monotonic_ns() - began_ns, has_failed)
+
+    def _report(self) -> None:
+        try:
+            params = {method: one.words for method, one in self._timings.items()}
+            self._calls.start("etcd.timings", params, lambda message: None)
+            self._timings.clear()
+        except errors.Overloaded:
+            asyncio.get_running_loop().call_later(_REPORT_S, self._report)
 
     @asynccontextmanager
     async def next_recheck(self) -> AsyncIterator[None]:

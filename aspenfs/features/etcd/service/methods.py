@@ -16,6 +16,7 @@ from aspenfs.control.command import Call, Command, ItemSubscription
 from aspenfs.features.etcd.service import client_urls
 from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
+from aspenfs.histogram import Histogram
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
 from aspenfs.state_machine import history, leases, ranges
 from aspenfs.state_machine.keys import KEYS
@@ -42,6 +43,7 @@ def etcd_commands(resources: Resources) -> dict[str, Command]:
         "etcd.lease": Command(methods.lease),
         "etcd.urls": Command(methods.urls, small=True),
         "etcd.view": Command(methods.view, small=True),
+        "etcd.timings": Command(methods.timings, small=True),
     }
 
 
@@ -234,6 +236,11 @@ class _Methods:
                 [node, one.name, one.role == "learner"] for node, one in sorted(view.members.items())
             ],
         }
+
+    async def timings(self, call: Call) -> None:
+        """Adds the calls that the process has answered since its last report: a histogram by method."""
+        for method, words in call.params.items():
+            self._resources.timings["etcd", method, ""] += Histogram(words)
 
     async def _committed(self) -> int:
         return await self._store.committed(self._store.revision)

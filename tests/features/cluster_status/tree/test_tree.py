@@ -1,10 +1,12 @@
 """cluster/: files that are made when they are opened."""
 
+import itertools
 import json
 import os
 import stat
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -53,6 +55,19 @@ def test_each_file_says_its_part() -> None:
         assert json.loads(await at.read(b"status.json")) == STATUS
         assert b"cluster: demo\n" in await at.read(b"status")
 
+    trio.run(main)
+
+
+def test_open_metrics_keep_their_size_although_each_request_changes_them() -> None:
+    async def main() -> None:
+        ticks, mount = itertools.count(step=10**10), Mock(is_open=lambda ino: True)
+        tree = ClusterTree(dict, ticks.__next__, metrics=lambda: {"x" * next(sizes): 1}, mount=mount)
+        before = await tree.lookup(tree.root, b"metrics")
+        assert (await tree.getattr(before.ino)).size == before.size
+        mount.is_open = lambda ino: False
+        assert (await tree.getattr(before.ino)).size > before.size
+
+    sizes = itertools.count(1)
     trio.run(main)
 
 

@@ -1,0 +1,377 @@
+"""The control methods behind `aspen top` and `aspen requests`.
+
+Single requests are observed only while one of them runs. Neither is on the users' socket, since the log has
+the names that any user looks up. It has no value, no link's target, and no path of an HTTP request, in which
+a token may be.
+
+- `requests.top` {interval_ms} sends the item {seconds, requests, callers, waiting} after each interval.
+- `requests.log` {slower_ms} sends items {requests, dropped}: the requests that took at least that long, and
+  the number of those that were left out because the client was slow.
+
+Both also send nil at least once a second. The help of the two commands describes the fields.
+"""
+
+import errno
+import struct
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command
+from aspenfs.control.keepalive import with_keepalive
+from aspenfs.fuse import tap
+from aspenfs.fuse.request_counts import OPERATIONS, RequestCounts
+from aspenfs.fuse.slots import names_in
+from aspenfs.histogram import Histogram, Timings, new_timings
+from aspenfs.host.callers import CALLERS
+from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
+from aspenfs.vfs.kernel_names import Name
+from aspenfs.web.connection import HttpPeer
+
+_BACKLOG_MAX: Final = 20_000  # requests that a reader of the log may lag behind
+_PAGE: Final = 128  # requests of the log that are described in one step of the loop
+_FLUSH_S: Final = 0.1  # between two looks at the log's backlog
+_REMEMBERED_MAX: Final = 65_536  # names, and callers of one interval
+_CALLER_NS: Final = 100_000_000  # for which a thread is taken to run the same program
+_ROWS_MAX: Final = 20  # of callers, and of waiting requests
+_WAITING_NS: Final = 1_000_000_000  # after which an unanswered request is shown
+_DEPTH_MAX: Final = 64  # of a path in the log
+_NAMING: Final = frozenset({"lookup", "create", "mknod", "mkdir", "symlink", "link"})  # the reply is an entry
+_OF_KERNEL: Final = frozenset({"release", "releasedir"})  # they name no caller
+_WRITE_SIZE: Final = struct.Struct("=16xI")
+_GIT_PATHS: Final = "/info/refs", "/git-upload-pack", "/git-receive-pack"
+
+
+class _Program(NamedTuple):
+    """A caller. `pid` is 0 for the kernel, for another PID namespace, and for a client at `address`."""
+
+    uid: int | None
+    pid: int = 0
+    command: str = ""
+    parent: int = 0
+    address: str = ""
+
+    def fields(self) -> dict[str, Any]:
+        return {"uid": self.uid, "pid": self.pid, "command": self.command, "address": self.address}
+
+
+class _Answered(NamedTuple):
+    key: tuple[str, str, str]  # as in `Timings`
+    program: _Program
+    result: str
+    has_failed: bool
+    duration_ns: int
+    ended_ns: int  # of the wall clock
+    size: int | None = None  # of a read or a write
+    inode: int = 0
+    names: tuple[Name, ...] = ()
+    entry: int = 0  # the inode that the reply has given for the name
+
+
+@dataclass(slots=True)
+class _Load:
+    """The requests of one caller in one interval, by tree or API."""
+
+    groups: Counter[str] = field(default_factory=Counter)
+    errors: int = 0
+    sum_ns: int = 0
+
+
+def _program(thread: int, uid: int | None) -> _Program:
+    if (process := CALLERS.process(thread)) is None:
+        return _Program(uid, thread)
+    if process.pid != thread:  # a thread may have a name of its own
+        process = CALLERS.process(process.pid) or process
+    return _Program(uid, process.pid, process.name.decode(errors="backslashreplace"), process.parent)
+
+
+def _api_of(path: str) -> str:
+    if path.startswith(("/v1/", "/api/")):
+        return "vault" if path.startswith("/v1/") else "api"
+    return "git" if path.endswith(_GIT_PATHS) or ".git/info/lfs/" in path else "pages"
+
+
+class RequestMonitor:
+    """Has the timings of a daemon's requests. Other parts add theirs to `timings`."""
+
+    def __init__(self, inodes: MountInodes) -> None:
+        self.timings, self._inodes = new_timings(), inodes
+        self._counts: RequestCounts | None = None
+        self._observers: list[Callable[[_Answered], None]] = []
+        self._begun: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None]] = {}
+        self._programs: dict[tuple[int, int], _Program] = {}
+        self._programs_end_ns = 0
+        self._has_begun = trio.Event()
+
+    def begin(self) -> None:
+        """Begins to count the mount's requests. Call it when the mount has its trees and its root."""
+        self._counts = RequestCounts(self._inodes)
+        self._has_begun.set()
+
+    def all_timings(self) -> Timings:
+        """Returns a copy of all timings."""
+        copied = {key: Histogram(one.words) for key, one in self.timings.items()}
+        return copied if self._counts is None else self._counts.timings() | copied
+
+    def commands(self) -> dict[str, Command]:
+        return {
+            "requests.top": Command(with_keepalive(self._top), lasting=True),
+            "requests.log": Command(with_keepalive(self._log), lasting=True),
+        }
+
+    # --- observing ---
+
+    def note_http(self, peer: HttpPeer, method: str, path: str, status: int, duration_ns: int) -> None:
+        api, has_failed = _api_of(path), status >= 500
+        self.timings["http", api, str(status)].note(duration_ns, has_failed)
+        if self._observers:
+            program = _program(peer.pid or 0, peer.uid)._replace(address=peer.remote)
+            key = "http", api, method[:16]
+            self._publish(_Answered(key, program, str(status), has_failed, duration_ns, time.time_ns()))
+
+    @contextmanager
+    def _observing(self, counts: RequestCounts, observer: Callable[[_Answered], None]) -> Iterator[None]:
+        self._observers.append(observer)
+        counts.observe(self._on_request, self._on_reply)
+        try:
+            yield
+        finally:
+            self._observers.remove(observer)
+            if not self._observers:
+                counts.stop_observing()
+                self._begun.clear()
+
+    def _on_request(self, request: bytes) -> None:
+        """Identifies the caller at once, since a short process may end right after the reply."""
+        header, arguments = tap.FuseInHeader._make(tap.HEADER.unpack_from(request)), request[tap.ARGUMENTS :]
+        if (now_ns := time.monotonic_ns()) > self._programs_end_ns:
+            self._programs, self._programs_end_ns = {}, now_ns + _CALLER_NS
+        caller, operation = (header.pid, header.uid), OPERATIONS[header.opcode]
+        if (program := self._programs.get(caller)) is None:
+            program = self._programs[caller] = _program(*caller)
+        size = _WRITE_SIZE.unpack_from(arguments)[0] if operation == "write" else None
+        self._begun[header.unique] = header, program, tuple(names_in(header, arguments)), size
+
+    def _on_reply(
+        self, unique: int, error: int, has_failed: int, duration_ns: int, length: int, word: int
+    ) -> None:
+        if (begun := self._begun.pop(unique, None)) is None or self._counts is None:
+            return
+        header, program, names, size = begun
+        operation = OPERATIONS[header.opcode]
+        self._publish(
+            _Answered(
+                ("fuse", self._counts.tree_of(header.inode), operation),
+                program,
+                errno.errorcode.get(error, str(error)) if error else "ok",
+                bool(has_failed),
+                duration_ns,
+                time.time_ns(),
+                length if operation == "read" else size,
+                header.inode,
+                names,
+                word if operation in _NAMING else 0,
+            )
+        )
+
+    def _publish(self, request: _Answered) -> None:
+        for observer in self._observers:
+            observer(request)
+
+    async def _wait_for_counts(self) -> RequestCounts:
+        await self._has_begun.wait()
+        assert self._counts is not None
+        return self._counts
+
+    # --- the methods ---
+
+    async def _top(self, call: Call) -> None:
+        interval_s, counts = (
+            max(_FLUSH_S, _milliseconds(call, "interval_ms") / 1000),
+            await self._wait_for_counts(),
+        )
+        loads: dict[_Program, _Load] = {}
+
+        def add(request: _Answered) -> None:
+            load = loads.get(request.program)
+            if request.key[2] in _OF_KERNEL or (load is None and len(loads) >= _REMEMBERED_MAX):
+                return
+            if load is None:
+                load = loads[request.program] = _Load()
+            load.groups[request.key[1]] += 1
+            load.errors += request.has_failed
+            load.sum_ns += request.duration_ns
+
+        with self._observing(counts, add):
+            before, began_s = self.all_timings(), trio.current_time()
+            while True:
+                await call.item(None)  # so that the client knows from when on it observes
+                await trio.sleep(interval_s)
+                now, now_s, past = self.all_timings(), trio.current_time(), loads
+                loads, seconds = {}, now_s - began_s
+                changes = {key: one - before.get(key, Histogram()) for key, one in now.items()}
+                before, began_s = now, now_s
+                await call.item(
+                    {
+                        "seconds": seconds,
+                        "requests": _request_rows(changes),
+                        "callers": await _caller_rows(past),
+                        "waiting": _waiting_rows(counts),
+                    }
+                )
+
+    async def _log(self, call: Call) -> None:
+        slower_ns, counts = _milliseconds(call, "slower_ms") * 1_000_000, await self._wait_for_counts()
+        backlog, paths, dropped = deque[_Answered](), _Paths(self._inodes), 0
+
+        def add(request: _Answered) -> None:
+            nonlocal dropped
+            paths.learn(request)
+            if request.duration_ns >= slower_ns:
+                if len(backlog) < _BACKLOG_MAX:
+                    backlog.append(request)
+                else:
+                    dropped += 1
+
+        with self._observing(counts, add):
+            await call.item(None)
+            while True:
+                await trio.sleep(0 if len(backlog) >= _PAGE else _FLUSH_S)
+                if backlog:
+                    page = [_log_row(backlog.popleft(), paths) for _ in range(min(_PAGE, len(backlog)))]
+                    item, dropped = {"requests": page, "dropped": dropped}, 0
+                    await call.item(item)
+
+
+def _milliseconds(call: Call, name: str) -> int:
+    if type(value := call.params.get(name)) is not int or value < 0:
+        raise errors.InvalidArgument(f"{name} is a number of milliseconds")
+    return value
+
+
+def _request_rows(changes: Timings) -> list[dict[str, Any]]:
+    return [
+        {
+            "kind": kind,
+            "group": group,
+            "detail": detail,
+            "count": one.count,
+            "errors": one.errors,
+            "seconds": one.sum_ns / 1e9,
+            "p99_seconds": (bound_ns := one.bound_ns(0.99)) and bound_ns / 1e9,
+        }
+        for (kind, group, detail), one in sorted(changes.items(), key=lambda item: -item[1].count)
+        if one.count
+    ]
+
+
+async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
+    """Returns the busiest callers. Processes that have ended count for their parent, such as a script that
+    runs `cat` in a loop.
+    """
+    rows: dict[_Program, _Load] = {}
+    children: dict[_Program, Counter[str]] = {}
+    for number, (program, load) in enumerate(loads.items(), 1):
+        if not number % _PAGE:
+            await trio.lowlevel.checkpoint()
+        own, process = program, CALLERS.process(program.pid)
+        if process is not None and not process.is_exiting:
+            own = _program(program.pid, program.uid)  # it may have run another program since
+        elif (parent := _program(program.parent, program.uid)).command:
+            children.setdefault(own := parent, Counter())[program.command] += load.groups.total()
+        total = rows.setdefault(own, _Load())
+        total.groups += load.groups
+        total.errors += load.errors
+        total.sum_ns += load.sum_ns
+    return [
+        {
+            **program.fields(),
+            "children": [name for name, _ in children.get(program, Counter()).most_common(3)],
+            "count": load.groups.total(),
+            "errors": load.errors,
+            "seconds": load.sum_ns / 1e9,
+            "groups": dict(load.groups.most_common()),
+        }
+        for program, load in sorted(rows.items(), key=lambda item: -item[1].groups.total())[:_ROWS_MAX]
+    ]
+
+
+def _waiting_rows(counts: RequestCounts) -> list[dict[str, Any]]:
+    """Returns the requests that have waited longest. Those that wait for a lock come last."""
+    late = [one for one in counts.unanswered() if one.age_ns >= _WAITING_NS]
+    late.sort(key=lambda one: (one.operation == "setlkw", -one.age_ns))
+    return [
+        {
+            **_program(one.thread, one.uid).fields(),
+            "group": one.tree,
+            "operation": one.operation,
+            "seconds": one.age_ns / 1e9,
+        }
+        for one in late[:_ROWS_MAX]
+    ]
+
+
+def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
+    kind, group, operation = request.key
+    named = [paths.of(parent, name) for parent, name in request.names]
+    return {
+        "time_ns": request.ended_ns,
+        **request.program.fields(),
+        "kind": kind,
+        "group": group,
+        "operation": operation,
+        "paths": named or ([paths.of(request.inode)] if request.inode else []),
+        "bytes": request.size,
+        "result": request.result,
+        "seconds": request.duration_ns / 1e9,
+    }
+
+
+class _Paths:
+    """Finds the path of an inode below the mountpoint, from the names that are in memory."""
+
+    def __init__(self, inodes: MountInodes) -> None:
+        self._inodes = inodes
+        self._names: dict[int, Name] = {}  # that replies have given since the log began
+        self._named: dict[Name, int] = {}
+
+    def learn(self, request: _Answered) -> None:
+        is_rename = len(request.names) == 2 and request.result == "ok"
+        if inode := self._named.pop(request.names[0], 0) if is_rename else request.entry:
+            if len(self._named) + len(self._names) >= 2 * _REMEMBERED_MAX:
+                self._names, self._named = {}, {}
+            self._names[inode], self._named[request.names[-1]] = request.names[-1], inode
+
+    def of(self, inode: int, name: bytes = b"") -> bytes:
+        """Returns the path, which has #INODE where a name is unknown."""
+        names = [name] if name else []
+        while inode != ROOT_INODE:
+            if len(names) > _DEPTH_MAX or (found := self._name_of(inode)) is None:
+                names.append(b"#%d" % inode)
+                if self._inodes.root_number == ROOT_INODE:  # the mount shows all trees
+                    names.append(self._inodes.locate(inode)[0].name.encode())
+                break
+            inode, name = found
+            names.append(name)
+        return b"/".join(reversed(names)) or b"."
+
+    def _name_of(self, inode: int) -> Name | None:
+        inodes = self._inodes
+        tree, ino = inodes.locate(inode)
+        if ino == tree.root and tree in inodes.trees:
+            return ROOT_INODE, tree.name.encode()
+        if found := inodes.names.directories.get(inode) or self._names.get(inode):
+            return found
+        if entries := inodes.names.of(inode):
+            return entries[-1].name
+        if tree.inotify is not None and inodes.knows(inode):
+            with suppress(errors.AspenError):
+                for parent, name in tree.inotify.places_of(ino):
+                    return inodes.inode_of(tree, parent), name
+        return None

@@ -1,0 +1,169 @@
+"""Requests are counted and timed, and `aspen top` and `aspen requests` show them with their callers."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+from itertools import takewhile
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.client.connection import ControlClient
+from aspenfs.host.paths import users_socket
+from tests.support.mount.mounting import BIN, Mount
+from tests.support.mount.networks import free_port
+from tests.support.mount.users import acting_as
+from tests.support.waiting import DEADLINE_S, wait_for
+
+HOLDER = """
+import fcntl, sys
+fcntl.flock(file := open(sys.argv[1], "a"), fcntl.LOCK_EX)
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.fixture(scope="module")
+def ports():
+    return {name: free_port() for name in ("http", "etcd")}
+
+
+@pytest.fixture(scope="module")
+def shared_mount(ports):
+    with closing(Mount(",".join(f"{name}=127.0.0.1:{port}" for name, port in ports.items()))) as node:
+        node.start().aspen("secrets", "init")
+        yield node
+
+
+def metrics(node):
+    lines = (node.mountpoint / "cluster/metrics").read_text().splitlines()
+    pairs = (line.removeprefix("aspen_").rsplit(" ", 1) for line in lines if not line.startswith("#"))
+    return Counter({name: float(value) for name, value in pairs})
+
+
+def ask(port, method, path, body=None):
+    with closing(HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)) as connection:
+        connection.request(method, path, body)
+        return connection.getresponse().status
+
+
+@contextmanager
+def running(*command, **options):
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, text=True, start_new_session=True, **options
+    ) as process:
+        try:
+            yield process
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def aspen(node, *arguments):
+    return running(BIN / "aspen", "--state-dir", node.state, *arguments)
+
+
+def test_requests_and_errors_are_counted_by_tree_also_those_that_the_tap_answers(mount):
+    (key := mount.mountpoint / "kv/counted").write_text("1")
+    (mount.mountpoint / "files/full/inner").mkdir(parents=True)
+    before = metrics(mount)
+    for _ in range(50):
+        assert key.read_text() == "1"
+    assert not (mount.mountpoint / "files/absent").exists()
+    with pytest.raises(OSError, match="not empty"):
+        (mount.mountpoint / "files/full").rmdir()
+    mount.aspen("kv", "put", "committed", "1")
+    after = metrics(mount)
+    new = after - before
+    assert new['fuse_requests_total{tree="kv",operation="open"}'] >= 50
+    assert new['fuse_requests_total{tree="files",operation="lookup"}'] >= 1
+    assert new['fuse_errors_total{tree="files",operation="lookup"}'] == 0
+    assert new['fuse_errors_total{tree="files",operation="rmdir"}'] == 1
+    count = sum(value for name, value in after.items() if name.startswith('fuse_requests_total{tree="kv"'))
+    assert after['fuse_request_duration_seconds_count{tree="kv"}'] == count
+    assert after['fuse_request_duration_seconds_bucket{tree="kv",le="+Inf"}'] == count
+    assert after['fuse_request_duration_seconds_bucket{tree="kv",le="10"}'] > 0
+    assert new['fuse_request_duration_seconds_sum{tree="kv"}'] > 0
+    assert new["commit_duration_seconds_count"] >= 1
+    assert new["sync_duration_seconds_count"] >= 1
+
+
+def test_requests_of_http_and_etcd_are_counted(mount, ports):
+    before = metrics(mount)
+    assert ask(ports["http"], "GET", "/v1/secret/data/db") == 403
+    assert ask(ports["etcd"], "POST", "/v3/kv/put", '{"key": "YQ=="}') == 200
+    assert ask(ports["etcd"], "POST", "/v3/kv/put", '{"key": "YQ==", "lease": 5}') == 404
+    expected = {
+        'http_responses_total{api="vault",code="403"}': 1,
+        'http_request_duration_seconds_count{api="vault"}': 1,
+        'etcd_request_duration_seconds_count{method="Put"}': 2,
+        'etcd_errors_total{method="Put"}': 1,
+    }
+    assert wait_for(lambda: expected.items() <= (metrics(mount) - before).items())
+
+
+def test_the_log_has_callers_paths_and_results_but_no_value(mount, ports):
+    (mount.mountpoint / "kv/app").mkdir()
+    (mount.mountpoint / "kv/app/known").write_text("hunter2")
+    script = """cat kv/app/known; echo hunter2 > secrets/secret/db; ln -s hunter2 files/link
+        echo hunter2 > files/a; mv files/a files/b; cat files/b; rmdir kv/app; true"""
+    with ControlClient(str(mount.state / "ctl.sock"), timeout_s=DEADLINE_S) as client:
+        items = client.stream("requests.log", slower_ms=0)
+        assert next(items) is None
+        subprocess.run(["sh", "-c", script], cwd=mount.mountpoint, capture_output=True, check=False)
+        ask(ports["http"], "GET", "/v1/auth/token/lookup/hunter2")
+        assert not (mount.mountpoint / "files/end").exists()
+        rows = (row for item in items if item for row in item["requests"])
+        logged = list(takewhile(lambda row: row["paths"] != [b"files/end"], rows))
+    assert "hunter2" not in str(logged)
+    assert {
+        ("cat", "open", b"kv/app/known", None, "ok"),
+        ("sh", "write", b"secrets/secret/db", 8, "ok"),
+        ("mv", "rename", b"files/a", b"files/b", None, "ok"),
+        ("cat", "open", b"files/b", None, "ok"),
+        ("rmdir", "rmdir", b"kv/app", None, "ENOTEMPTY"),
+        ("", "GET", None, "403"),
+    } <= {(row["command"], row["operation"], *row["paths"], row["bytes"], row["result"]) for row in logged}
+
+
+@pytest.mark.parametrize("method", ["requests.log", "requests.top"])
+def test_other_users_cannot_observe_requests(mount, method):
+    path = str(users_socket(mount.state, 0))
+    with acting_as(4321), ControlClient(path, timeout_s=DEADLINE_S) as client:
+        assert client.get(b"nothing") is None
+        with pytest.raises(errors.AccessDenied):
+            next(client.stream(method, slower_ms=0, interval_ms=100))
+
+
+def test_top_finds_a_script_by_its_short_children_and_shows_a_request_that_waits(mount):
+    (key := mount.mountpoint / "kv/polled").write_text("1")
+    with ExitStack() as stack:
+        hold = sys.executable, "-c", HOLDER, mount.mountpoint / "files/lock"
+        stack.enter_context(running(*hold, stdin=subprocess.PIPE)).stdout.readline()
+        waiter = stack.enter_context(running(*hold, stdin=subprocess.PIPE))
+        script = stack.enter_context(running("sh", "-c", f"while cat {key} >/dev/null; do :; done"))
+        top = stack.enter_context(aspen(mount, "top", "--interval", "200ms"))
+        wanted = {
+            rf"{script.pid} +root +sh > cat +[\d.]+ +0 +\d+% +kv",
+            rf"{waiter.pid} +root +python\S* +[\d.]+ s +files setlkw",
+            r"fuse kv open +[\d.]+ +0 +[\d.]+ [µm]?s +< [\d.]+ [µm]?s",
+        }
+        while wanted:
+            line = next(top.stdout)
+            wanted = {one for one in wanted if not re.match(one, line)}
+
+
+def test_the_log_goes_on_after_a_restart(mount):
+    with aspen(mount, "requests", "--json") as log:
+        for name in ("first", "second"):
+            with running(
+                "sh", "-c", f"while :; do mkdir {name}; rmdir {name}; done", cwd=mount.mountpoint / "files"
+            ):
+                assert any(json.loads(line)["paths"] == [f"files/{name}"] for line in log.stdout)
+            if name == "first":
+                mount.restart()
