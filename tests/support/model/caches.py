@@ -7,12 +7,14 @@ import errno
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 
 import trio
 
 from tests.support.model.device import IO_IN, U64, WRITE_CACHE, Attributes, Device, Entry, Op, error
 from tests.support.model.world import World
 
+TAKEN_S = ContextVar("when the notifier has taken its work from the queue", default=float("inf"))
 PAGE = 4096
 
 
@@ -43,7 +45,7 @@ class Inode:
     """`users` counts what holds it besides its entries. `pages` has those that are up to date."""
 
     version = lookups = users = 0
-    is_from_reply = False  # that version
+    version_sent_s = 0.0  # from when on the daemon could not have kept that version back; 0 for a reply
     expires_s = -1.0
     is_size_invalid = is_size_unstable = is_dead = False
     target: str | None = None  # of a symbolic link
@@ -109,7 +111,7 @@ class Caches:
 
     def touch(self, inode: Inode) -> None:
         inode.version = self.version = self.version + 1
-        inode.is_from_reply = False
+        inode.version_sent_s = min(TAKEN_S.get(), trio.current_time())
 
     def written(self, inode: Inode, end: int) -> None:
         """fuse_write_update_attr"""
@@ -119,7 +121,7 @@ class Caches:
     def take(self, inode: Inode, entry: Entry) -> None:
         """fuse_change_attributes_common"""
         self.touch(inode)
-        inode.is_from_reply = True
+        inode.version_sent_s = 0.0
         inode.attributes, inode.size, inode.is_size_invalid = entry.attributes, entry.attributes.size, False
         inode.expires_s = trio.current_time() + entry.attributes_s
 

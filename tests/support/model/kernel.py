@@ -22,13 +22,11 @@ from tests.support.model.world import World
 
 
 class Denial(PermissionError):
-    """EACCES by an inode's mode. `is_discarded`: something has overtaken an allowing reply, which was an
-    earlier reply if `is_by_reply`.
-    """
+    """EACCES by an inode's mode. `is_discarded`: a message of `sent_s` has overtaken an allowing reply."""
 
-    def __init__(self, inode: int, *, is_discarded: bool, is_by_reply: bool) -> None:
+    def __init__(self, inode: int, *, is_discarded: bool, sent_s: float) -> None:
         super().__init__(*error(errno.EACCES).args)
-        self.inode, self.is_discarded, self.is_by_reply = inode, is_discarded, is_by_reply
+        self.inode, self.is_discarded, self.sent_s = inode, is_discarded, sent_s
 
 
 class Thread(Protocol):
@@ -126,7 +124,7 @@ class Kernel:
             answered = await self._getattr(thread, inode)
             if not may(thread.uid, *inode.attributes[3:], wanted):
                 is_discarded = may(thread.uid, *answered[3:], wanted)
-                raise Denial(inode.number, is_discarded=is_discarded, is_by_reply=inode.is_from_reply)
+                raise Denial(inode.number, is_discarded=is_discarded, sent_s=inode.version_sent_s)
 
     async def setattr(
         self, thread: Thread, dentry: Dentry, valid: int, value: int, file: File | None = None

@@ -29,7 +29,7 @@ from aspenfs.fuse import handshake, listing_ages, loop, mounts, notifier, sessio
 from aspenfs.host.callers import CALLERS
 from aspenfs.vfs.tree import OpenFile
 from tests.support.coherence.hosts import EPOCH_NS
-from tests.support.model.caches import Caches
+from tests.support.model.caches import TAKEN_S, Caches
 from tests.support.model.daemons import AUTHORITY, CURRENT
 from tests.support.model.device import error
 from tests.support.model.processes import ModelCallers
@@ -155,6 +155,7 @@ class _Notifier(notifier.Notifier):
                 with trio.move_on_at(self._again[0][0] + 1e-6 if self._again else float("inf")):
                     await self._parked.park()
                 continue
+            TAKEN_S.set(trio.current_time())
             await trio.sleep(world.delay(world.plan.notifier_s))
             for _ in self._tell(work):
                 await _unblock()

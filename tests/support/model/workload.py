@@ -76,14 +76,15 @@ class Workload:
             return
         # The kernel sends no request before it denies a removal by the sticky bit.
         is_sticky = failure.errno == errno.EPERM and process.call[0] in ("unlink", "rmdir", "rename")
-        if is_lost or is_sticky or isinstance(failure, MoveInUse) or self._is_forced(process, failure):
+        is_forced = isinstance(failure, MoveInUse) or self._is_forced(process, failure, start_s)
+        if is_lost or is_sticky or is_forced:
             self.world.counts["errors that the manual allows"] += 1
         elif failure.errno in DENIALS:
             self.broken("a granted permission holds at once", process, f"{process.call[0]} was denied")
         else:
             self.broken(f"no spurious {shown(failure)}", process, f"{process.call[0]} has failed")
 
-    def _is_forced(self, process: Process, failure: OSError) -> bool:
+    def _is_forced(self, process: Process, failure: OSError, start_s: float) -> bool:
         """Whether a denial is among the limits of docs/dev/design/coherence.md. A takeover or a reconnection
         invalidates each inode, and an unknown caller's GETATTR of an open file may be fstat(2).
         """
@@ -91,7 +92,7 @@ class Workload:
             return False
         daemon = next(one.daemon for one in self.cluster.keepers if one.host is process.host)
         is_open = hasattr(daemon, "filesystem") and failure.inode in daemon.filesystem.inodes.open_counts
-        return (failure.is_discarded and (failure.is_by_reply or bool(self.world.plan.faults))) or (
+        return (failure.is_discarded and (failure.sent_s <= start_s or bool(self.world.plan.faults))) or (
             is_open and process.visibility != VISIBLE
         )
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import BinaryIO
 
 import pytest
 
@@ -30,8 +31,12 @@ def listed(top: Path) -> dict[str, str]:
 def write(path: Path, text: str) -> None:
     with path.open("wb", buffering=0) as file:
         file.write(text.encode())
-        if CALLERS:  # other hosts see an unknown caller's key only after it
-            os.fsync(file)
+        publish(file)
+
+
+def publish(file: BinaryIO) -> None:
+    if CALLERS:  # other hosts see an unknown caller's key only after it
+        os.fsync(file)
 
 
 def prepare(top: Path) -> None:
@@ -268,6 +273,7 @@ def test_writes_follow_an_open_file_that_another_host_renames(cluster: Cluster, 
         file.write(b"one ")
         (there / "v2").rename(there / "v3")
         file.write(b"two")
+        publish(file)
     assert listed(there / "v3/sub") == listed(here / "v3/sub") == {"conf": "v2", "new": "one two"}
 
 
