@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import random
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -203,6 +204,35 @@ def test_a_replaced_pack_stays_for_readers_and_not_for_a_push(mount: Mount, bare
     (bare / "objects/tmp_objdir-incoming-1").mkdir()
     assert IS_HIDDEN or not run(bare, "cat", str(pack)).returncode
     assert not pack.exists()
+
+
+@pytest.mark.skipif(IS_HIDDEN, reason="the daemon cannot tell which processes are git")
+def test_git_gc_finds_the_packs_that_the_forge_merges_meanwhile(mount: Mount, bare: Path, disk: Path) -> None:
+    work = make(disk / "work", 0)
+    for text in "12":
+        commit(work, "f", text)
+        git(work, "push", str(bare), "main")
+    (disk / "git").write_text(
+        f'#!/bin/sh\ncase "$*" in pack-objects*--cruft*) aspen forge gc {bare.stem} >{disk}/merged;; esac\n'
+        f'exec {shutil.which("git")} "$@"\n'
+    )
+    (disk / "git").chmod(0o755)
+    done = run(bare, "git", f"--exec-path={disk}", "gc", "--cruft", **mount.environment)
+    assert not done.returncode, done.stdout
+    assert (disk / "merged").read_text()
+    assert len(list(bare.glob("objects/pack/*.pack"))) == 1
+
+
+@pytest.mark.skipif(IS_HIDDEN, reason="the daemon cannot tell which processes are git")
+@pytest.mark.parametrize(("options", "is_kept"), [("", True), ("--prune now --force", False)])
+def test_a_running_git_keeps_its_loose_objects_until_a_purge(mount, bare, disk, options, is_kept) -> None:
+    name = git(bare, "hash-object", "-w", "--stdin", stdin=b"loose")
+    path = f"objects/{name[:2]}/{name[2:]}"
+    (disk / "git").symlink_to("/bin/sh")
+    script = f": <HEAD; aspen forge gc {bare.stem} {options} >/dev/null; echo objects/??/*; true <{path}"
+    done = run(bare, str(disk / "git"), "-c", script, **mount.environment)
+    assert (done.stdout.decode().strip() == path) == (not done.returncode) == is_kept, done.stdout
+    assert not (bare / path).exists()
 
 
 def test_unfinished_files_are_limited(bare: Path) -> None:

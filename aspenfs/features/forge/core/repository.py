@@ -17,6 +17,7 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs.objects import LfsObjects
 from aspenfs.features.forge.core.objects import gc_state
 from aspenfs.features.forge.core.objects.pack_format import GitObject, PackIndex, read_loose, read_packed
+from aspenfs.features.forge.core.objects.replaced import ReplacedObjects
 from aspenfs.features.forge.core.objects.storage import ATTEMPTS, GitObjectStore, Guard, StoredBytes
 from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
 from aspenfs.features.forge.core.ports import ByteSource
@@ -114,6 +115,7 @@ class Repository:
         start = PACK + identity
         for key, record in store.range(start, prefix_end(start)):
             self.packs[key[len(start) :]] = rows.read_storage_record(record.value)
+        self.replaced = ReplacedObjects()
         self.objects_version = store.revision  # packs, loose or LFS objects have come or gone
         self._settings: tuple[tuple[int, int], RepositorySettings] | None = None
         self._indexes: OrderedDict[bytes, PackIndex] = OrderedDict()
@@ -142,7 +144,9 @@ class Repository:
 
     def apply(self, event: Event, revision: int) -> None:
         """Updates the cached refs and packs after a change of one of the repository's rows."""
-        kind = event.key[: len(rows.REF)]
+        kind, name = event.key[: len(rows.REF)], event.key[len(rows.REF) + rows.ID_BYTES :]
+        if kind in (PACK, LOOSE):
+            self.replaced.apply(name, event, revision)
         if kind in (PACK, LOOSE, rows.LFS_OBJECT):
             self.objects_version = revision
         if kind == rows.REF:
@@ -150,7 +154,6 @@ class Repository:
         elif kind == rows.COLLECTION:
             self.note_collection()
         elif kind == PACK:
-            name = event.key[len(PACK) + rows.ID_BYTES :]
             if event.record is None:
                 self.packs.pop(name, None)
             else:

@@ -152,11 +152,20 @@ class MountedRepository:
             self._any_loose = repository.objects_version, bool(repository.loose(b"", limit=1))
         return self._any_loose[1] and bool(repository.loose(first, limit=1))
 
+    def note_command(self, thread: int) -> None:
+        """Notes that a git process uses the repository. The child of one is part of its command."""
+        replaced = self.repository.replaced
+        if thread in replaced.commands:
+            return
+        if (process := self.host.callers.process(thread)) is not None and process.name == b"git":
+            replaced.commands[thread] = replaced.commands.get(process.parent, replaced.revision)
+
     def drop_abandoned(self) -> None:
         """Removes the host-local files of processes that have exited."""
         for table in (self.local, self.work.table):
             table.drop_abandoned(self.host.callers, self.forge.clock.time_ns())
         with suppress(errors.AspenError):  # the repository is deleted, or the state cannot be read
+            self.repository.replaced.drop_ended(self.host.callers.is_alive)
             self.creation.end_if_over()
         for push in [push for push in self.push_deletions if not self.host.callers.is_alive(push[1])]:
             del self.push_deletions[push]

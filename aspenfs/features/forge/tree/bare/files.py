@@ -222,11 +222,12 @@ class LocalFileNode(BareNode):
 
 class BareDirectory(BareNode):
     """A directory in a bare repository. A new `version` gives a new inode, for which the kernel has no
-    listing.
+    listing. A directory of objects also shows those that were replaced after `since` (`ReplacedObjects`).
     """
 
-    def __init__(self, area: MountedRepository, path: bytes, version: int = 0) -> None:
-        self.area, self.path, self.key = area, path, directory_key(area.id, path, version)
+    def __init__(self, area: MountedRepository, path: bytes, version: int = 0, since: int = 0) -> None:
+        self.area, self.path, self._since = area, path, since
+        self.key = (area.id, path, version, since) if since else directory_key(area.id, path, version)
         self.below = path + b"/" if path else b""
         if path in LASTING_DIRECTORIES:
             self.kept = LASTING
@@ -343,20 +344,27 @@ class BareDirectory(BareNode):
 
     def _object(self, path: bytes, caller: Caller | None) -> ForgeNode:
         area, repository = self.area, self.area.repository
+        replaced = repository.replaced
+        since = replaced.commands.get(caller.pid if caller else 0, replaced.revision)
         if path == b"objects/pack":
-            return BareDirectory(area, path, repository.objects_version)
+            return BareDirectory(area, path, repository.objects_version, since)
         if FAN_OUT.fullmatch(path):
-            if path in area.local.made or area.has_loose(bytes.fromhex(path[-2:].decode())):
-                return BareDirectory(area, path)
+            first = bytes.fromhex(path[-2:].decode())
+            if path in area.local.made or area.has_loose(first) or replaced.loose(first, since):
+                return BareDirectory(area, path, since=since)
         elif matched := LOOSE_FILE.fullmatch(path):
             name = bytes.fromhex((matched[1] + matched[2]).decode())
-            return StoredObjectFile(area, path, name, repository.content(rows.LOOSE, name), ForgeNode.kept)
+            stored = repository.git_objects.find(rows.LOOSE, name) or replaced.find(name, self._since)
+            if stored is not None and not stored.index_size:
+                content = repository.git_objects.content(name, stored)
+                return StoredObjectFile(area, path, name, content, ForgeNode.kept)
         elif matched := PACK_FILE.fullmatch(path):
             given = bytes.fromhex(matched[1].decode())
             name = area.pack_names.get(given) or given
             stored = repository.packs.get(name)
             # A retired pack stays for readers. A push that found it would discard its own copy.
-            if stored is not None and not (stored.retired_ns and caller and area.local.brings_pack(caller)):
+            is_hidden = stored and stored.retired_ns and caller and area.local.brings_pack(caller)
+            if stored is not None and (not is_hidden or replaced.find(name, self._since)):
                 kept = ForgeNode.kept if stored.retired_ns or name != given else LASTING
                 return StoredObjectFile(area, path, name, repository.git_objects.content(name, stored), kept)
         raise errors.NotFound(path)
@@ -380,14 +388,14 @@ class BareDirectory(BareNode):
             found.update(name[:1].hex().encode() for name in repository.loose(b""))
         elif path == b"objects/pack":
             for name, stored in repository.packs.items():
-                if not stored.retired_ns:
+                if not stored.retired_ns or repository.replaced.find(name, self._since):
                     found.update(
                         (b"pack-%b.pack" % name.hex().encode(), b"pack-%b.idx" % name.hex().encode())
                     )
         elif FAN_OUT.fullmatch(path):
-            found.update(
-                name.hex().encode()[2:] for name in repository.loose(bytes.fromhex(path[-2:].decode()))
-            )
+            first = bytes.fromhex(path[-2:].decode())
+            loose = repository.loose(first) + repository.replaced.loose(first, self._since)
+            found.update(name.hex().encode()[2:] for name in loose)
         return sorted(found)
 
     def version_of_names(self) -> int | None:
@@ -481,8 +489,10 @@ class GitDirectory(BareDirectory):
         found = await super().find(name, caller)
         if name == b"HEAD":
             self._check_name()
-            if caller is not None and self.area.creation.hides_head(caller):
-                raise errors.NotFound(name)
+            if caller is not None:
+                if self.area.creation.hides_head(caller):
+                    raise errors.NotFound(name)
+                self.area.note_command(caller.pid)
         return found
 
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
