@@ -5,6 +5,10 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from aspenfs.features.secrets.core.ssh import keys
+
 PLAIN: Final = {
     "GIT_CONFIG_GLOBAL": os.devnull,
     "GIT_CONFIG_NOSYSTEM": "1",
@@ -72,3 +76,8 @@ def commit(directory: Path, name: str, text: str, *, uid: int = 0) -> str:
     message = f"{name}: {text.strip()[:20]}"
     git(directory, "-c", "maintenance.auto=false", "commit", "-q", "-m", message, uid=uid)
     return git(directory, "rev-parse", "HEAD", uid=uid)
+
+
+def new_key() -> str:
+    """A public key for SSH."""
+    return keys.public_text(Ed25519PrivateKey.generate().public_key()).strip()

@@ -1,24 +1,35 @@
 """Random git commands on a repository of the forge and on one on a plain disk: both must behave alike.
 
-In the forge, each command comes from a random member and user, and a push by a random transport.
+In the forge, each command comes from a random member and user, and a push by a random transport. For SSH, a
+script stands in for ssh and sshd, and starts the relay as sshd does.
 """
 
 import os
 import random
+import shutil
+import sys
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Final
 
+from aspenfs.cli import git_shell
 from tests.support.forge.forges import history
-from tests.support.forge.gits import git, run
+from tests.support.forge.gits import git, new_key, run
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.smart_http import Server
+from tests.support.mount.smart_http import EVERYTHING, Server
 
 # Some cannot exist together, two differ in case, and one is Latin-1.
 NAMES: Final = ("main", "a", "A", "a/b", "a/b/c", "x/y", "x/z/w", "caf\udce9")
 USERS: Final = (0, 4711, 65534)
 TIME: Final = "1700000000 +0000"
 BARE: Final = "<bare>"
+SSH_ACCOUNT: Final = 4401
+SSH: Final = """#!/bin/sh
+for SSH_ORIGINAL_COMMAND; do :; done
+export SSH_ORIGINAL_COMMAND
+exec {python} -IS {directory}/git_shell.py $SOCKET 0
+"""
+LISTED_EVERY: Final = 50  # steps
 
 
 def _step(dice: random.Random, ids: list[str], present: list[str]) -> tuple[list[str], str]:
@@ -71,18 +82,45 @@ def _step(dice: random.Random, ids: list[str], present: list[str]) -> tuple[list
     return ["--git-dir", BARE, *command.split()], stdin
 
 
-def _state(bare: Path, program: str, expected: set[bytes] | None = None) -> set[bytes]:
-    """The refs and objects. A listing of all objects misses those that are being repacked, also on a disk,
-    and the forge repacks by itself. So the objects, but never the refs, are listed again if that differs."""
-    refs = run(bare, program, "for-each-ref", "--format=%(refname) %(objectname) %(symref)")
-    head = (bare / "HEAD").read_bytes()
-    for _ in range(2):
-        objects = run(bare, program, "cat-file", "--batch-all-objects", "--batch-check")
-        assert not refs.returncode | objects.returncode, (refs, objects)
-        found = set((head + refs.stdout + objects.stdout).splitlines())
-        if expected in (None, found):
-            break
-    return found
+def _replaces_folder(command: list[str]) -> bool:
+    """Whether an atomic push deletes a ref that is in the way of its other one. See the manual."""
+    if command[2] != "--atomic" or not command[-1].startswith(":"):
+        return False
+    made, deleted = (word.partition(":")[2] + "/" for word in command[-2:])
+    return made.startswith(deleted) or deleted.startswith(made)
+
+
+def _lines(bare: Path, *command: str, **environment: str) -> set[bytes]:
+    done = run(bare, *command, **environment)
+    if done.returncode:
+        return {b"%b fails in %b: %b" % (command[1].encode(), bytes(bare), done.stdout)}
+    return set(done.stdout.splitlines())
+
+
+def _refs(bare: Path, program: str, plain: Path) -> set[bytes]:
+    """Git looks for the refs' objects on the disk, which spares it opening each pack of the forge."""
+    listing = "for-each-ref", "--format=%(refname) %(objectname) %(symref)"
+    found = _lines(bare, program, *listing, GIT_OBJECT_DIRECTORY=str(plain / "objects"))
+    return found | {(bare / "HEAD").read_bytes()}
+
+
+def _objects(bare: Path, program: str) -> set[bytes]:
+    return _lines(bare, program, "cat-file", "--batch-all-objects", "--batch-check")
+
+
+def _ssh_users(servers: list[Server], directory: Path) -> dict[Server, str]:
+    """Gives each user a key, and returns each member's socket. The users must have identities."""
+    shutil.copy(git_shell.__file__, directory)  # which others may be unable to reach
+    (directory / "ssh").write_text(SSH.format(python=Path(sys.executable).resolve(), directory=directory))
+    (directory / "ssh").chmod(0o755)
+    servers[0].write("sys/policies/acl/git", policy=EVERYTHING)
+    for uid in USERS:
+        servers[0].write(f"identity/entity/name/user{uid}", policies=["git"])
+        for former in servers[0].call("account.show", of=f"user{uid}")["keys"]:
+            servers[0].call("account.remove-key", of=f"user{uid}", key=former["fingerprint"])
+        servers[0].call("account.add-key", of=f"user{uid}", key=(key := new_key()))
+        (directory / f"key{uid}").write_text(f"publickey {key}\n")
+    return {one: one.call("forge.ssh", uid=SSH_ACCOUNT)["socket"] for one in servers}
 
 
 def serving(cluster: Cluster) -> list[Server]:
@@ -102,7 +140,12 @@ def first_difference(
     seed: int, steps: int, servers: list[Server], directory: Path, program: str = "git"
 ) -> str:
     """Empty if there is none. `directory` is an empty one on a plain disk. All users can reach it, and the
-    git `program`."""
+    git `program`.
+
+    Exit codes and refs are compared after each command. A listing of the forge's objects costs more than a
+    command, and nothing removes one. So they are compared when the disk has new ones, after a repack, at
+    intervals and at the end.
+    """
     dice, source, plain, done = random.Random(seed), directory / "source", directory / "plain.git", []
     source.mkdir()
     parents = [dice.sample(range(count), min(count, dice.randint(1, 2))) for count in range(8)]
@@ -111,6 +154,7 @@ def first_difference(
     (directory / "config").write_text("[safe]\ndirectory = *\n")  # the source is root's
     name = servers[0].create(writers=["*"], branch="main")
     tokens = {uid: servers[0].token(f"user{uid}") for uid in USERS}
+    sockets = _ssh_users(servers, directory)
 
     def path(server: Server) -> Path:
         return server.mount.mountpoint / f"forge/{name}.git"
@@ -121,21 +165,26 @@ def first_difference(
             "GIT_COMMITTER_DATE": TIME,
             "GIT_CONFIG_GLOBAL": str(directory / "config"),
             "GIT_SSL_CAINFO": server.certificate,
+            "GIT_SSH": str(directory / "ssh"),
+            "GIT_SSH_VARIANT": "simple",
+            "SOCKET": sockets[server],
+            "SSH_USER_AUTH": str(directory / f"key{uid}"),
         }
+        uid = SSH_ACCOUNT if bare.startswith("git@") else uid
         words = (bare if word == BARE else word for word in command)
         return run(
             source, program, *words, uid=uid, stdin=stdin.encode(errors="surrogateescape"), **environment
         )
 
-    wanted = set[bytes]()
-    for _ in range(steps):
+    wanted, objects = set[bytes](), set[bytes]()
+    for step in range(1, steps + 1):
         present = [
             one for one in NAMES if any(line.startswith(os.fsencode(f"refs/heads/{one} ")) for line in wanted)
         ]
         (command, stdin), server, uid = _step(dice, ids, present), dice.choice(servers), dice.choice(USERS)
         ways = {"path": str(path(server))}
-        if command[0] == "push":
-            ways["https"] = server.url(name, tokens[uid])
+        if command[0] == "push" and not _replaces_folder(command):
+            ways |= {"https": server.url(name, tokens[uid]), "ssh": f"git@forge:{name}"}
             ways |= {} if uid else {"aspen": f"aspen://{name}"}
         way = dice.choice(list(ways))
         done.append(ascii(f"{server.mount}, uid {uid}, by {way}: git {' '.join(command)} {stdin}"))
@@ -145,10 +194,10 @@ def first_difference(
             outcome(command, stdin, ways[way], uid, server),
             outcome(command, stdin, str(plain), 0, server),
         )
-        if command[2] in ("gc", "repack") and b"could not find pack" in ours.stdout:  # see the manual
-            ours = outcome(command, stdin, ways[way], uid, server)
-        wanted = _state(plain, program)
-        found = _state(path(dice.choice(servers)), program, wanted)
+        reader, former, objects = path(dice.choice(servers)), objects, _objects(plain, program)
+        found, wanted = _refs(reader, program, plain), _refs(plain, program, plain)
+        if objects != former or command[2] in ("gc", "repack") or step == steps or not step % LISTED_EVERY:
+            found, wanted = found | _objects(reader, program), wanted | objects
         if (ours.returncode, found) != (theirs.returncode, wanted):
             done.append(
                 f"forge: exit {ours.returncode} {ours.stdout!r}, only there: {sorted(found - wanted)}"

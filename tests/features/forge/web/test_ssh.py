@@ -15,7 +15,6 @@ from types import SimpleNamespace
 import pytest
 import trio
 import trio.testing
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
@@ -29,8 +28,7 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
-from aspenfs.features.secrets.core.ssh import keys
-from tests.support.forge.gits import commit, git, run
+from tests.support.forge.gits import commit, git, new_key, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.teams import ADMIN, MAIN, in_team
 from tests.support.mount.releases import COMPAT, RECENT
@@ -42,10 +40,6 @@ for SSH_ORIGINAL_COMMAND; do :; done
 export SSH_ORIGINAL_COMMAND SSH_USER_AUTH={home}/key SSH_CONNECTION='192.0.2.1 1 192.0.2.2 22'
 exec {python} -I -m aspenfs.cli.git_shell {socket} {uid}
 """
-
-
-def new_key():
-    return keys.public_text(Ed25519PrivateKey.generate().public_key()).strip()
 
 
 class Host:
