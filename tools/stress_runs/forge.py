@@ -1,11 +1,12 @@
 """Runs the same random git commands in forge/ and on a disk; refs, objects and exit codes must agree.
 
 Each command comes from a random one of three members and three users, and a push by a random transport. The
-seeds take turns between the gits. Prints each sequence that ends in a difference, and exits with 1 if there
-is one.
+seeds take turns between the gits. Prints each sequence that ends in a difference or a timeout, and exits
+with 1 if there is one.
 """
 
 import argparse
+import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -48,7 +49,10 @@ def run(options: argparse.Namespace) -> int:
         for seed in range(options.first, options.first + options.seeds):
             git = list(versions)[seed % len(versions)]
             with ext4_directory() as directory:
-                difference = first_difference(seed, options.steps, servers, directory, git)
+                try:
+                    difference = first_difference(seed, options.steps, servers, directory, git)
+                except subprocess.TimeoutExpired as error:
+                    difference = ascii(str(error))
             print(f"seed {seed}, {versions[git]}: {difference or 'equal'}", flush=True)
             failed |= bool(difference)
         for server in servers:

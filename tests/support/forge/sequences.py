@@ -38,10 +38,13 @@ def _step(dice: random.Random, ids: list[str], present: list[str]) -> tuple[list
     if present and dice.random() < 0.5:  # most faults need a branch that an earlier command has made
         name = dice.choice([one for one in present if one != other] or [name])
     ref, second = f"refs/heads/{name}", f"refs/heads/{other}"
+    # If a push updates a and creates a/b, git 2.56 on a disk refuses both when a is packed, and else one.
+    upper, lower = sorted((name, other))
+    atomic = "--atomic " if upper in present and lower.startswith(f"{upper}/") else ""
     pushes = [
         f"{new}:{ref}",
         f"+{new}:{ref}",
-        f"+{new}:{ref} {old}:{second}",
+        f"{atomic}+{new}:{ref} {old}:{second}",
         f"--atomic +{new}:{ref} +{old}:{second}",
         f"--force-with-lease={ref}:{old} {new}:{ref}",
         f"{new}:refs/tags/{name}",
