@@ -23,6 +23,7 @@ from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.mount.visitors import Document, Visitor
 from tests.support.secrets.issuer import Issuer
+from tests.support.waiting import wait_for
 from tests.support.web.browser import ENTER, TAB, Browser, chromium
 
 MARKUP: Final = "\"'><i id=leak onclick=x>&"
@@ -300,7 +301,7 @@ def test_a_listing_has_last_commits_a_linked_readme_and_links_to_submodules(site
 
 
 def test_a_file_is_found_by_parts_of_its_path(site: Site) -> None:
-    address = site.ann.get(DEMO).link("Find a file")
+    address, _ = site.ann.get(DEMO).form("Find a file")
     page = site.ann.get(address, params={"q": "APP src/"})
     assert page.texts("#found/li") == ["src/app.py"]
     assert site.ann.get(page.link("src/app.py")).text("#L2/td") == "return 2"
@@ -498,7 +499,7 @@ def test_a_patch_is_reviewed_by_keyboard_and_merged_in_the_browser(site: Site, b
     assert git(work, "ls-remote", "origin", "main").startswith(git(work, "rev-parse", "HEAD"))
 
 
-def test_a_review_keeps_its_texts_through_every_button_and_is_sent_together(
+def test_a_review_keeps_its_texts_through_buttons_and_links_and_is_sent_together(
     site: Site, browser: Browser
 ) -> None:
     address, work = site.create(files={"password.py": b"a\nb\n", "other": b"1\n2\n"})
@@ -514,6 +515,8 @@ def test_a_review_keeps_its_texts_through_every_button_and_is_sent_together(
         )
 
     browser.type("#reply textarea", "Whole")
+    browser.follow("Conversation")
+    browser.back()
     browser.type("#thread-1 footer summary", ENTER)
     browser.type("#thread-1 textarea", "Reply")
     for line in (2, 3):
@@ -523,6 +526,10 @@ def test_a_review_keeps_its_texts_through_every_button_and_is_sent_together(
     for button in ("Side by side", "Whole file", "Show all files"):
         browser.follow(button)
         assert texts() == ["Line 2", "Line 3", "Reply", "Whole"], button
+    for link in ("a[href='#F2R2']", "a.aside", "main .tabs a"):
+        browser.type(link, ENTER)
+    assert wait_for(lambda: browser.count_tabs() == 3)
+    assert texts() == ["Line 2", "Line 3", "Reply", "Whole"]
     browser.follow("Resolve")
     propose(work, "later")
     browser.follow("Approve")

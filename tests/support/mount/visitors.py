@@ -21,11 +21,11 @@ class Document(HTMLParser):
         assert tag != "script"
         assert not any(name.startswith(("on", "style")) for name, _ in attrs)
         element = SubElement(self._open[-1], tag, {name: value or "" for name, value in attrs})
-        if tag not in ("meta", "link", "img", "input", "br", "hr"):
+        if tag not in ("meta", "base", "link", "img", "input", "br", "wbr", "hr"):
             self._open.append(element)
 
     def handle_endtag(self, tag: str) -> None:
-        if tag not in ("img", "br", "hr"):
+        if tag not in ("img", "br", "wbr", "hr"):
             assert self._open.pop().tag == tag
 
     def handle_data(self, data: str) -> None:

@@ -55,6 +55,9 @@ class Browser:
     def open(self, url: str) -> None:
         _call(f"{self._session}/url", {"url": url})
 
+    def back(self) -> None:
+        _call(f"{self._session}/back", {})
+
     def sign_in(self, url: str, token: str) -> None:
         """`url`: scheme, host and port."""
         self.open(f"{url}/sign-in")
@@ -73,6 +76,9 @@ class Browser:
 
     def text(self, selector: str = "body") -> str:
         return str(_call(f"{self._element('css selector', selector)}/text", method="GET"))
+
+    def count_tabs(self) -> int:
+        return len(_call(f"{self._session}/window/handles", method="GET"))
 
     def evaluate(self, expression: str) -> Any:
         return _call(f"{self._session}/execute/sync", {"script": f"return {expression}", "args": []})

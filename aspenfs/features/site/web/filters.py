@@ -35,6 +35,11 @@ def text(name: bytes | str) -> str:
     return name.decode(errors="backslashreplace") if isinstance(name, bytes) else name
 
 
+def breakable(path: bytes) -> Markup:
+    """Formats a path so that a narrow page wraps it after a slash."""
+    return Markup("/<wbr>").join(text(path).split("/"))
+
+
 def changed(query: Mapping[str, str], **fields: object) -> str:
     """Returns a relative URL with `fields` replaced in the query. Paging is reset unless `fields` set it."""
     return "?" + urlencode(
@@ -44,6 +49,7 @@ def changed(query: Mapping[str, str], **fields: object) -> str:
 
 FILTERS: Final = {
     "ago": ago,
+    "breakable": breakable,
     "changed": changed,
     "counted": counted,
     "highlight": markup.highlight,
