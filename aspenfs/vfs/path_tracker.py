@@ -60,6 +60,7 @@ class _Call(Record):
     is_certain: bool = True  # that it is repeated
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
     is_second: bool = False  # that request was the second LOOKUP of its name
+    renewed_at: dict[int, int] = field(default_factory=dict)  # by inode: the last change before its LOOKUP
 
     def renew(self, name: Name, inode: int) -> bool:
         """Records a LOOKUP. Returns True if the repeated walk sends it for the first time."""
@@ -136,7 +137,7 @@ class PathTracker:
                     former.bypassers |= {thread}
         if call is not None and call.refused_at is not None:
             if call.renew(name, inode):  # it must not become outdated before the repeated request
-                is_cached = False
+                is_cached, call.renewed_at[inode] = False, self._ageing.changes
             elif is_cached:
                 call.renewed.pop(name, None)
         if not is_cached and entry.wanted_until <= self._ageing.now:
@@ -495,7 +496,7 @@ class PathTracker:
         for one, bits in ({entry.name[0]: os.X_OK for entry in entries} | wanted).items():
             if (change := self._permissions_change(one)) is None:
                 continue
-            if repeated and (change <= (repeated.refused_at or 0) or one in repeated.renewed.values()):
+            if repeated and change <= repeated.renewed_at.get(one, repeated.refused_at or 0):
                 continue
             if not self._inodes.owners_shown or await seems_denied(*self._inodes.locate(one), bits, caller):
                 denied.append(one)

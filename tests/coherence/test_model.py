@@ -50,6 +50,7 @@ FOUND = {
     468007385: "an unknown caller is not denied by a directory that another host has removed",
     161318317: "a directory that a holder with nowsync has closed cannot be passed on another host",
     161319465: "a repeated walk is not refused for the former path of a moved directory",
+    1855: "a call that ended in the kernel does not let the next one pass a directory that was closed since",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 
