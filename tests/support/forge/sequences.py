@@ -38,9 +38,10 @@ def _step(dice: random.Random, ids: list[str], present: list[str]) -> tuple[list
     if present and dice.random() < 0.5:  # most faults need a branch that an earlier command has made
         name = dice.choice([one for one in present if one != other] or [name])
     ref, second = f"refs/heads/{name}", f"refs/heads/{other}"
-    # If a push updates a and creates a/b, git 2.56 on a disk refuses both when a is packed, and else one.
+    # Of a push to a and a new a/b, git 2.39 takes the one that exists or comes first. Git 2.56 takes a/b if
+    # both are new, and neither if a is packed.
     upper, lower = sorted((name, other))
-    atomic = "--atomic " if upper in present and lower.startswith(f"{upper}/") else ""
+    atomic = "--atomic " if lower.startswith(f"{upper}/") and lower not in present else ""
     pushes = [
         f"{new}:{ref}",
         f"+{new}:{ref}",
@@ -85,12 +86,16 @@ def _step(dice: random.Random, ids: list[str], present: list[str]) -> tuple[list
     return ["--git-dir", BARE, *command.split()], stdin
 
 
-def _replaces_folder(command: list[str]) -> bool:
-    """Whether an atomic push deletes a ref that is in the way of its other one. See the manual."""
+def _differs_by_network(command: list[str], plain: Path, objects: set[bytes]) -> bool:
+    """Whether an atomic push is one of the manual's table: it deletes a ref that is in the way of its other
+    one, or it brings objects and is refused for deleting the default branch.
+    """
     if command[2] != "--atomic" or not command[-1].startswith(":"):
         return False
-    made, deleted = (word.partition(":")[2] + "/" for word in command[-2:])
-    return made.startswith(deleted) or deleted.startswith(made)
+    (new, made), (_, deleted) = (os.fsencode(word).lstrip(b"+").split(b":") for word in command[-2:])
+    if (plain / "HEAD").read_bytes() == b"ref: %b\n" % deleted:
+        return not any(line.startswith(new) for line in objects)
+    return made.startswith(deleted + b"/") or deleted.startswith(made + b"/")
 
 
 def _lines(bare: Path, *command: str, **environment: str) -> set[bytes]:
@@ -186,7 +191,7 @@ def first_difference(
         ]
         (command, stdin), server, uid = _step(dice, ids, present), dice.choice(servers), dice.choice(USERS)
         ways = {"path": str(path(server))}
-        if command[0] == "push" and not _replaces_folder(command):
+        if command[0] == "push" and not _differs_by_network(command, plain, objects):
             ways |= {"https": server.url(name, tokens[uid]), "ssh": f"git@forge:{name}"}
             ways |= {} if uid else {"aspen": f"aspen://{name}"}
         way = dice.choice(list(ways))
