@@ -51,6 +51,7 @@ class _Daemon:
         own = {readiness.OPTIONS_VARIABLE: plan["options"], CHANNEL_VARIABLE: str(theirs.fileno())}
         variables = {**os.environ, **plan["variables"], **own}
         with theirs:
+            signal.pthread_sigmask(signal.SIG_BLOCK, readiness.HARMLESS_SIGNALS)  # the daemon inherits that
             try:
                 self.process = subprocess.Popen(
                     plan["command"],
@@ -62,6 +63,7 @@ class _Daemon:
                 )
             except OSError as error:
                 self.report = {"error": f"{plan['command'][0]}: {error.strerror}"}
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, readiness.HARMLESS_SIGNALS)
 
     @property
     def is_ready(self) -> bool:
@@ -112,7 +114,7 @@ class Keeper:
         self._signals, wake = socket.socketpair()
         wake.setblocking(False)
         signal.set_wakeup_fd(wake.detach())
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGTERM, signal.SIGINT, *readiness.HARMLESS_SIGNALS):
             signal.signal(number, lambda *_: None)
         self._daemon = self._spawn(self._plan)
 
@@ -286,8 +288,7 @@ class Keeper:
                 if ready in daemons:
                     self._hear(daemons[ready])
                 elif ready is self._signals:
-                    ready.recv(64)
-                    self._stop()
+                    self._on_signals(ready.recv(64))
                 elif ready is self._listener:
                     self._clients.append(ready.accept()[0])
                 elif ready in self._clients:
@@ -306,6 +307,12 @@ class Keeper:
                 # With SIGABRT it logs where its threads are. A stopped process needs SIGKILL.
                 daemon.signal(signal.SIGABRT if silent_s < timeout_s + 2 * period_s else signal.SIGKILL)
         return self._pinged_s + period_s - now_s
+
+    def _on_signals(self, numbers: bytes) -> None:
+        if signal.SIGTERM in numbers or signal.SIGINT in numbers:
+            self._stop()
+        elif signal.SIGHUP in numbers:
+            self._daemon.signal(signal.SIGHUP)
 
     def _stop(self) -> None:
         """Passes SIGTERM on. A successor gets it when it serves, so that it ends the mount in order."""

@@ -8,6 +8,7 @@ Under systemd it runs in the foreground. A member is built in `node.py`, a clien
 import gc
 import logging
 import os
+import signal
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
@@ -21,6 +22,7 @@ from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import (
     ALIVE,
     EXIT_CONFIGURATION,
+    HARMLESS_SIGNALS,
     OPTIONS_VARIABLE,
     MountCallbacks,
     ReadinessReport,
@@ -32,6 +34,7 @@ from aspenfs.daemon.readiness import (
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.daemon.takeover import NotBegun, Takeover
 from aspenfs.fuse import mounts
+from aspenfs.host import hangups
 from aspenfs.host.disk import FULL_ERRNOS
 from aspenfs.host.paths import StateDirectory, state_directory
 
@@ -70,6 +73,7 @@ def _load(options: MountOptions) -> _Maker:
 
 def main() -> int:
     """Runs the daemon, and returns an exit code as defined by mount(8)."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, HARMLESS_SIGNALS)  # all threads and children inherit that
     options = MountOptions.from_json(os.environ[OPTIONS_VARIABLE])
     directory = state_directory(os.environ, os.geteuid(), options.state_dir)
     channel: int | None = ready_fd(os.environ)
@@ -162,6 +166,7 @@ async def _run(
     deadline_s = watchdog_s(os.environ, os.getpid()) if takeover is None else takeover.watchdog_s
     ping = partial(sd_notify, ALIVE) if takeover is None else takeover.alive
     async with trio.open_nursery() as nursery:
+        nursery.start_soon(hangups.receive)
         if deadline_s is not None:
             nursery.start_soon(_ping_watchdog, ping, deadline_s / _PINGS_PER_WATCHDOG)
         await make(options, directory, takeover).run(progress)

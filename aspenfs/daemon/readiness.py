@@ -8,6 +8,7 @@ NOTIFY_SOCKET is set, systemd is notified too; this module implements sd_notify(
 import json
 import os
 import select
+import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
@@ -17,6 +18,8 @@ OPTIONS_VARIABLE = "ASPEN_MOUNT_OPTIONS"  # MountOptions as JSON
 READY_FD_VARIABLE = "ASPEN_READY_FD"  # the pipe's write end; unset in the foreground
 EXIT_CONFIGURATION = 78  # EX_CONFIG of sysexits.h: with --unit, a failed start that no restart mends
 ALIVE = "WATCHDOG=1"
+# Operators send these to servers out of habit, so they end no process of a mount (`host/hangups.py`).
+HARMLESS_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 MEANWHILE_S = 0.2  # interval of the callback while waiting for the report
 REPORT_BYTES_MAX = 64 * 1024  # far above any text of ours; bounds what a runaway child can make us hold
 

@@ -13,6 +13,7 @@ from typing import Final, Self, cast
 import trio
 
 from aspenfs.errors import InvalidArgument
+from aspenfs.host import hangups
 from aspenfs.host.validity import ValidityPeriod
 from aspenfs.limits import HTTP_CERTIFICATE_CHECK_S
 
@@ -54,23 +55,25 @@ class ReloadingCertificate:
             return self._requesting[1]
 
     async def follow(self, period_s: float = HTTP_CERTIFICATE_CHECK_S) -> None:
-        """Polls the files and reloads them after a change, until cancelled. Invalid files are logged and the
-        old context stays.
+        """Polls the files and reloads them after a change or a SIGHUP, until cancelled. Invalid files are
+        logged and the old context stays.
         """
-        last, missing = self._mark, False
+        last, missing, hangup = self._mark, False, hangups.upcoming()
         while True:
-            await trio.sleep(period_s)
+            with trio.move_on_after(period_s):
+                await hangup.wait()
+            is_asked, hangup = hangup.is_set(), hangups.upcoming()
             # In threads: the files may be on a disk that hangs, or on this very mount.
             try:
                 mark = await trio.to_thread.run_sync(self._stat_files, abandon_on_cancel=True)
             except InvalidArgument as error:
-                if not missing:
+                if is_asked or not missing:
                     log.warning("TLS: continues with the former certificate: %s", error)
                 missing = True
                 continue
             missing = False
             settled, last = mark == last, mark  # else the other file may still be on its way
-            if settled and mark != self._mark:
+            if is_asked or (settled and mark != self._mark):
                 self._mark = mark
                 await self._reload_context()
 

@@ -19,6 +19,11 @@ from aspenfs.host.supervisor import GRACE_S, Exited, Supervisor
 OK = "ok"
 
 
+def _before_exec(supervisor: int) -> None:
+    descendants.die_with_parent(supervisor)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the daemon's processes block some
+
+
 def _watch(
     supervisor: Supervisor, timeout_s: float, uid: int, gid: int, groups: list[int], command: list[str]
 ) -> str:
@@ -33,7 +38,7 @@ def _watch(
             user=uid if switches else None,
             group=gid if switches else None,
             extra_groups=groups if switches else None,
-            preexec_fn=partial(descendants.die_with_parent, os.getpid()),
+            preexec_fn=partial(_before_exec, os.getpid()),
         )
     except OSError as error:
         return f"cannot start {command[0]}: {error.strerror}"

@@ -3,6 +3,7 @@
 import json
 import os
 import pwd
+import signal
 import socket
 import subprocess
 import sys
@@ -45,6 +46,14 @@ def test_a_program_gets_the_event_and_nothing_of_the_daemon(monkeypatch: pytest.
     environment = run("/usr/bin/env").output
     assert b"ASPEN_EVENT_ID=7.0\n" in environment
     assert b"hidden" not in environment
+
+
+def test_a_program_does_not_inherit_the_signals_that_the_daemon_blocks() -> None:
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    try:
+        assert int(run("/bin/grep", "SigBlk", "/proc/self/status").output.split()[1], 16) == 0
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def test_output_is_bounded_and_the_event_need_not_be_read() -> None:
