@@ -20,7 +20,7 @@ from aspenfs.access.core.mounts import HTTPS_CA
 from aspenfs.access.core.router import AccessCore
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root
-from aspenfs.host import identity
+from aspenfs.host import identity, interfaces
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 
 LOOK_S: Final = 5.0
 _AFTER_REFUSAL_S: Final = 60.0  # since each attempt is an audit record
+_ADDRESSES_MAX: Final = 64  # of the interfaces: a host of containers may have thousands
 _ROLE: Final = "hosts"
 _CA_TTL, _TTL = "175200h", "2160h"  # 20 years, like the CA between the nodes; 90 days
 
@@ -83,7 +84,8 @@ class HostCertificate:
                 return
             file, short = Path(chosen.certificate), chosen.host_name.partition(".")[0]
             hosts = *(chosen.https_names or ()), chosen.host_name, short, *self._advertised()
-            names, addresses = _split([*hosts, "localhost", "127.0.0.1"])
+            own = (await trio.to_thread.run_sync(interfaces.own_addresses))[:_ADDRESSES_MAX]
+            names, addresses = _split([*hosts, *own, "localhost", "127.0.0.1"])
             if only_if_due and await trio.to_thread.run_sync(self._is_current, file, {*names, *addresses}):
                 return
             wanted = {"common_name": short, "alt_names": names, "ip_sans": addresses}

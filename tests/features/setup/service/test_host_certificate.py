@@ -12,7 +12,9 @@ DAY_MS = 86_400_000
 
 
 @in_trio
-async def test_it_is_renewed_after_half_its_life_a_new_address_and_damage(tmp_path):
+async def test_it_is_renewed_after_half_its_life_a_new_address_and_damage(tmp_path, monkeypatch):
+    interfaces = []
+    monkeypatch.setattr("aspenfs.host.interfaces.own_addresses", lambda: interfaces)
     secrets, file, addresses = await Secrets().init(), tmp_path / "https.pem", ["192.0.2.1", "2001:db8::1"]
     chosen = choices.Choices(https_names=["Git.example.org"], host_name="A_1.lan", certificate=str(file))
     choices.write(tmp_path, chosen)
@@ -38,6 +40,8 @@ async def test_it_is_renewed_after_half_its_life_a_new_address_and_damage(tmp_pa
     assert (await is_renewed(2), await is_renewed(), is_valid()) == (True, False, True)
     addresses[0] = "192.0.2.2"
     assert (is_valid(), await is_renewed(), is_valid()) == (False, True, True)
+    interfaces.append("198.51.100.1")
+    assert (await is_renewed(), await is_renewed()) == (True, False)
     file.write_text("damaged")
     assert (await is_renewed(), is_valid()) == (True, True)
 
