@@ -73,7 +73,7 @@ class Engine:
         self._concerned: dict[frozenset[bytes], list[Observer]] = {}  # a cache, by an entry's keyspaces
         self._waiters: list[tuple[int, int, Signal]] = []  # a heap; the number keeps order among equals
         self._waited = 0
-        self._compacted_at = _NEVER  # index at which `horizon` has moved, until watchers are told
+        self._compacted_at = _NEVER  # index of a compaction, or one that nears, until watchers are told
         self._closed: errors.AspenError | None = None
         self.level = levels.FIRST  # in force, as local reads see it
         self.level_changed: list[Callable[[], object]] = []
@@ -186,13 +186,6 @@ class Engine:
     def compaction_due(self, bytes_max: int = HISTORY_BYTES_MAX, *, is_strict: bool = False) -> int | None:
         """Returns the revision at which to compact the history now, or None. See `HistorySize.due`."""
         return self._history.due(bytes_max, is_strict=is_strict)
-
-    @property
-    def horizon(self) -> int:
-        """The revision below which the history is compacted, or will be soon. A client that would resume its
-        watch below it needs a report of progress.
-        """
-        return max(history.compacted(self.overlay), self._history.middle())
 
     def _command(self, kind: int, *body: int) -> Command:
         return Command(kind, self.log_clock.now_ns(), None, body)

@@ -122,9 +122,13 @@ def _leaps(state: State) -> Iterator[tuple[int, int]]:
     return _LEAP.iter_unpack(row.value if row else b"")
 
 
+def last_leap_end(state: State) -> int:
+    return max((end for _, end in _leaps(state)), default=0)
+
+
 def oldest_watchable(state: State) -> int:
     """Returns the oldest revision from which a watch can start without missing a change."""
-    return max([compacted(state), *(end for _, end in _leaps(state))])
+    return max(compacted(state), last_leap_end(state))
 
 
 def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effect]]:

@@ -2,7 +2,8 @@
 
 They share the ordered keyspace with all other keys, under the prefix 0x00 that no user key may have. So state
 transfers, state hashes and replays cover them without special code. This module builds and parses the keys
-(docs/dev/design/store.md); their values are defined in `history.py`, `spared.py`, `leases.py` and `dedup.py`.
+(docs/dev/design/store.md); their values are defined in `history.py`, `spared.py`, `deletions.py`,
+`leases.py` and `dedup.py`.
 """
 
 from aspenfs import errors
@@ -22,6 +23,7 @@ LEVEL = b"\x00v"
 SPARED = b"\x00s"
 SPARED_OF = b"\x00o"
 SPARED_BYTES = b"\x00q"
+DELETIONS = b"\x00x"
 
 KEYS = b"k/"  # the keyspace of the users' keys
 LEASE_OWNERS = b"l/"  # rows that name the local user who has granted a lease

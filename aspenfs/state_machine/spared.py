@@ -25,7 +25,7 @@ from blake3 import blake3
 
 from aspenfs import errors
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, MIB
-from aspenfs.state_machine import history, keys, levels, records
+from aspenfs.state_machine import deletions, history, keys, levels, records
 from aspenfs.state_machine.state import Effect, Listable, State, internal
 from aspenfs.state_machine.types import Record, prefix_end
 
@@ -183,26 +183,33 @@ def sparing(
         history.marked(state, index, revision),
         _Changes(state, index, (1 + steps) * _STEP_BYTES),
     )
+    deleted: list[tuple[bytes, int]] = []
+
+    def step(more: int) -> Step:
+        return more, effects + changes.effects() + deletions.noted(state, index, deleted)
+
     changes.drop_rows(excess(state, time_ns, bytes_max, age_s))
-    if dropped := changes.effects():
-        return 1, effects + dropped
+    if changes.effects():
+        return step(1)
     passed = frozenset(busy)
     for looked_at, (row_key, row) in enumerate(state.items(keys.CHANGED_AT, keys.changed_key(revision))):
         if looked_at == COMPACT_REVISIONS_MAX or len(effects) >= COMPACT_EFFECTS_MAX:
-            return 1, effects + changes.effects()
+            return step(1)
         for key, replaced, is_deleted in msgpack.unpackb(row.value):
             if not replaced:
                 continue
             if changes.is_full:  # the row stays, and the next command finds its first versions gone
-                return 1, effects + changes.effects()
+                return step(1)
             stored = keys.version_key(key, replaced)
             if key not in passed and key.startswith(keys.KEYS) and (version := state.get(stored)):
                 changes.spare(key, version, row.mod_revision, time_ns // 10**9, is_deleted=is_deleted)
             effects.append((stored, None))
             if is_deleted:
                 effects.append((keys.version_key(key, row.mod_revision), None))
+                if key.startswith(keys.KEYS):
+                    deleted.append((key, row.mod_revision))
         effects.append((row_key, None))
-    return 0, effects + changes.effects()
+    return step(0)
 
 
 def compaction(state: State, index: int, revision: int) -> Step:
@@ -216,6 +223,7 @@ def compaction(state: State, index: int, revision: int) -> Step:
     for queue in _QUEUES:
         more |= changes.drop_rows(takewhile(lambda row: _place(row[0])[1] < revision, _queue(state, queue)))
     effects += changes.effects()
+    effects += deletions.forgotten(state, index, revision)
     if revision < mark and not effects:
         raise errors.Compacted(mark)
     return more or int(revision < mark), effects

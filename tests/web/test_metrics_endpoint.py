@@ -2,7 +2,6 @@
 
 import errno
 import http.client
-import re
 import select
 import socket
 from collections.abc import Callable

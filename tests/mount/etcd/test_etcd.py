@@ -248,11 +248,26 @@ def test_a_watch_that_is_not_read_misses_nothing(etcd):
     assert list(seen.values()) == [revisions] * len(watches)
 
 
-def test_a_quiet_watch_gets_a_revision_that_outlasts_a_compaction(etcd):
-    with etcd.stream("watch", {"create_request": {"key": "quiet"}}) as responses:
-        assert next(responses)["created"]
-        etcd("kv/compaction", revision=(revision := etcd.put("elsewhere")))
-        assert int(next(responses)["header"]["revision"]) >= revision
+def test_a_quiet_watch_gets_only_events_and_resumes_past_an_automatic_compaction(etcd):
+    def from_first(prefix):
+        return {"create_request": {"key": f"{prefix}/", "range_end": f"{prefix}0", "start_revision": first}}
+
+    first = max(etcd.put(key) for key in ("quiet/a", "written/a", "deleted/a")) + 1
+    with etcd.stream("watch", from_first("quiet")) as steady:
+        assert next(steady)["created"]
+        etcd.put("written/a")
+        etcd("kv/deleterange", key="deleted/a")
+        etcd.mount.aspen("kv", "history", "--erase", "another")  # compacts as the cluster does by itself
+        for prefix in ("written", "deleted"):
+            with etcd.stream("watch", from_first(prefix)) as responses:
+                assert next(responses)["created"]
+                assert int(next(responses)["compact_revision"]) > first
+        with etcd.stream("watch", from_first("quiet"), {"progress_request": {}}) as resumed:
+            assert next(resumed)["created"]
+            assert next(resumed)["watch_id"] == "-1"
+            etcd.put("quiet/b")
+            for responses in (steady, resumed):
+                assert next(responses)["events"][0]["kv"]["key"] == "quiet/b"
 
 
 def test_renewals_that_arrive_together_share_a_commit(etcd):

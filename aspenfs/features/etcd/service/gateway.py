@@ -171,7 +171,9 @@ class GatewayConnection:
             await self._body()
             if path == b"/version":
                 return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION})
-            status, word = (503, "false") if api.is_leaderless else (200, "true")
+            is_local = b"serializable=true" in request.target.partition(b"?")[2].split(b"&")
+            has_failed = await api.probe("serializable_read") if is_local else api.is_leaderless
+            status, word = (503, "false") if has_failed else (200, "true")
             return await self._respond(status, {"health": word})
         if request.method == b"GET" and path in _PROBES:
             return await self._probe(_PROBES[path], request.target.partition(b"?")[2].decode("latin-1"))

@@ -12,13 +12,13 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.control.command import Call, Command, ItemSubscription
+from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
 from aspenfs.features.etcd.service import client_urls
 from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
 from aspenfs.histogram import Histogram
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
-from aspenfs.state_machine import history, leases, ranges
+from aspenfs.state_machine import deletions, history, leases, ranges
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.types import Event, Record
@@ -142,8 +142,8 @@ class _Methods:
     async def watch(self, call: Call) -> ItemSubscription:
         """Sends the current revision, and then items like those of `kv.watch` with progress.
 
-        Without `progress`, it is reported only when the `horizon` of the history moves, which it includes.
-        With `filtered`, the items with events include that too.
+        Without `progress`, it is reported only around compactions. A watch from a revision that automatic
+        compaction has dropped continues if it has missed nothing.
 
         An event is a pair: the new row, and with `previous` the replaced one, else an empty list.
         """
@@ -154,7 +154,6 @@ class _Methods:
             *key_range(call.params),
             previous=call.params["previous"],
             progress=call.params["progress"],
-            filtered=call.params.get("filtered", False),
         )
         return ItemSubscription(source, (call.params["from_revision"] or revision + 1, 0))
 
@@ -249,18 +248,22 @@ class _Methods:
 class _Events(KeyChanges):
     """Produces the items of one `etcd.watch`."""
 
-    def __init__(
-        self, store: NodeStore, start: bytes, end: bytes, *, previous: bool, progress: bool, filtered: bool
-    ) -> None:
+    def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool, progress: bool) -> None:
         super().__init__(store, start, end, reports=True, is_periodic=progress)
-        self._previous, self.selection = previous, ("etcd", start, end, previous, progress, filtered)
-        self._consensus, self._engine, self._is_filtered = store.consensus, store.engine, filtered
+        self._previous, self.selection = previous, ("etcd", start, end, previous, progress)
+        self._consensus, self._engine, self._health = store.consensus, store.engine, store.health
 
-    def _item(self, revision: int, events: list[Any], is_last: bool) -> dict[str, Any]:
-        item = super()._item(revision, events, is_last)
-        if self._is_filtered or not events:
-            item["horizon"] = self._engine.horizon
-        return item
+    async def wait(self, position: Cursor) -> Cursor:
+        async def pause() -> None:
+            await trio.lowlevel.checkpoint()
+            self._health.check_sound()
+
+        try:
+            return await super().wait(position)
+        except errors.Compacted:
+            if oldest := await deletions.resumption(self._engine.overlay, *self._range, position[0], pause):
+                return oldest, 0
+            raise
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
         self._consensus.request_commits()  # more events are likely, and the leader might defer them

@@ -4,7 +4,8 @@ While a client does not read, the watches of its stream pause. They continue fro
 read what was queued, so a slow client costs bounded memory and misses nothing.
 
 A client resumes a watch at the last revision that it was sent. So no report of progress is below an earlier
-response, and a quiet watch gets one unasked before that revision is compacted.
+response. Only a watch with `progress_notify` gets such reports unasked; any other resumes past automatic
+compactions by `state_machine/deletions.py`.
 """
 
 import asyncio
@@ -205,7 +206,6 @@ class _Watch:
     def start(self) -> None:
         self._events = []
         options = {"previous": self._request.prev_kv, "progress": self._request.progress_notify}
-        options["filtered"] = bool(self._request.filters)
         params = {**self._keys, "from_revision": self.position + 1, **options}
         self.stop = self._stream.link.start_watch("etcd.watch", params, self._receive)
 
@@ -231,7 +231,7 @@ class _Watch:
             self.stop()
             stream.paused.append(self)
         elif not item["events"]:
-            self._advance(item["revision"], item["horizon"], is_due=True)
+            self._advance(item["revision"], is_due=True)
         elif stream.held is not None and item["revision"] > stream.reached:
             self.stop()
             self.position = item["revision"] - 1
@@ -241,11 +241,11 @@ class _Watch:
             if self._request.filters and item["last"] and self.told < item["revision"]:
                 # The filters have dropped all events, so the watch is quiet although its keys are not.
                 is_due = monotonic() - self._told_s >= CONTROL_PROGRESS_SECONDS
-                self._advance(item["revision"], item["horizon"], is_due=is_due)
+                self._advance(item["revision"], is_due=is_due)
 
-    def _advance(self, revision: int, horizon: int, *, is_due: bool) -> None:
+    def _advance(self, revision: int, *, is_due: bool) -> None:
         self.position = max(self.position, revision)
-        if (is_due and self._request.progress_notify) or self.told < horizon:
+        if is_due and self._request.progress_notify:
             self.told, self._told_s = self.position, monotonic()
             self._stream.send(self.position, self._number)
 

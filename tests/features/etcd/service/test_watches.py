@@ -31,9 +31,9 @@ class Link:
             self.change()
         return lambda: None
 
-    def change(self, **more):
+    def change(self):
         row = [b"busy", b"", None, 12, 12, 1, 0]
-        self.receivers[b"busy"]({"item": {"revision": 12, "events": [(row, [])], "last": True, **more}})
+        self.receivers[b"busy"]({"item": {"revision": 12, "events": [(row, [])], "last": True}})
 
     async def call(self, method, params):
         if params["start"] == b"quiet":
@@ -60,16 +60,15 @@ def test_no_progress_is_reported_below_the_start_of_a_watch():
 
 
 @pytest.mark.parametrize(
-    ("notify", "period_s", "horizon", "expected"),
-    [(True, 0, 0, 12), (True, 3600, 0, 10), (False, 0, 11, 12), (False, 0, 10, 10)],
+    ("notify", "period_s", "expected"), [(True, 0, 12), (True, 3600, 10), (False, 0, 10)]
 )
-def test_a_watch_whose_filter_drops_all_events_is_quiet(monkeypatch, notify, period_s, horizon, expected):
+def test_a_watch_whose_filter_drops_all_events_is_quiet(monkeypatch, notify, period_s, expected):
     monkeypatch.setattr(f"{watch.__module__}.CONTROL_PROGRESS_SECONDS", period_s)
     link, filters = Link(), [pb.FilterType.NOPUT]
 
     async def requests():
         yield pb.WatchRequest(create_request={"key": b"busy", "filters": filters, "progress_notify": notify})
-        link.change(horizon=horizon)
+        link.change()
         yield pb.WatchRequest(create_request={"key": b"quiet"})
 
     async def main():
