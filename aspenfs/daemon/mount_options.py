@@ -92,7 +92,7 @@ class MountOptions(_FeatureFields):
     attr_timeout_s: float | None = None  # None: each tree's own
     entry_timeout_s: float | None = None
     spin_us: int | None = None  # how long to poll before sleeping; None: the daemon's own
-    metrics: str | None = None  # HOST:PORT of a loopback address that serves them over HTTP
+    metrics: str | None = None  # HOST:PORT that serves them and health probes over HTTP
     http: str | None = None  # HOST:PORT of the HTTP address
     http_cert: str | None = None  # absolute path of its certificate, with those that sign it, in PEM
     http_key: str | None = None  # and of the certificate's key

@@ -452,6 +452,7 @@ class Node:
             self.options.metrics,
             lambda: metrics_text({"metrics": self.status.metrics()}),
             self.listeners.ports,
+            lambda: self.status.document()["figures"],
         )
 
     async def _refill_start_reserve(self) -> None:

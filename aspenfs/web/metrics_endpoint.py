@@ -1,47 +1,51 @@
-"""The address of `-o metrics=`, which serves the file `cluster/metrics` to Prometheus without a token.
+"""The address of `-o metrics=`, which serves the file `cluster/metrics` and health probes without a token.
 
-It listens only on loopback, because the metrics reveal names and sizes. In return it answers also while the
-node is sealed or has no quorum. Other hosts scrape /api/v1/metrics
-(`features/cluster_status/web/metrics.py`).
+So it answers also while the node is sealed or has no quorum. The metrics reveal names and sizes to whoever
+reaches the address; /api/v1/metrics (`features/cluster_status/web/metrics.py`) serves them for a token.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import trio
 
 from aspenfs.cluster.peers import addresses
-from aspenfs.errors import InvalidArgument
 from aspenfs.host.ports import Ports
 from aspenfs.limits import METRICS_CONNECTIONS_MAX
 from aspenfs.web.server import HttpServer
 
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
+# The checks of each probe, with the figure of the status that each needs to be zero, or not zero.
+PROBES: Final[Mapping[str, Mapping[str, tuple[str, bool]]]] = {
+    "/livez": {},
+    "/readyz": {
+        "leader": ("has_leader", True),
+        "state": ("quarantine", False),
+        "unsealed": ("secrets_sealed", False),
+    },
+    "/health": {"problems": ("problems", False)},
+}
 
 
 def check(text: str) -> str:
-    """Returns the normalized HOST:PORT. Raises InvalidArgument unless HOST is a loopback address."""
-    where = addresses.parse_tcp(text, listen=True)
-    if not where.is_loopback:
-        raise InvalidArgument(
-            f"{text!r}: metrics are served on a loopback address, such as 127.0.0.1:9420; "
-            "other hosts scrape /api/v1/metrics at the address of http="
-        )
-    return str(where)
+    """Returns the normalized HOST:PORT. Raises InvalidArgument."""
+    return str(addresses.parse_tcp(text, listen=True))
 
 
 async def serve(
     where: str,
     text: Callable[[], str],
     ports: Ports | None = None,
+    figures: Callable[[], Mapping[str, float]] = dict,
     *,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serves metrics on `where` until cancelled, calling `text` for each response. Raises Busy if it cannot
-    listen.
+    """Serves metrics on `where` until cancelled, calling `text` for each scrape and `figures` for each probe.
+    Raises Busy if it cannot listen.
     """
     # Not at the first scrape, since an upgrade may have replaced these modules by then.
-    from starlette.responses import Response
+    from starlette.requests import Request
+    from starlette.responses import PlainTextResponse, Response
     from starlette.routing import Route
 
     import aspenfs.web.worker  # noqa: F401
@@ -49,5 +53,16 @@ async def serve(
     async def answer(_: object) -> Response:
         return Response(text(), media_type=CONTENT_TYPE.decode())
 
-    server = HttpServer(lambda: [Route("/metrics", answer), Route("/", answer)], METRICS_CONNECTIONS_MAX)
+    async def probe(request: Request) -> Response:
+        checks, excluded = PROBES[request.scope["path"]], request.query_params.getlist("exclude")
+        found = figures() if checks else {}
+        failed = [
+            f"[-]{name} failed\n"
+            for name, (figure, wanted) in checks.items()
+            if name not in excluded and bool(found.get(figure)) != wanted
+        ]
+        return PlainTextResponse("".join(failed) or "ok\n", 503 if failed else 200)
+
+    routes = [Route("/metrics", answer), Route("/", answer), *(Route(path, probe) for path in PROBES)]
+    server = HttpServer(lambda: routes, METRICS_CONNECTIONS_MAX)
     await server.serve_tcp(where, name="metrics", ports=ports, task_status=task_status)

@@ -122,7 +122,7 @@ class HttpServer:
         cannot listen.
         """
         address = addresses.parse(where, listen=True)
-        assert certificate is not None or address.is_loopback
+        assert certificate is not None or address.is_loopback or name == "metrics"  # which takes no token
         ports = ports or Ports()
         try:
             found = await trio.socket.getaddrinfo(

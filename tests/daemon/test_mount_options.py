@@ -286,10 +286,10 @@ def test_libfuse_gets_names_of_any_kind_escaped() -> None:
     assert r"fsname=demo:/files/a\054\040b\134\303\274" in parse(spec="demo:/files/a, b\\ü").fuse_options()
 
 
-def test_metrics_are_served_on_loopback_only() -> None:
-    assert parse("metrics=127.0.0.1:9420").metrics == "127.0.0.1:9420"
-    with pytest.raises(errors.InvalidArgument, match=r"option metrics: .* loopback"):
-        parse("metrics=0.0.0.0:9420")
+def test_metrics_are_served_on_any_address() -> None:
+    assert parse("metrics=0.0.0.0:9420").metrics == "0.0.0.0:9420"
+    with pytest.raises(errors.InvalidArgument, match="option metrics: address"):
+        parse("metrics=9420")
 
 
 def test_the_last_of_wsync_and_nowsync_counts_and_sync_overrides_both() -> None:

@@ -10,17 +10,19 @@ from functools import partial
 import pytest
 import trio
 
-from aspenfs.errors import Busy, InvalidArgument
+from aspenfs.errors import Busy
 from aspenfs.limits import METRICS_CONNECTIONS_MAX
 from aspenfs.web import metrics_endpoint
 
 TEXT = "# TYPE aspen_revision counter\naspen_revision 42\n"
 
 
-def with_server(ask: Callable[[int], None]) -> None:
+def with_server(ask: Callable[[int], None], figures=dict) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            port = await nursery.start(partial(metrics_endpoint.serve, "127.0.0.1:0", lambda: TEXT))
+            port = await nursery.start(
+                partial(metrics_endpoint.serve, "127.0.0.1:0", lambda: TEXT, None, figures)
+            )
             with trio.fail_after(60):
                 await trio.to_thread.run_sync(ask, port)
             nursery.cancel_scope.cancel()
@@ -87,15 +89,29 @@ def test_silent_connections_do_not_pile_up_beyond_their_bound(monkeypatch) -> No
     with_server(ask)
 
 
-@pytest.mark.parametrize("where", ["0.0.0.0:9420", "*:9420", "192.0.2.1:9420", "example.net:9420"])
-def test_only_loopback_addresses_are_served(where: str) -> None:
-    with pytest.raises(InvalidArgument, match="loopback"):
-        metrics_endpoint.check(where)
+@pytest.mark.parametrize("where", ["127.0.0.1:9420", "[::1]:9420", "*:9420", "192.0.2.1:9420"])
+def test_the_operator_chooses_the_address(where: str) -> None:
+    assert metrics_endpoint.check(where) == where
 
 
-def test_loopback_addresses_are_taken_as_they_are() -> None:
-    assert re.fullmatch(r"127\.0\.0\.1:9420", metrics_endpoint.check("127.0.0.1:9420"))
-    assert metrics_endpoint.check("[::1]:9420") == "[::1]:9420"
+def test_each_probe_fails_only_for_its_own_causes() -> None:
+    figures: dict[str, int] = {}
+
+    def ask(port: int) -> None:
+        for changes, expected in (
+            ({}, [200, 200, 200, 200]),
+            ({"problems": 1}, [200, 200, 200, 503]),
+            ({"secrets_sealed": 1}, [200, 503, 200, 200]),
+            ({"has_leader": 0}, [200, 503, 503, 200]),
+            ({"quarantine": 1}, [200, 503, 503, 200]),
+        ):
+            figures.clear()
+            figures.update({"has_leader": 1} | changes)
+            paths = b"livez", b"readyz", b"readyz?exclude=unsealed", b"health"
+            answers = [raw(port, b"GET /%s HTTP/1.1\r\nHost: x\r\n\r\n" % path) for path in paths]
+            assert [int(answer.split()[1]) for answer in answers] == expected
+
+    with_server(ask, lambda: figures)
 
 
 def test_a_port_in_use_is_named() -> None:

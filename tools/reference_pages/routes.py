@@ -84,6 +84,7 @@ def _own_api() -> Iterator[str]:
             "[metrics](metrics.md), if the token may read `sys/metrics`; it is audited",
         ),
         ("`GET /metrics`, `GET /`", "metrics at `-o metrics=`, without a token or a quorum, even if sealed"),
+        ("`GET /livez`, `GET /readyz`, `GET /health`", "probes at `-o metrics=`, which answer 200 or 503"),
     ]
     yield table(("request", "answer"), rows)
     yield "## Topics"

@@ -9,6 +9,7 @@ from aspenfs.cli.install_system import SYSTEM_FILES
 from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.status.metric_help import HELP
 from aspenfs.daemon.status.metrics import SUCCESSORS
+from aspenfs.web.metrics_endpoint import PROBES
 from tests.support.mount.mounting import ROOT, Mount
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
@@ -40,12 +41,16 @@ def test_a_scraper_gets_every_metric_of_the_alert_rules_and_help_for_all() -> No
             assert 'group="g"' not in str(client.call("status").result), "a message has a largest size"
         scraper.request("GET", "/metrics")
         text = scraper.getresponse().read().decode()
+        for path in ("/livez", "/readyz", "/health"):
+            scraper.request("GET", path)
+            assert scraper.getresponse().read() == b"ok\n"
         for served in text, (node.mountpoint / "cluster/metrics").read_text():
             assert '\naspen_topics_group_skipped_total{topic="t",group="g"} 2\n' in served
     series = set(re.findall(r"^aspen_(\w+)", text, re.MULTILINE))
     names = {re.sub(r"(?<=_duration_seconds)_(bucket|sum|count)$", "", name) for name in series}
     assert names <= {*HELP, *SUCCESSORS}, "each needs a line in daemon/status/metric_help.py"
     assert sorted(re.findall(r"^# HELP aspen_(\w+) .", text, re.MULTILINE)) == sorted(names)
+    assert {figure for checks in PROBES.values() for figure, _ in checks.values()} <= names
     needed = set(re.findall(r"\baspen_(\w+)", RULES))
     assert needed
     assert needed <= names | {name for name in HELP if name.startswith("objects")}
