@@ -1,6 +1,6 @@
 """The settings and the last outcome of a host's scheduled backups, in `backup-schedule.json`.
 
-`aspen backup schedule` writes the file, and the daemon reads it for the status.
+`aspen backup schedule` writes the file, and the daemon reads it for the status and for the other members.
 """
 
 import json
@@ -26,8 +26,12 @@ class BackupSchedule(NamedTuple):
     failure: str = ""  # of the last run
 
     def is_overdue(self, now_ns: int) -> bool:
-        """Whether a run is missing, with half a period for its duration and its retries."""
-        return abs(now_ns - self.last_ns) > 1.5e9 * PERIODS_S[self.every]
+        return is_late(self.every, abs(now_ns - self.last_ns))
+
+
+def is_late(every: str, age_ns: int) -> bool:
+    """Returns whether a run is missing, with half a period for its duration and its retries."""
+    return age_ns > 1.5e9 * PERIODS_S[every]
 
 
 def read(state: Path) -> BackupSchedule | None:

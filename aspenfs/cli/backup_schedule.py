@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import click
 
+from aspenfs import errors
 from aspenfs.backup import encoding, verification
 from aspenfs.backup import schedule as schedule_file
 from aspenfs.backup.schedule import PERIODS_S, BackupSchedule
@@ -48,8 +49,9 @@ Examples:
   aspen backup schedule                           shows the schedule
 
 \b
-With --json: {{"schedule", "backups"}}. "schedule" is null, or {{"directory", "every", "at", "keep",
-"timer", "failure"}}; "backups" are its files, the oldest first.
+With --json: {{"schedule", "backups", "elsewhere"}}. "schedule" is this host's: null, or {{"directory",
+"every", "at", "keep", "timer", "failure"}}; "backups" are its files, the oldest first. "elsewhere" has
+{{"member", "directory", "every", "at", "keep", "removed"}} for each other host's schedule.
 
 {EXIT_CODES_HELP}"""
 )
@@ -99,7 +101,15 @@ def schedule(
                     _run(settings, reporter)
                 else:
                     _change(settings, changes, reporter)
-        _show(state, as_json)
+        _show(state, _elsewhere(settings, has_changed=off or bool(changes)), as_json)
+
+
+def _elsewhere(settings: GlobalOptions, *, has_changed: bool) -> list[dict[str, Any]]:
+    """Returns the schedules of other hosts, and has the daemon tell the cluster of a change."""
+    if settings.directory.control_socket.exists():
+        with suppress(errors.AspenError), settings.client() as client:  # it also looks by itself
+            return list(client.call("backup.schedules", changed=has_changed).result)
+    return []
 
 
 def _locked(state: Path) -> AbstractContextManager[None]:
@@ -212,15 +222,19 @@ def _disk_of(directory: Path) -> str:
     return str(next(filter(os.path.ismount, (directory, *directory.parents))))
 
 
-def _show(state: Path, as_json: bool) -> None:
+def _show(state: Path, elsewhere: list[dict[str, Any]], as_json: bool) -> None:
     plan = schedule_file.read(state)
     files = [str(file) for file in _own_files(state, plan)] if plan else []
     timer = f"{backup_timer.name(state)}.timer" if plan and plan.has_timer else None
     if as_json:
         names = "directory", "every", "at", "keep", "failure"
         shown = {name: getattr(plan, name) for name in names} | {"timer": timer} if plan else None
-        print_json({"schedule": shown, "backups": files})
-    elif plan is None:
+        print_json({"schedule": shown, "backups": files, "elsewhere": elsewhere})
+        return
+    for one in elsewhere:
+        takes = "was removed, and took" if one["removed"] else "takes"
+        click.echo(f"{one['member']} {takes} a backup every {one['every']} into {one['directory']}")
+    if plan is None:
         click.echo("no backups are scheduled on this host; `aspen backup schedule DIR` schedules them")
     else:
         at = f"minute {plan.at[3:]}" if plan.every == "hour" else plan.at

@@ -1,11 +1,15 @@
 """Installs and removes the systemd timer and service that run a node's scheduled backups."""
 
 import os
+import re
 import subprocess
 import zlib
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from aspenfs import errors
+from aspenfs.backup import schedule as schedule_file
 from aspenfs.backup.schedule import BackupSchedule
 from aspenfs.console.output import Failure
 from aspenfs.daemon import last_mount
@@ -66,7 +70,29 @@ def install(state: Path, schedule: BackupSchedule) -> None:
         (UNITS / file).chmod(0o644)
     systemctl("enable", f"{name(state)}.timer")  # which also reloads the units
     sync_directory(UNITS / "timers.target.wants")
-    systemctl("restart", f"{name(state)}.timer")
+    systemctl("restart", "--no-block", f"{name(state)}.timer")  # at a boot, it may wait for the clock
+
+
+def follow_move(state: Path) -> str:
+    """Gives a node whose state directory was moved its timer again. Returns a warning if that fails.
+
+    It also removes the timers of directories that have this node or none. If another node's disk was only
+    missing, that node gets its timer back in the same way.
+    """
+    if os.geteuid() or not systemd.is_running() or (UNITS / f"{name(state)}.timer").exists():
+        return ""
+    try:
+        if (schedule := schedule_file.read(state)) and schedule.has_timer:
+            install(state, schedule)
+            for service in sorted(UNITS.glob("aspenfs-backup*.service")):
+                found = re.search(r' --state-dir "([^"]+)"', service.read_text(errors="replace"))
+                if found and (former := Path(found[1])) != state and name(former) == service.stem:
+                    with suppress(errors.Corrupt):
+                        if identity.read(former) in (None, identity.read(state)):
+                            remove(former)
+    except (Failure, errors.InvalidArgument, OSError) as error:
+        return f"the timer of the backups is not moved, so repeat `aspen backup schedule DIR`: {error}"
+    return ""
 
 
 def remove(state: Path) -> None:

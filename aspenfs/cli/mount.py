@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from aspenfs import errors
+from aspenfs.backup import schedule
 from aspenfs.cli import remount, umount
 from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.daemon import last_mount, logs, readiness
@@ -183,6 +184,10 @@ def _mount(arguments: argparse.Namespace) -> int:
         return ExitCode.OK
     if remembered := remembered_text(options.words):
         print(f"mount.aspen: {remembered}", file=sys.stderr, flush=True)
+    if (directory.path / schedule.FILE_NAME).exists():
+        from aspenfs.cli import backup_timer  # imported late: it loads click
+
+        readiness.print_warnings(backup_timer.follow_move(directory.path))
     if options.foreground:
         if options.unit is not None:
             _wait_for_addresses(options, directory)

@@ -19,7 +19,7 @@ Belongs here: checking parameters and building results. Not here: connections an
                 release}]}
     member.change
         params  act: promote|demote|remove, member: id or name
-        result  {node, name, role, warnings: of members that cannot reach each other}
+        result  {node, name, role, warnings: of members that cannot reach each other, or of lost duties}
     member.find
         params  addresses: where members may be, for 60 s
         result  {found, missing: names}; when none is missing, after 10 s at the latest
@@ -274,9 +274,12 @@ class ClusterControl:
         if act is None or type(word) is not str:
             raise InvalidArgument("act is promote, demote or remove; member is an id or a name")
         member = self._find(word)
+        sources = self._members.removal_warnings if act == "remove" else ()
+        warnings = [warning for source in sources for warning in source(member.node)]
         await self._members.change(act, member.node)
         log.info("node=%d name=%s: %s", member.node, member.name, act)
-        warnings = self._warnings(member.node, self._members.leader) if act == "promote" else []
+        if act == "promote":
+            warnings = self._warnings(member.node, self._members.leader)
         role = self._members.role(member.node)
         return {"node": member.node, "name": member.name, "role": role, "warnings": warnings}
 

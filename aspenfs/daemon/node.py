@@ -42,7 +42,7 @@ from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.open_writers import OpenWriters
 from aspenfs.daemon.outage_reads import OUTAGE_TABLE, OutageReads
 from aspenfs.daemon.readiness import MountCallbacks
-from aspenfs.daemon.status.backups import BackupStatus
+from aspenfs.daemon.status.backups import BackupStatus, ClusterSchedules
 from aspenfs.daemon.status.certificates import CertificateExpiry
 from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
@@ -286,7 +286,12 @@ class Node:
         cluster.health_checks.add(
             self.losses.problems, self.chunks_control.problems, cluster.acl_problems, trees.problems
         )
-        self._backups = BackupStatus(directory.path, peers, clock)
+        own_name = partial(name_of, cluster.members, store.node_id)
+        self._schedules = ClusterSchedules(
+            directory.path, store, store.identity.cluster_id, own_name, cluster.is_member
+        )
+        cluster.members.removal_warnings.append(self._schedules.removal_warnings)
+        self._backups = BackupStatus(directory.path, peers, clock, self._schedules)
         self._next_start = NextStart(
             options, lambda: [one.address for one in chunks.buckets.settings.places.values()]
         )
@@ -515,6 +520,7 @@ class Node:
             "check": check.handle,
             "backup": backup.handle,
             "backup.done": self._backups.handle,
+            "backup.schedules": self._schedules.handle,
             "sync": self._sync,
             "chunks.check": with_keepalive(objects_check.handle),
             **self.cluster.handlers(),

@@ -1,15 +1,16 @@
 """`aspen backup schedule`, against a daemon that sends a real backup."""
 
 import json
+import shutil
 import subprocess
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner
 
 from aspenfs.backup import schedule
-from aspenfs.cli import backup
+from aspenfs.cli import backup, backup_timer
 from aspenfs.cli.aspen import aspen
 from aspenfs.host import identity
 from tests.support.backup.backed_up import a_backup
@@ -114,3 +115,22 @@ def test_backups_from_a_clock_that_was_ahead_displace_no_others_and_hide_no_dela
     host("--run")
     assert host.names() > {OLD.format(1), future}
     assert schedule.read(host.state).is_overdue(0)
+
+
+def test_the_timer_follows_a_moved_state_directory_and_leaves_other_nodes_alone(tmp_path, monkeypatch):
+    units, old, new, other = (tmp_path / name for name in ("units", "old", "new", "other"))
+    (units / "timers.target.wants").mkdir(parents=True)
+    monkeypatch.setattr(backup_timer, "UNITS", units)
+    monkeypatch.setattr(backup_timer, "systemctl", systemctl := Mock())
+    monkeypatch.setattr("aspenfs.host.systemd.is_running", lambda: True)
+    monkeypatch.setattr("os.geteuid", int)
+    for node, state in enumerate((old, other), 1):
+        state.mkdir()
+        identity.write(state, identity.NodeIdentity(bytes(16), "demo", node))
+        schedule.write(state, plan := schedule.BackupSchedule("/srv/backups", "/"))
+        backup_timer.install(state, plan)
+    shutil.copytree(old, new)
+    assert backup_timer.follow_move(new) == ""
+    assert {file.stem for file in units.glob("*.timer")} == {*map(backup_timer.name, (new, other))}
+    systemctl.reset_mock()
+    assert (backup_timer.follow_move(new), systemctl.called) == ("", False)

@@ -10,6 +10,7 @@ Debian with the packages systemd-container and debootstrap. docs/dev/testing.md 
 """
 
 import argparse
+import json
 import re
 import shutil
 import subprocess
@@ -164,6 +165,26 @@ def unit(box: Container) -> None:
     assert host.sh("cat /mnt/aspen/files/note") == "kept"
     host.sh(f"systemctl stop {UNIT}")
     assert f"systemctl start {UNIT}" in host.sh("aspen status", check=False)
+
+
+def habits(box: Container) -> None:
+    """SIGHUP and SIGUSR1 for the whole unit; then a move to another disk, with scheduled backups"""
+    host = with_unit(box)
+    assert "remote-fs.target" in box.show(UNIT, "Before").split()
+    host.hold()
+    host.check_stays(f"for one in HUP USR1; do systemctl kill -s $one {UNIT}; done", is_replaced=False)
+    box.sh(f"""
+        aspen backup schedule /srv/backups --encrypt-to $(aspen secrets keygen /root/backup.key)
+        systemctl stop holder {UNIT}
+        cp -a /var/lib/aspenfs /srv/larger
+        echo ASPEN_STATE_DIR=/srv/larger >> {CONFIGURATION}
+    """)
+    box.reboot()
+    timer = json.loads(box.sh("rm -r /var/lib/aspenfs; aspen backup schedule --json"))["schedule"]["timer"]
+    assert box.sh("cd /etc/systemd/system; ls *.timer") == timer
+    host.wait_until(f"systemctl is-active {timer}")
+    box.sh(f"systemctl start {timer.removesuffix('.timer')}; [ $(ls /srv/backups | wc -l) -ge 2 ]")
+    assert "ordering cycle" not in box.sh("journalctl --boot")
 
 
 def takeover(box: Container) -> None:
@@ -369,7 +390,7 @@ STEPS: dict[str, Callable[[Container], None]] = {
     step.__name__: step
     for step in (
         *(unit, takeover, confined, watchdog, mistakes),
-        *(late_unit, fstab, minority, disasters, full_disk),
+        *(habits, late_unit, fstab, minority, disasters, full_disk),
     )
 }
 

@@ -94,6 +94,7 @@ class MemberManager:
         self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
         # Awaited on the leader with a node that is about to be removed, while it is still a member.
         self.before_removal: list[Callable[[int], Awaitable[None]]] = []
+        self.removal_warnings: list[Callable[[int], list[str]]] = []  # say what ends with a member
         store.observe(self._observe, (PREFIX[:2],))
         consensus.configuration_changed.append(lambda _: self._tell())
 

@@ -12,7 +12,7 @@ HELP: Final = {
     "certificates_expiring": "Certificates of HTTPS and etcd's API that expire soon, or have expired.",
     "certificate_expiry_timestamp_seconds": "When the certificate of http, etcd or the node expires.",
     "backup_last_timestamp_seconds": "When the last good backup of any member was taken; 0 if never.",
-    "backup_overdue": "1 if this host's scheduled backup failed or is late, or the last one is 8 days old.",
+    "backup_overdue": "1 if a scheduled backup failed, is late or lost its host, or the last is 8 days old.",
     "disk_bytes": "Size of the file system that holds the state directory.",
     "disk_free_bytes": "Free space of the file system that holds the state directory.",
     "peak_memory_bytes": "Largest resident memory of the daemon since its start.",

@@ -4,17 +4,21 @@ import time
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock, patch
 
+import trio
+
 from aspenfs import errors
 from aspenfs.backup import schedule
 from aspenfs.daemon import last_mount
 from aspenfs.daemon.mount_options import parse_mount
-from aspenfs.daemon.status.backups import BackupStatus
+from aspenfs.daemon.status.backups import BackupStatus, ClusterSchedules
 from aspenfs.daemon.status.certificates import CertificateExpiry
 from aspenfs.daemon.status.next_start import NextStart
 from aspenfs.features.secrets.service.expiries import ExpiryMonitor
 from aspenfs.features.secrets.service.renewer import CertificateRenewer
 from aspenfs.host import identity
 from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.web.certificate import ReloadingCertificate
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
@@ -81,6 +85,33 @@ async def test_a_member_remembers_the_backup_of_another_and_warns_when_it_is_old
     for failure, words in (("", "overdue"), ("no space", "no space")):
         schedule.write(tmp_path, schedule.BackupSchedule(last_ns=107 * DAY_NS, failure=failure))
         assert words in status.warnings()[0][0]
+
+
+@in_trio
+async def test_every_member_warns_when_a_schedule_is_late_or_has_lost_its_host(tmp_path):
+    store, members, clock = MemoryStore(SystemClock(), SystemEntropy(), trio.Event), {1, 2}, Mock()
+
+    def host(node, cluster_id=bytes(16)):
+        (state := tmp_path / str(node)).mkdir(exist_ok=True)
+        own = Mock(wraps=store, node_id=node)
+        schedules = ClusterSchedules(state, own, cluster_id, lambda: f"n{node}", members.__contains__)
+        return schedules, BackupStatus(state, Mock(connected=set), clock, schedules)
+
+    (schedules, status), (of_other, _) = host(1), host(2)
+    schedule.write(tmp_path / "2", schedule.BackupSchedule("/srv/backups"))
+    await of_other.publish()
+    clock.time_ns.return_value = 100 * DAY_NS
+    await status.handle(Mock(params={"created_ns": 99 * DAY_NS}))
+    assert (status.warnings(), schedules.removal_warnings(1)) == ([], [])
+    assert [one["member"] for one in await schedules.handle(Mock(params={}))] == ["n2"]
+    assert "no member takes backups" in str(host(1, b"restored" * 2)[1].warnings())
+    clock.time_ns.return_value = 101 * DAY_NS
+    assert "of n2 is overdue" in str(status.warnings())
+    assert "/srv/backups, and no other member does" in str(schedules.removal_warnings(2))
+    members.remove(2)
+    await schedules.publish()
+    assert "no member takes backups" in str(status.warnings())
+    assert (await schedules.handle(Mock(params={"changed": True})), status.warnings()) == ([], [])
 
 
 @in_trio
