@@ -20,6 +20,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.console.login_options import LoginOptions, login_options
 from aspenfs.console.options import json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
 from aspenfs.daemon.state_lock import is_serving
 from aspenfs.features.client_mounts.core import credentials
@@ -70,6 +71,7 @@ With --json: {{"cluster", "export", "client", "mountpoint", "file", "fstab"}}.
 @click.option("--line", metavar="LINE", help="The public line that `aspen export line` prints.")
 @click.option("--method", type=click.Choice(METHODS), help="How to log in with a public line.")
 @login_options
+@if_missing()
 @json_option
 def attach(
     directory: str,
@@ -89,6 +91,7 @@ def attach(
         words = [join_options([f"client={path}"]), *option_lists]
         options = parse_mount(spec, os.path.abspath(directory), words, environ=os.environ, uid=os.geteuid())
         is_mounted = _is_mounted(given, path, options)
+        skip_if(lambda: is_mounted, f"{options.mountpoint} is mounted already")
         (_renew if is_mounted else _save_and_mount)(given, path, options)
     fstab = " ".join(
         map(

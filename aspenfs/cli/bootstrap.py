@@ -23,8 +23,10 @@ from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure
+from aspenfs.daemon import last_mount
 from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount, state_directory_from_options
-from aspenfs.daemon.state_lock import StateLock
+from aspenfs.daemon.state_lock import StateLock, is_serving
+from aspenfs.fuse import mounts
 from aspenfs.host import identity
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
@@ -139,6 +141,15 @@ def _checked(options: MountOptions) -> MountOptions:
         return mount.check(options)
     except mount.Refused as refusal:
         raise Failure(str(refusal)) from None
+
+
+def mounted_node(directory: StateDirectory, mountpoint: str) -> identity.NodeIdentity | None:
+    """Returns the directory's node if it runs, and is mounted at `mountpoint`."""
+    last, mounted = last_mount.find(directory), mounts.find_mount(os.path.abspath(mountpoint))
+    if not (last and mounted and mounted.mountpoint == last.mountpoint and is_serving(directory)):
+        return None
+    is_alive = mounts.probe(last.mountpoint) is mounts.MountState.SERVED
+    return identity.read(directory.path) if is_alive else None
 
 
 def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining: bool) -> None:

@@ -6,13 +6,14 @@ import click
 
 from aspenfs import errors
 from aspenfs.cli import bucket_login
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, node_options
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, mounted_node, node_options
 from aspenfs.cli.mount_advice import boot_advice
 from aspenfs.cli.ticket import warn_of_loopback_names
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.repeatable import if_missing, skip_if
 
 
 @click.command(
@@ -45,6 +46,7 @@ With --json: {{"cluster", "cluster_id", "node", "name", "mountpoint", "state_dir
     "see aspen chunks --help. -o upload= and cache_bytes= become the cluster's settings.",
 )
 @node_options
+@if_missing()
 @json_option
 @click.pass_obj
 def init(
@@ -62,6 +64,10 @@ def init(
     `aspen setup` also arranges the boot, the secrets and HTTPS.
     """
     with failures():
+        skip_if(
+            lambda: (found := mounted_node(node.directory(settings), directory)) and found.name == cluster,
+            f"{cluster} is mounted at {directory} already",
+        )
         wanted = NodePlan(settings, cluster, directory, node)
         # As options of this node, the two would override a later `aspen chunks set`.
         options = wanted.options.without("upload", "cache_bytes") if chunks else wanted.options

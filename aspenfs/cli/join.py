@@ -14,7 +14,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cli import mount
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, mounted_node, node_options
 from aspenfs.cli.bucket_login import log_in_after_join
 from aspenfs.cli.mount_advice import boot_advice, mount_line
 from aspenfs.cli.setup import unit
@@ -28,15 +28,19 @@ from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon.last_mount import LastMount
 from aspenfs.errors import TicketMalformed
+from aspenfs.features.setup.service import choices
 from aspenfs.host import identity
+from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
 
 _ASK_S = 10.0  # in all, while the cluster does not answer: it may be electing a leader
 _PATIENCE_S = 60.0  # limit on catching up without any progress
 _UNREACHED_S = 30.0  # limit on waiting for the leader to connect after admission
+_CONNECT_S = 5.0  # for the last connections, before a voter is reported as unreachable
 _LOOK_S = 0.2
 _TEXT_MAX = 10_000  # bytes of standard input: more than any ticket has, with the text around it
 # After one of these errors, a retry may succeed.
@@ -66,6 +70,7 @@ With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory
 @click.option("--learner", is_flag=True, help="Do not vote: get everything, and count for nothing.")
 @click.option("--no-unit", is_flag=True, help="With a ticket of --setup: do not mount under systemd.")
 @node_options
+@if_missing()
 @json_option
 @click.pass_obj
 def join(
@@ -88,12 +93,17 @@ def join(
     """
     with failures():
         admission = _from_stdin() if ticket == "-" else tickets.decode(ticket)
+        skip_if(
+            lambda: _has_joined(admission, node.directory(settings), directory),
+            f"this host is a member of {admission.cluster_name} already",
+        )
         if admission.sets_up and _resume_setup(settings, admission, directory, node, not no_unit, as_json):
             return
         wanted = NodePlan(settings, admission.cluster_name, directory, node, joining=True)
         with _JoinReporter(quiet=as_json) as reporter:
             joined = _become_member(wanted, admission, learner, reporter)
             role = _wait_until_caught_up(wanted, joined, learner, reporter)
+            members = _members(wanted)
         with ControlClient(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
             _log_in_to_store(client, _status(wanted) or {})
         result, notes = (
@@ -122,11 +132,22 @@ def join(
             click.echo(f"  it does not vote for now: {obstacle}")
         if os.geteuid() == 0 and not notes:
             click.echo(f"  {boot_advice(wanted.options)}")
-        if _is_name_taken(wanted, name):
+        for warning in warnings:
+            click.echo(f"  warning: {warning}")
+        if sum(row["name"] == name and row.get("state") != "unreachable" for row in members) > 1:  # clones
             click.echo(
                 f'  another member is called {name} too: to change that, unmount, edit "name" in '
                 f"{wanted.directory.path / peer_settings.FILE_NAME}, and mount again"
             )
+
+
+def _has_joined(ticket: JoinTicket, directory: StateDirectory, mountpoint: str) -> bool:
+    found = mounted_node(directory, mountpoint)
+    if found is None or found.cluster_id != ticket.cluster_id:
+        return False
+    with ControlClient(str(directory.control_socket)) as client:
+        is_member = any(row["state"] == "here" for row in client.call("member.list").result["members"])
+    return is_member and (not ticket.sets_up or choices.is_finished(directory.path))
 
 
 def _resume_setup(

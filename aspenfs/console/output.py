@@ -32,6 +32,8 @@ Exit codes:
   4  no daemon answered
 """
 
+JSON_FIELDS: Final = "json fields"  # in click's `meta`: what an option adds to the command's JSON
+
 _COMMAND: Final = re.compile("(`aspen [^`]+)`")
 _ADVICE: Mapping[type[errors.AspenError], str] = {
     errors.Unreachable: "`aspen status` shows what is wrong and how to start the daemon",
@@ -156,6 +158,8 @@ def to_json(value: Any) -> str:
 
 def print_json(value: Any) -> None:
     """Writes a value to stdout as one line of JSON. Does not flush."""
+    if (context := click.get_current_context(silent=True)) and JSON_FIELDS in context.meta:
+        value = {**value, **context.meta[JSON_FIELDS]}
     print_bytes([to_json(value).encode("utf-8", "backslashreplace"), b"\n"])
 
 

@@ -16,6 +16,7 @@ from aspenfs.access.cli.requests import ask
 from aspenfs.console.login_options import read_secret
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.repeatable import if_missing
 
 EVERYBODY: Final = "people"  # the group, and its policy
 _POLICY: Final = """\
@@ -41,6 +42,7 @@ With --json: {{"name", "groups", "password", "login"}}; "password" is null if yo
 @click.option(
     "--password-file", metavar="FILE", help="Read the password; - is stdin.  [default: a random one]"
 )
+@if_missing("there is a user {name} already")
 @json_option
 @click.pass_obj
 def add(

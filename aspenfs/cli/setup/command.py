@@ -13,7 +13,7 @@ import click
 from aspenfs import errors
 from aspenfs.access.core.seal.keyring import check_shares
 from aspenfs.access.core.system.engine import SHARES, THRESHOLD
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, check_listen, node_options
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, check_listen, mounted_node, node_options
 from aspenfs.cli.setup import keys_file, unit
 from aspenfs.cli.setup.steps import HTTPS_PORT, TRADE, HostSetup, ensure_mounted
 from aspenfs.cli.ticket import warn_of_loopback_names
@@ -21,6 +21,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon import last_mount
 from aspenfs.daemon.mount_options import given_options, join_options
 from aspenfs.features.setup.service import choices
@@ -74,6 +75,7 @@ With --json: {{"cluster", "name", "mountpoint", "state_directory", "unit", "unse
 @click.option("--unit/--no-unit", "has_unit", default=None, help="Mount under systemd.  [default: yes]")
 @click.option("-y", "--yes", is_flag=True, help="Ask nothing, and take the defaults.")
 @node_options
+@if_missing()
 @json_option
 @click.pass_obj
 def setup(
@@ -108,6 +110,10 @@ def setup(
         if found and found.name != cluster:
             advice = "give that name, or another --state-dir"
             raise Failure(f"{directory.path} holds the cluster {found.name!r}", advice=advice)
+        skip_if(
+            lambda: choices.is_finished(directory.path) and mounted_node(directory, mountpoint),
+            "this host is set up already",
+        )
 
         def check_keys(file: str) -> None:
             if found is None:

@@ -102,7 +102,7 @@ class HostSetup:
             self._check_membership()
             if ticket and choices.read(self._directory.path) is None:
                 self._retire_key()  # of a former node on this host
-            self._choose(files=str(self._files))
+            self._choose(files=str(self._files), is_finished=False)
             with suppress(errors.Sealed):  # it waits for the current state, which a seal's status does not
                 self._call("setup.shared")
             self._initialize()
@@ -122,6 +122,7 @@ class HostSetup:
                 self._unseal("")
             except Failure:
                 self.notes["now"] = "the new daemon is sealed: run `aspen secrets unseal`"
+            self._choose(is_finished=True)
         running, keys = self._running, self._chosen.keys
         if keys and not os.path.exists(keys):
             self.notes["keys"] = "the shares and the backup key were handed over earlier, and stay the same"

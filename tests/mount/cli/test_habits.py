@@ -141,3 +141,38 @@ def test_a_restart_neither_fails_nor_doubles_a_request_without_a_number(node, as
         restart = pool.submit(node.restart)
         assert all(pool.map(write, [f"secret/data/busy{number}" for number in range(4)]))
         restart.result()
+
+
+def test_what_creates_something_can_be_repeated_and_says_whether_it_has_changed_anything(aspen, node):
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "key"], check=True)
+    (node.mountpoint / "files/again").mkdir()
+    aspen(
+        f"ticket create --listen 127.0.0.1:{free_port()}"
+        if not (node.state / "peer.json").exists()
+        else "sync"
+    )
+    for line in (
+        "account add again",
+        "account key add key.pub --of again",
+        "forge create team/again",
+        "export create again files/again",
+        "client add again second",
+        "topic create again",
+        "topic group create again g",
+        "hook ticket create again --topic again --address 127.0.0.1:1",
+        "snapshot create again",
+    ):
+        assert '"changed": true}' in aspen(f"{line} --if-missing --json"), line
+        assert '{"changed": false}' in aspen(f"{line} --if-missing --json"), line
+        assert aspen(f"{line} --if-missing").startswith("unchanged: ")
+        aspen(line, REFUSED)
+    for line in ("secrets init", f"init demo {node.mountpoint}"):
+        assert aspen(f"{line} --if-missing").startswith("unchanged: ")
+    aspen("account add other")
+    for line in (
+        "forge create team",
+        "account key add key.pub --of other",
+        "export create other files/again --client second",
+        f"init other {node.mountpoint}",
+    ):
+        aspen(f"{line} --if-missing", REFUSED)  # something else is in the way

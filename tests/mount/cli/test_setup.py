@@ -60,13 +60,16 @@ def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(h
     assert "nothing is lost" in a.refused(*line(a, "setup", "demo"))
     assert "sealed" in a.refused("secrets", "put", "secret/a", "b=c")
     (a.base / "demo-keys.txt.new").rmdir()
-    first = finish(a, "setup", "demo")
+    first = finish(a, "setup", "demo", "--if-missing")
+    assert first.pop("changed"), "the interrupted run is finished"
+    assert finish(a, "setup", "demo", "--if-missing") == {"changed": False}
     keys = (a.base / "demo-keys.txt").read_text()
     (a.base / "demo-keys.txt").unlink()
     assert finish(a, "setup", "demo") == first | {"keys_file": None}
     assert_shares_unseal(a, keys)
 
-    second = finish(b, "join", hosts.ticket("--setup"))
+    second = finish(b, "join", ticket := hosts.ticket("--setup"))
+    assert finish(b, "join", ticket, "--if-missing") == {"changed": False}
     assert "learner" not in [row["role"] for row in b.call("member.list")["members"]]
     assert (b.state / "backup-recipients").read_text().split() == first["backup_recipients"]
     assert len(a.aspen("secrets", "opener", "ls").split()) == 2

@@ -9,6 +9,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, format_duration, print_json, utc
+from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -96,6 +97,7 @@ def client() -> None:
 @click.argument("export")
 @click.argument("name")
 @line_options
+@if_missing("the client {name} exists")
 @json_option
 @click.pass_obj
 def add(

@@ -14,6 +14,7 @@ from click.core import ParameterSource
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.features.client_mounts.cli.client import (
     LINE_JSON,
@@ -127,6 +128,7 @@ and unless it replaces one, {LINE_JSON}.
 )
 @click.option("--replace", is_flag=True, help="Change the export NAME, and keep its clients.")
 @line_options
+@if_missing("the export {name} exists")
 @json_option
 @click.pass_context
 def create(

@@ -18,6 +18,7 @@ from aspenfs.console.output import (
     local_time,
     print_json,
 )
+from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.features.forge.cli.transport import clone_address, request
 
@@ -135,6 +136,7 @@ def given_options(**values: Any) -> dict[str, Any]:
 @click.command("create")
 @click.argument("name")
 @setting_options
+@if_missing("there is a repository")
 @json_option
 @click.pass_obj
 def create(settings: GlobalOptions, /, name: str, as_json: bool, **given: Any) -> None:

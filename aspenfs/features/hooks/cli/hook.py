@@ -19,6 +19,7 @@ from aspenfs.console.output import (
     print_json,
     to_json,
 )
+from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
 from aspenfs.host import user_files
 from aspenfs.text import json_bytes
@@ -377,6 +378,7 @@ def ticket() -> None:
     callback=plain_duration,
     help="How long it is valid.",
 )
+@if_missing("there is a ticket called")
 @json_option
 @click.pass_obj
 def create_ticket(settings: GlobalOptions, /, as_json: bool, **wanted: Any) -> None:

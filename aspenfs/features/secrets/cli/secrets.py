@@ -16,6 +16,7 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json, to_json
+from aspenfs.console.repeatable import if_missing
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.cli.shares import shares_in
 
@@ -82,6 +83,7 @@ def secrets() -> None:
 @click.option("--shares", default=5, show_default=True, help="How many shares there are.")
 @click.option("--threshold", default=3, show_default=True, help="How many of them open the secrets.")
 @click.option("--again", is_flag=True, help="Replace secrets that are still unused: their shares are lost.")
+@if_missing("already initialized")
 @json_option
 @click.pass_obj
 def init(settings: GlobalOptions, shares: int, threshold: int, again: bool, as_json: bool) -> None:

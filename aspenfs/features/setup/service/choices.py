@@ -27,6 +27,7 @@ class Choices(NamedTuple):
     host_name: str = ""  # fully qualified
     files: str = ""  # the directory for the unseal key and the certificate
     certificate: str = ""  # the file with key and chain, which the daemon renews
+    is_finished: bool = False  # the last run has done all its steps
 
 
 def read(directory: Path) -> Choices | None:
@@ -39,6 +40,10 @@ def read(directory: Path) -> Choices | None:
         return None
     except (ValueError, AttributeError) as error:
         raise errors.Corrupt(str(path), 0, str(error), "delete it, and run `aspen setup` again") from None
+
+
+def is_finished(directory: Path) -> bool:
+    return (read(directory) or Choices()).is_finished
 
 
 def write(directory: Path, choices: Choices) -> None:

@@ -24,6 +24,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import AspenError
 from aspenfs.features.snapshots.core.times import parse_time_ns
@@ -114,6 +115,7 @@ def snapshot() -> None:
 
 @snapshot.command(epilog=f"\b\nExample:\n  aspen snapshot create before-upgrade\n\n{EXIT_CODES_HELP}")
 @click.argument("name", required=False)
+@if_missing("there is a snapshot {name} already")
 @json_option
 @click.pass_obj
 def create(settings: GlobalOptions, name: str | None, as_json: bool) -> None:

@@ -17,6 +17,7 @@ from aspenfs.console import output
 from aspenfs.console.amounts import TIME, exact_size, exact_time
 from aspenfs.console.options import json_option
 from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.topics.cli import input, messages, options
 from aspenfs.features.topics.cli.input import InputRecord
@@ -81,6 +82,7 @@ def _table(found: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: 
     help="This many members of a partitioned group can work at once. Default: 1.",
 )
 @options.topic_settings
+@if_missing("topic {name} exists")
 @options.of_topic
 def create(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
     """Make a topic. Without a limit it keeps every message."""
@@ -409,6 +411,7 @@ def group_() -> None:
 )
 @click.option("--from-end", is_flag=True, help="Leave out the messages that the topic has now.")
 @options.group_settings
+@if_missing("has a group")
 @options.of_group
 def create_group(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
     """Make a group."""

@@ -1,0 +1,56 @@
+"""The flag --if-missing, with which Ansible or a script can repeat a command that creates something.
+
+Most commands just try, and recognise the refusal by its words. So several hosts may run one at the same time,
+and it works with daemons of earlier releases. Those that set up a host look first, with `skip_if`.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+import click
+
+from aspenfs.console.output import JSON_FIELDS, Failure, print_json
+
+_GIVEN: Final = "if missing"  # in click's `meta`
+_HELP: Final = 'If it exists, leave it, print "unchanged:" on stderr, and succeed. --json gets "changed".'
+
+_Command = Callable[..., None]
+
+
+def if_missing(refusal: str = "") -> Callable[[_Command], _Command]:
+    """Adds the flag to a command. `refusal` is the part of an error message which shows that the thing itself
+    exists, and not merely something in its way. It may name the command's parameters in braces.
+    """
+
+    def decorate(command: _Command) -> _Command:
+        @click.option("--if-missing", "is_given", is_flag=True, help=_HELP)
+        @functools.wraps(command)
+        def repeatable(*args: Any, is_given: bool = False, **values: Any) -> None:
+            if is_given:
+                click.get_current_context().meta.update({_GIVEN: True, JSON_FIELDS: {"changed": True}})
+            try:
+                command(*args, **values)
+            except Failure as failure:
+                if is_given and refusal and refusal.format(**values) in failure.message:
+                    _end_unchanged(failure.message.partition(": ")[0])
+                raise
+
+        return repeatable
+
+    return decorate
+
+
+def skip_if(exists: Callable[[], object], text: str) -> None:
+    """Ends a command that was given --if-missing, if its result `exists`."""
+    if click.get_current_context().meta.get(_GIVEN) and exists():
+        _end_unchanged(text)
+
+
+def _end_unchanged(text: str) -> NoReturn:
+    context = click.get_current_context()
+    context.meta[JSON_FIELDS] = {"changed": False}
+    if context.meta.get("json"):
+        print_json({})
+    click.echo(f"unchanged: {text}", err=True)  # a script may save stdout as a token
+    context.exit()
