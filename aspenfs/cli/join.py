@@ -6,7 +6,7 @@ The join protocol is in `cluster/peers/join.py`. `bootstrap.py` creates the stat
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -61,7 +61,8 @@ returns then. A host behind NAT needs no setting, but stays a learner if it woul
 voter. For the next boot the command prints a line for /etc/fstab, which needs the Debian package or
 `aspen install-system`;
 mount.aspen(8) describes the unit for systemd, and the options that the node remembers.
-With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory", "listen", "advertise"}}.
+With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory", "listen", "advertise",
+"warnings"}}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -111,6 +112,7 @@ def join(
         )
     name, listen, advertise, _ = wanted.addressed()
     cluster, mountpoint = joined.identity.name, wanted.options.mountpoint
+    warnings = _warnings(members, name)
     if as_json:
         print_json(
             {
@@ -123,6 +125,7 @@ def join(
                 "state_directory": str(wanted.directory.path),
                 "listen": listen,
                 "advertise": list(advertise),
+                "warnings": warnings,
             }
         )
     else:
@@ -282,10 +285,34 @@ def _is_caught_up(row: Mapping[str, Any], learner: bool) -> bool:
     return row["role"] in ("voter", "leader")
 
 
-def _is_name_taken(wanted: NodePlan, name: str) -> bool:
-    """Returns whether another member has the same name, as cloned machines often do."""
-    members = (_status(wanted) or {}).get("members", ())
-    return [row["name"] for row in members].count(name) > 1
+def _members(wanted: NodePlan) -> Sequence[Mapping[str, Any]]:
+    """Returns the rows of the members, once this node has had the time to connect to all voters."""
+    end = time.monotonic() + _CONNECT_S
+    while True:
+        rows: Sequence[Mapping[str, Any]] = (_status(wanted) or {}).get("members", ())
+        if time.monotonic() > end or not any(map(_is_absent_voter, rows)):
+            return rows
+        time.sleep(_LOOK_S)
+
+
+def _is_absent_voter(row: Mapping[str, Any]) -> bool:
+    return row.get("state") == "unreachable" and row["role"] in ("voter", "leader")
+
+
+def _warnings(members: Sequence[Mapping[str, Any]], name: str) -> list[str]:
+    """Returns why the cluster survives fewer failures than its new number of hosts suggests."""
+    voters = [row for row in members if row.get("role") in ("voter", "leader")]
+    absent = [*filter(_is_absent_voter, voters)]
+    spare = len(voters) - len(absent) - (len(voters) // 2 + 1)
+    survives = f"the cluster survives the failure of {spare if spare > 0 else 'none'} of the"
+    found = [
+        f"{'another' if row['name'] == name else 'the'} voter {row['name']} is unreachable, and {survives} "
+        f"running voters; if it is gone for good, run `aspen member remove {row['id']}`"
+        for row in absent
+    ]
+    if not absent and len(voters) == 2:
+        found.append("with two voters, the failure of either stops the cluster: add a third host")
+    return found
 
 
 class _MountMonitor:

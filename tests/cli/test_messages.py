@@ -177,6 +177,13 @@ def test_a_join_succeeds_with_warnings_of_a_failed_login_and_a_taken_name(
     warning, result = unmounted(f"{line} --json").splitlines()
     assert "cannot use the object store: no daemon answers" in warning
     assert json.loads(result).items() >= {"cluster": "c", "node": 2, "name": "twin", "role": "voter"}.items()
+    monkeypatch.setattr(join, "_CONNECT_S", 0)
+    members[0] |= {"id": 7, "state": "unreachable", "role": "voter"}
+    members += [{"name": name, "state": "connected", "role": "voter"} for name in "ab"]
+    printed = unmounted(line)
+    assert "survives the failure of none of the running voters" in printed
+    assert "`aspen member remove 7`" in printed
+    assert "is called twin too" not in printed
 
 
 def test_the_bar_of_a_join_shows_the_lag() -> None:

@@ -5,7 +5,8 @@ forwarding to the leader, signing. Not here: the joining node's side (`join.py`)
 (`tickets.py`), adding the member (`AdmissionHost`).
 
 1. Any node receives the ticket's secret, and forwards its *hash* to the leader (`member.join`).
-2. The leader checks that the ticket is known, unused and unexpired, and that the signing request is valid.
+2. The leader checks that the ticket is known, unused and unexpired, that the signing request is valid, and
+   that no absent member has the node's address.
 3. One transaction marks the ticket as used and writes the member's row. Then the node becomes a learner.
 4. The leader signs a certificate for exactly that node; the answer goes back the way the request came.
 
@@ -276,6 +277,7 @@ class JoinServer:
             raise errors.TicketExpired("the ticket is over; make a new one with `aspen ticket create`")
         if any(map(addresses.is_iroh, candidate.addresses)):
             await self._store.require_level(levels.IROH)
+        self._check_addresses(candidate)
         node = self._free_id()
         compares, operations = tickets.use(
             candidate.ticket, known, mod_revision, node=node, log_id=candidate.log_id, key=key
@@ -289,6 +291,22 @@ class JoinServer:
     def _check_level(self, candidate: JoinCandidate) -> None:
         if candidate.level < self._store.level:
             raise outdated(candidate.name, candidate.level, self._store.level)
+
+    def _check_addresses(self, candidate: JoinCandidate) -> None:
+        """Raises InvalidArgument for a reinstalled host, whose former self would go on counting as a voter.
+
+        A member that is connected is another host, as two behind different NATs may have one address.
+        """
+        running = {self._network.node_id, *self._network.connected()}
+        places = {one[:2] for one in addresses.parse_all(candidate.addresses)}  # Iroh's key is new
+        for node, member in self._cluster.table().items():
+            taken = [one for one in member.addresses if addresses.parse(one)[:2] in places]
+            if taken and member.state != "removed" and node not in running:
+                raise InvalidArgument(
+                    f"{taken[0]} is the address of the member {member.name}, which is unreachable. If this "
+                    f"host takes its place, run `aspen member remove {node}` on a member, and join again "
+                    "with the same ticket; otherwise choose another port with --listen"
+                )
 
     def _free_id(self) -> int:
         table = self._cluster.table()

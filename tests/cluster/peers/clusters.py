@@ -123,6 +123,7 @@ class Running:
         self.cluster, self.clock = Cluster(), ShiftedClock()
         self.members: dict[int, Member] = {}
         self._scopes: dict[int, trio.CancelScope] = {}
+        self._ports: dict[str, int] = {}  # that joining nodes claim, by name
 
     async def found(self) -> Member:
         """The first node, as `aspen init` makes it."""
@@ -182,8 +183,9 @@ class Running:
         assert done.succeeded
         return ticket
 
-    async def join(self, ticket: JoinTicket, name: str) -> JoinResult:
-        return await join(ticket, self.directory / name, name, ["127.0.0.1:1"], self.clock, ENTROPY)
+    async def join(self, ticket: JoinTicket, name: str, address: str = "") -> JoinResult:
+        address = address or f"127.0.0.1:{self._ports.setdefault(name, len(self._ports) + 1)}"
+        return await join(ticket, self.directory / name, name, [address], self.clock, ENTROPY)
 
     async def add(self, name: str, *, voter: bool = False) -> Member:
         """A further node, by ticket, running."""

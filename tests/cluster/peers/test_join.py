@@ -55,6 +55,21 @@ async def test_a_member_that_is_not_the_leader_passes_the_candidate_on(tmp_path:
 
 
 @in_trio
+async def test_the_address_of_a_member_is_refused_while_that_is_absent_and_not_removed(
+    tmp_path: Path,
+) -> None:
+    async with running_cluster(tmp_path) as running:
+        first = await running.found()
+        await running.join(await running.make_ticket(), "behind-nat", f"127.0.0.1:{first.network.ports[0]}")
+        dead = (await running.join(await running.make_ticket(), "dead", "127.0.0.1:7")).identity.node_id
+        ticket = await running.make_ticket()
+        with pytest.raises(errors.InvalidArgument, match=f"`aspen member remove {dead}`"):
+            await running.join(ticket, "reinstalled", "127.0.0.1:7")
+        running.cluster.write(dead, running.cluster.table()[dead]._replace(state="removed"))
+        await running.join(ticket, "reinstalled", "127.0.0.1:7")
+
+
+@in_trio
 async def test_a_ticket_is_good_once(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -285,7 +300,7 @@ async def test_a_full_cluster_takes_nobody(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
         for node in range(2, MEMBERS_MAX + 1):
-            running.cluster.write(node, Row("n", ("127.0.0.1:1",), "member", b""))
+            running.cluster.write(node, Row("n", ("127.0.0.1:9",), "member", b""))
         ticket = await running.make_ticket()
         with pytest.raises(errors.InvalidArgument, match="aspen member remove"):
             await running.join(ticket, "one-too-many")
