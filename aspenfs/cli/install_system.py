@@ -76,6 +76,9 @@ def copies() -> list[InstalledFile]:
         InstalledFile(UNIT, unit),
         InstalledFile(GENERATOR, generator, mode=0o755),
         InstalledFile(ALERTS, alerts),
+        InstalledFile(
+            f"{share}/aspenfs/dashboard.json", (SYSTEM_FILES / "dashboard.json").read_text("utf-8")
+        ),
         InstalledFile(NEEDRESTART, (SYSTEM_FILES / "needrestart.conf").read_text(encoding="utf-8")),
         InstalledFile(f"{share}/bash-completion/completions/aspen", completion_script("bash")),
         InstalledFile(f"{share}/zsh/site-functions/_aspen", completion_script("zsh")),
@@ -97,7 +100,8 @@ It makes these links and files, and replaces none that are not its own, or were 
   /{CONFIGURATION}, an empty directory
   /{NEEDRESTART}, so that needrestart leaves the mounts alone
   and in /usr/local: the manual pages aspen(1) and mount.aspen(8), the unit aspenfs@.service with
-  its generator, alert rules for Prometheus, and completion for bash, zsh, fish
+  its generator, alert rules for Prometheus, a dashboard for Grafana, and completion for
+  bash, zsh, fish
 It also adds fuse.aspen to PRUNEFS in /{updatedb.CONFIGURATION}, if that file exists.
 
 The Debian package brings all this itself. Where it is installed, this command only removes what an
@@ -252,6 +256,9 @@ def _write(path: Path, copy: InstalledFile) -> Path | None:
 
 def _with_checksum(copy: InstalledFile) -> str:
     text = copy.text.rstrip("\n") + "\n"
+    if copy.path.endswith(".json"):  # it has no comments, so the line of its last brace gets a field
+        text = text.removesuffix("}\n")
+        return f'{text}, "__comment": "{_MARK}{hashlib.sha256(text.encode()).hexdigest()}"}}\n'
     return f"{text}{copy.comment} {_MARK}{hashlib.sha256(text.encode()).hexdigest()}\n"
 
 

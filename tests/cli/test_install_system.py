@@ -1,5 +1,6 @@
 """`aspen install-system`: what the system needs is put in place; files of others stay as they are."""
 
+import json
 import subprocess
 from pathlib import Path
 
@@ -38,6 +39,7 @@ def test_all_is_put_in_place_once_and_taken_away_again(tmp_path: Path) -> None:
     assert placed.keys() == {*before, *LINKS, *(copy.path for copy in copies())}
     assert all(str(tmp_path / path) in told for path in placed.keys() - before)
     assert placed["sbin/mount.aspen"] == str(installed.program("mount.aspen"))
+    assert json.loads(placed["usr/local/share/aspenfs/dashboard.json"])["panels"]
     helped = subprocess.run([tmp_path / "sbin/mount.aspen", "--help"], capture_output=True, check=True)
     assert helped.stdout.startswith(b"usage: mount.aspen")
     assert install(tmp_path).stdout == "", "all is there"

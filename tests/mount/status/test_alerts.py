@@ -54,3 +54,10 @@ def test_a_scraper_gets_every_metric_of_the_alert_rules_and_help_for_all() -> No
     needed = set(re.findall(r"\baspen_(\w+)", RULES))
     assert needed
     assert needed <= names | {name for name in HELP if name.startswith("objects")}
+
+
+def test_the_dashboard_names_only_metrics_that_exist() -> None:
+    """`tools/stress monitoring` runs its queries."""
+    named = re.findall(r"\baspen_(\w+?)(?:_bucket|_count)?\b", (SYSTEM_FILES / "dashboard.json").read_text())
+    assert named
+    assert {*named} <= HELP.keys()
