@@ -58,6 +58,7 @@ class _Call(Record):
     removed: frozenset[Name] = frozenset()  # by that request; its repetition looks these names up last
     gone: int = 0  # the inode for which `check_gone` has refused the call
     is_certain: bool = True  # that it is repeated
+    has_waited: bool = False  # the invalidations that its locks may have held up have passed
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
     is_second: bool = False  # that request was the second LOOKUP of its name
     renewed_at: dict[int, int] = field(default_factory=dict)  # by inode: the last change before its LOOKUP
@@ -208,12 +209,14 @@ class PathTracker:
 
     async def before_walk(self, thread: int) -> None:
         """Lets the invalidations pass that the locks of a thread's refused rename(2) may have held up."""
-        if (call := self.calls.get(thread)) is not None and not (call.is_certain or call.renewed):
-            await self._changed.wait_queued()
+        if (call := self.calls.get(thread)) is not None and not (call.is_certain or call.has_waited):
+            call.has_waited = await self._changed.wait_queued()
 
     def suspect_refusal(self, caller: Caller) -> None:
         """Records that a call may be repeated, as when the kernel cannot move a directory's entry."""
-        if not self._was_refused(caller.pid):
+        if self._was_refused(caller.pid):
+            self.calls[caller.pid].has_waited = False
+        else:
             self.note_refused(caller, is_certain=False)
 
     def is_repeated(self, thread: int, inode: int) -> bool:

@@ -51,6 +51,7 @@ FOUND = {
     161318317: "a directory that a holder with nowsync has closed cannot be passed on another host",
     161319465: "a repeated walk is not refused for the former path of a moved directory",
     1855: "a call that ended in the kernel does not let the next one pass a directory that was closed since",
+    321484035: "a repeated rename waits for the invalidation of its directory's former name",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 
