@@ -409,6 +409,8 @@ class PathTracker:
                 if not one.change and names.get(one.name) is one:  # now it is certain
                     names.outdate(one, self._ageing.next_change())
                     names.invalidate(one.name)
+            if self._host.callers.is_renaming(caller.pid) is False:  # its lock would only hold that up
+                return False
             if not await self._changed.wait_queued():
                 # After an error for a name that it has, the kernel only looks it up anew, with its locks.
                 is_revalidation = self._inodes.knows(names.inode_of(name) or 0) and not self._was_refused(
@@ -680,6 +682,7 @@ class PathTracker:
             one.thread: (one.symlinks, one.refused_at, one.renewed, one.absent) for one in self.calls.values()
         }
         self._inodes.table("paths").update({"names": names, "calls": (self._ageing.changes, numbers, calls)})
+        self._inodes.table("paths")["follows crash"] = self.follows_crash
         self._inodes.table("paths")["requests"] = {one.thread: (*one.request,) for one in self.calls.values()}
 
     def take_over(self) -> None:
@@ -691,8 +694,8 @@ class PathTracker:
         requests = left.pop("requests", {})
         if "names" not in left:
             calls = dict.fromkeys(self._refused, ((), 0))
-            if not self._coherence.is_uncached:
-                names.outdate(self._unknown, 0)
+        if (left.pop("follows crash", False) or "names" not in left) and not self._coherence.is_uncached:
+            names.outdate(self._unknown, 0)
         for thread in self._refused.keys() - calls.keys() | {0}:  # release 0.4.0 has recorded hidden callers
             self._refused.pop(thread, None)
         for thread in calls.keys() - {0}:

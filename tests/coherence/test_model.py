@@ -52,6 +52,9 @@ FOUND = {
     161319465: "a repeated walk is not refused for the former path of a moved directory",
     1855: "a call that ended in the kernel does not let the next one pass a directory that was closed since",
     321484035: "a repeated rename waits for the invalidation of its directory's former name",
+    321485285: "a restart just after a crash goes on checking the names of the crashed daemon",
+    321485596: "a stat is not refused for an invalidation that its own lock holds up",
+    321485802: "a reader that waits during a handover is left to the successor",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import reduce
 from itertools import chain
 from typing import Final, TypeVar
@@ -23,6 +24,10 @@ from aspenfs.vfs.values.writer import WriterHandle
 
 T = TypeVar("T")
 _QUEUE_PAUSES_MAX: Final = 100  # the kernel's queue is in order, and a busy one may never be empty
+
+
+class _LeftToSuccessorError(errors.AspenError):
+    """A handover has begun while an open for reading was waiting."""
 
 
 class WholeValues:
@@ -153,6 +158,8 @@ class WholeValues:
             value = await newest()
         while await view.wait_for(is_in_the_way, end_ns):
             value = await newest()
+        if not (self.admits_readers or handle.flags & (os.O_TRUNC | os.O_CREAT)):
+            raise _LeftToSuccessorError
         self._add_reader(handle, value, clock.monotonic_ns())
         await view.show(handle, value.content)
 
@@ -407,14 +414,16 @@ class WholeValues:
         """Runs an open for reading. Once a handover has begun it never returns, and the successor repeats it:
         the reader could not finish, and a truncation that must be answered would end its claim.
         """
-        if not self.admits_readers:
-            self.opens_left += 1
-            await self.host.tasks.event().wait()
-        self._readers_opening += 1
-        try:
-            return await opening()
-        finally:
-            self._readers_opening -= 1
+        while True:
+            if not self.admits_readers:
+                self.opens_left += 1
+                await self.host.tasks.event().wait()
+            self._readers_opening += 1
+            try:
+                with suppress(_LeftToSuccessorError):
+                    return await opening()
+            finally:
+                self._readers_opening -= 1
 
     def has_readers(self) -> bool:
         """Whether some reader has a claim, or is about to get one."""
