@@ -222,7 +222,8 @@ class Inotify:
                 )
                 for place in (place for place in some if names[place] not in busy):
                     if (entry := entries[place]) is not None:
-                        gate = watches.tree.read_gate
+                        is_inode = source.has_links or watches.tree.is_remote
+                        gate = watches.tree.read_gate if is_inode else None
                         with trio.fail_after(ANSWER_S):
                             await (gate.before_read(entry.number) if gate else self._store.barrier())
                         await self._wait_invalidated()

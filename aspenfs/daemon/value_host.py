@@ -11,6 +11,7 @@ from aspenfs.daemon.callers import DaemonCallers
 from aspenfs.daemon.tasks import BackgroundTasks
 from aspenfs.fuse import handshake, mounts, tap
 from aspenfs.host.system import SystemClock
+from aspenfs.state_machine import scopes
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import put
 from aspenfs.vfs.values.host import ValueHost
@@ -100,4 +101,4 @@ def _has_requests() -> bool:
 async def _check_store(store: "NodeStore") -> None:
     if store.space.is_refusing:
         store.space.check([put(KEYS, b"")])
-    await store.barrier()
+    await scopes.barrier(store, tuple)  # it needs a majority, and reads nothing

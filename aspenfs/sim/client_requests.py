@@ -11,7 +11,7 @@ from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.errors import AspenError, NoSpace
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS
-from aspenfs.state_machine import commands
+from aspenfs.state_machine import commands, scopes
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 
@@ -54,6 +54,12 @@ def _accept(process: SimProcess, command: Command, encoded: bytes, done: Done) -
     process.report(entry, accepted=True)
     process.request()
     process.when_committed(index, lambda: done(outcome.result))
+
+
+def can_read_now(process: SimProcess, path: bytes) -> bool:
+    """Whether the mount would show a path of `kv/` without waiting, and all that it shows is durable."""
+    is_durable = process.engine.committed_revision == process.engine.revision
+    return is_durable and not process.paused and process.replica.can_read(scopes.of_name(path))
 
 
 def read(

@@ -44,7 +44,7 @@ from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix
 from aspenfs.sim.workloads.key_value import KvMix
 from aspenfs.sim.workloads.locks import LockMix
-from aspenfs.state_machine import dedup, levels, snapshots
+from aspenfs.state_machine import dedup, levels, scopes, snapshots
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.speculative.writers import WriterRow
@@ -630,6 +630,13 @@ _ALL: Final = (
         "a holder ignores the entries that it has not applied",
         [(reads.ReadTracker, "_last_affecting", lambda _, scope, revision, last: revision)],
         _STALE,
+    ),
+    Sabotage(
+        "scope-without-keys",
+        "the read of a key waits for no entry that changes keys",
+        [(scopes, "changed_by", lambda command: set())],
+        frozenset({"violation"}),
+        mix=_HOLDERS,
     ),
     Sabotage(
         "propose-again-at-once",

@@ -199,7 +199,8 @@ class Store(Protocol):
 
         That requires a valid leader lease or read lease, and no unapplied entry that changes the inodes or
         ends a delegation. This node's own groups do not count. Call it after reading, with no await in
-        between. `inodes` may also stand for single names (`features/files/core/scopes.py`).
+        between. `inodes` may also stand for single names (`features/files/core/scopes.py`), or for keys and
+        secrets (`scopes.py`).
         """
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import SecretsEngine
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.storage import ENTRIES, EngineStorage
 from aspenfs.seams import Entropy
 from aspenfs.state_machine.retry import Retry
 
@@ -87,9 +87,11 @@ class MountTable:
     ) -> None:
         self._storage, self._entropy, self._make = storage, entropy, make
         self._fixed = {mount.path: mount for mount in fixed}
+        self._fixed_storages = {mount.storage for mount in fixed}
         self._revision = -1
         self._table: dict[str, EngineMount] = {}
         self._engines: dict[str, SecretsEngine] = {}  # by storage
+        self._content: set[bytes] = set()  # the prefixes for `is_content`
 
     async def table(self) -> Mapping[str, EngineMount]:
         stat = self._storage.stat(TABLE)
@@ -100,6 +102,11 @@ class MountTable:
             self._table = {**self._fixed, **{row["path"]: EngineMount(**row) for row in rows}}
             kept = {one.storage for one in self._table.values() if one.options == former.get(one.storage)}
             self._engines = {name: engine for name, engine in self._engines.items() if name in kept}
+            self._content = {
+                ENTRIES + bytes.fromhex(row["storage"])
+                for row in rows
+                if not row["path"].startswith("auth/") and row["storage"] not in self._fixed_storages
+            }
             self._revision = entry.revision if entry is not None else 0
         return self._table
 
@@ -107,6 +114,10 @@ class MountTable:
     def known(self) -> Collection[EngineMount]:
         """The mounts as of the last call of `table`, without reading the store."""
         return self._table.values()
+
+    def is_content(self, key: bytes) -> bool:
+        """Whether a row of the store is known to belong to an engine that is neither built in nor a login."""
+        return key[: len(ENTRIES) + STORAGE_BYTES] in self._content
 
     async def find(self, path: str) -> tuple[EngineMount, str] | None:
         """Returns the mount that is the longest prefix of `path`, and the rest of the path; None if there is

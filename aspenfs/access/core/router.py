@@ -39,7 +39,7 @@ from aspenfs.access.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.revision_cache import RevisionCache, SecretRows
 from aspenfs.access.core.seal.cluster_unseal import ClusterUnseal
 from aspenfs.access.core.seal.state import KeyHolderClient, Seal
 from aspenfs.access.core.system.engine import SystemEngine
@@ -109,10 +109,12 @@ class AccessCore:
         if self.members is not None:
             self.members.on_unsealed.append(self._record_forwarded_unseal)
         self.status = SystemStatus(self.seal, clock, node)
-        self._authorizers: RevisionCache[tuple[CallerCredentials, int], Authorizer] = RevisionCache(store)
-        self._users: RevisionCache[tuple[int, int, int], CallerIdentity] = RevisionCache(store)
-        self._targets: RevisionCache[tuple[str, SecretsOperation], RequestTarget] = RevisionCache(store)
-        self._current: RevisionCache[int, UnsealedCore] = RevisionCache(store)  # prepared, by key term
+        self.rows = SecretRows(store)
+        self.rules = rules = SecretRows(store, self._is_rule)
+        self._authorizers: RevisionCache[tuple[CallerCredentials, int], Authorizer] = RevisionCache(rules)
+        self._users: RevisionCache[tuple[int, int, int], CallerIdentity] = RevisionCache(rules)
+        self._targets: RevisionCache[tuple[str, SecretsOperation], RequestTarget] = RevisionCache(rules)
+        self._current: RevisionCache[int, UnsealedCore] = RevisionCache(rules)  # prepared, by key term
         self._opened: tuple[bytes, UnsealedCore] | None = None
         self._hashed: Callable[[str], str] | None = None
         self.acts = ActRecorder(clock, owner)
@@ -129,6 +131,10 @@ class AccessCore:
     def period(self) -> int:
         """Returns a number that changes when the host's users and groups must be looked up again."""
         return self.clock.monotonic_ns() // CACHE_NS
+
+    def _is_rule(self, key: bytes) -> bool:
+        """Whether a row may decide who a caller is, what it may do, or where its request goes."""
+        return self._opened is None or not self._opened[1].mounts.is_content(key)
 
     def opened(self) -> UnsealedCore:
         """Returns the engines and stores that need the keys. Raises Sealed if the node is sealed."""
@@ -384,14 +390,15 @@ class AccessCore:
         return Authorizer(identity, await opened.policies.acl(identity), record=self._record)
 
     async def authorizer(self, caller: CallerCredentials) -> "Authorizer":
-        """Authenticates a caller once for many paths. The result is cached until the store changes.
+        """Authenticates a caller once for many paths. The result is cached until `rules` change, and that
+        of a token, which may expire, until the next commit.
 
         Only its requests consume uses of a token. Raises Sealed if the node is sealed.
         """
         if not self.seal.is_open:
             self._authorizers.clear()
             raise self.seal.refusal()
-        key = caller, self.period() if caller.token is None else 0
+        key = caller, self.period() if caller.token is None else self.store.revision
         known, revision = self._authorizers.get(key), self.store.revision
         if known is not None:
             return known

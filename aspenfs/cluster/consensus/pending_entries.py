@@ -1,8 +1,8 @@
-"""Finds the inodes that unapplied log entries will change, so that reads of other inodes need not wait.
+"""Finds what unapplied log entries will change, so that reads of other inodes and keys need not wait.
 
 An entry is decoded only once, when a read first meets it. Not here: which inodes a command changes
-(`state_machine/schema.py`), and the read lease that makes the local log complete
-(`cluster/raft/read_leases.py`).
+(`state_machine/schema.py`) and which keys (`state_machine/scopes.py`), and the read lease that makes the
+local log complete (`cluster/raft/read_leases.py`).
 """
 
 from collections.abc import Callable, Collection, Set
@@ -11,7 +11,7 @@ from typing import NamedTuple
 from aspenfs import errors
 from aspenfs.cluster.raft.messages import HEADER
 from aspenfs.cluster.raft.types import Entry, EntryKind
-from aspenfs.state_machine import commands
+from aspenfs.state_machine import commands, scopes
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.schema import RowSchema
 from aspenfs.state_machine.store import REVISION
@@ -51,7 +51,9 @@ class PendingEntries:
                 command = commands.decode(entry.data[HEADER.size :])
             except errors.AspenError:
                 return True
-            decoded = self._decoded[entry.index] = _Decoded(entry, command, self._scope_of(command))
+            if (changed := self._scope_of(command)) is not None:
+                changed = changed | scopes.changed_by(command)
+            decoded = self._decoded[entry.index] = _Decoded(entry, command, changed)
         return inodes is None or decoded.inodes is None or not decoded.inodes.isdisjoint(inodes)
 
     def take(self, entry: Entry) -> Command | None:

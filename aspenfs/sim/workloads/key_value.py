@@ -351,9 +351,13 @@ class SimClient:
         process = self.process
         assert process is not None
         history = self.workload.histories[of][0]
+        key = arguments[0]
+        # First as the mount reads: at once, unless an unapplied entry meets the key or the listed directory.
+        path = key.removeprefix(keys.KEYS)
+        if client_requests.can_read_now(process, path.rpartition(b"/")[0] if name == "list" else path):
+            history.returns(history.call(self.number, name, *arguments), look(process.engine))
         call = self.call = history.call(self.number, name, *arguments)
         called = self.workload.instant()
-        key = arguments[0]
 
         def answered(seen: Any, revision: int) -> None:
             assert self.call is call, "a read is answered after its end"

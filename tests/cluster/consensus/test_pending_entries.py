@@ -14,6 +14,7 @@ from aspenfs.features.files.core.namespace import parent_edits
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.scopes import inodes_changed_by
 from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine import scopes as row_scopes
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.store import REVISION
@@ -70,6 +71,26 @@ def test_the_keys_of_a_command_name_its_inodes(command: Command, inodes: set[int
 def test_a_lookup_waits_for_its_name_and_for_mark_and_permissions(operation: Operation, waits: bool) -> None:
     scope = scopes.of_name(layout.dirent_key(7, b"name"))
     assert PendingEntries(1, bool, SCHEMA).affects(proposal(2, txn(operation)), scope) is waits
+
+
+@pytest.mark.parametrize(
+    ("command", "key_waits", "secret_waits"),
+    [
+        (txn(put(b"k/app/other", b""), put(b"f/i" + SEVEN, b""), get(b"k/app/db")), False, False),
+        (txn(delete_range(b"k/app/d", b"k/app/d\0"), delete_range(b"q/", b"s/")), False, False),
+        (txn(put(b"k/app/db", b"")), True, False),
+        (txn(delete_range(b"k/a", b"k/b")), True, False),
+        (txn(delete(b"s/e/row")), False, True),
+        (txn(delete_range(b"q/", b"")), False, True),
+        (Command(commands.LEASE_EXPIRE, 1, None, (1,)), True, True),
+    ],
+)
+def test_keys_and_secrets_wait_for_their_own_rows(
+    command: Command, key_waits: bool, secret_waits: bool
+) -> None:
+    pending, entry = PendingEntries(1, bool, SCHEMA), proposal(2, command)
+    assert pending.affects(entry, row_scopes.of_name(b"app/db")) is key_waits
+    assert pending.affects(entry, row_scopes.SECRETS) is secret_waits
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from aspenfs.state_machine import commands
+from aspenfs.state_machine import commands, scopes
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.levels import DELEGATIONS
@@ -293,15 +293,27 @@ class HostStore:
             pass
 
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
-        return not self.cut and self.revision >= len(self.hosts.log)
+        return not self.cut and not self._lacks(inodes)
+
+    def _lacks(self, inodes: Collection[int] | None) -> bool:
+        """Whether a read waits for an unapplied entry. Only those of keys and secrets go by their scope."""
+        if self.revision >= len(self.hosts.log):
+            return False
+        return (
+            inodes is None
+            or {*scopes.SECRETS, *scopes.of_permissions(b"")}.isdisjoint(inodes)
+            or any(
+                SCHEMA.scope_of(one.command) is None or not scopes.changed_by(one.command).isdisjoint(inodes)
+                for one in self.hosts.log[self.revision :]
+            )
+        )
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:
         if self.cut:
             await trio.sleep(TIMEOUT_S)
             raise errors.NoQuorum("nobody answers")
-        end = len(self.hosts.log)
-        if self.revision < end:
-            await self._until(end)
+        if self._lacks(inodes):
+            await self._until(len(self.hosts.log))
         return self.revision
 
 

@@ -1,21 +1,22 @@
 """The tree `kv/`: each file is one key of the store, and each change is one transaction.
 
 It dispatches the tree's operations to `namespace.py` and `rename.py` (names), `open_file.py` (contents),
-`listing.py` (directories), `invalidations.py` (changes made elsewhere) and `takeover.py`. All share one
-`KeySpace`.
+`listing.py` (directories), `gate.py` (barriers), `invalidations.py` (changes made elsewhere) and
+`takeover.py`. All share one `KeySpace`.
 
 These modules await only transactions, so everything read between two transactions is one state of the store.
 """
 
 import os
 import stat
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.kv.tree import attributes, namespace, provisional, takeover
+from aspenfs.features.kv.tree.gate import KeyGate
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.inotify import KeyChanges
 from aspenfs.features.kv.tree.invalidations import invalidations
@@ -55,6 +56,7 @@ from aspenfs.vfs.tree import (
     OpenFile,
     QuickReader,
     SetAttr,
+    Step,
     Tree,
     Usage,
     request_of,
@@ -94,6 +96,7 @@ class KVTree(Tree):
         self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None, mount)
         self.usage, self.mount = usage, mount or Mount()
         self.inotify = KeyChanges(self.space)
+        self.read_gate = self.gate = KeyGate(self.space)
         self.rights = None if view is None else KeyRights(self.space, view, subjects)
 
     @property
@@ -129,6 +132,9 @@ class KVTree(Tree):
 
     def is_current(self) -> bool:
         return self.space.store.is_current()
+
+    def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object]:
+        return self.gate.before_path(steps, reads)
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
         found = namespace.resolve(self.space, self.space.directory(parent), name)

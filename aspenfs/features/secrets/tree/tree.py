@@ -9,8 +9,8 @@
 The kernel caches no content and no names, and attributes only briefly. Each open(2) checks the policies of
 the calling user again. While this node is sealed, everything except sys/ fails with ENOKEY.
 
-So each call looks up every part of its path. The tree keeps those attributes until the next commit, and
-never keeps a value or a refusal: each of these needs its audit record.
+So each call looks up every part of its path. The tree keeps those attributes until a row of the secrets
+changes, and never keeps a value or a refusal: each of these needs its audit record.
 
 For the daemon's successor, the ledger gets each inode's path and user, and never a value (`readers.py`).
 
@@ -27,7 +27,7 @@ GETATTR that the kernel sends before any use of that directory gives ENOKEY.
 import logging
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -54,6 +54,7 @@ from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, Reade
 from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_request
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
+from aspenfs.state_machine import scopes
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import Event, Record
 from aspenfs.state_machine.watch import Signal
@@ -127,15 +128,15 @@ class SecretsTree(Tree):
         self._groups = {beside for beside, _ in makes if beside}
         # By directory above, storage, path and type of a mount.
         self._areas: dict[tuple[str, ...], EngineView] = {}
-        self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.store)
+        self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.rules)
         # By `AccessCore.period`, and then the inode, or the parent, the name, the uid and the gid.
-        self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.store, _ATTRIBUTES_MAX)
+        self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.rows, _ATTRIBUTES_MAX)
         self._writers = OpenWriters(new_event, locks.check if locks else None)
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
         self.directories: set[int] = set()  # the inodes that were last shown as directories
-        self.inotify, self.user_inodes = SecretChanges(self), self
+        self.inotify, self.user_inodes, self.read_gate = SecretChanges(self), self, self
 
     def for_client(
         self,
@@ -316,6 +317,25 @@ class SecretsTree(Tree):
             -(-found.size // 512),
             *times,
         )
+
+    # --- barriers: this tree is its own `ReadGate` ---
+
+    async def before_read(self, ino: int) -> None:
+        await self.before_lookup(ino, b"")
+
+    before_listing = before_read
+
+    async def before_lookup(self, parent: int, name: bytes) -> None:
+        await scopes.barrier(self.core.store, partial(self._scope, parent, name))
+
+    async def before_entries(self, parent: int, names: Collection[bytes]) -> None:
+        """Waits for nothing: a listing has waited for all rows."""
+
+    def _scope(self, ino: int, name: bytes) -> scopes.Scope:
+        """Only keys/ shows other rows than those of the secrets, and the root lists it."""
+        place = self._inodes.items().get(ino)
+        top = place and (place.path.partition("/")[0] or as_text(name))
+        return scopes.SECRETS if top and top != KEYS.path else None
 
     # --- looking ---
 

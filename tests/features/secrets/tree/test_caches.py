@@ -8,6 +8,9 @@ import pytest
 from aspenfs import errors
 from aspenfs.access.core.audit.records import NoAudit
 from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.router import CallerCredentials
+from aspenfs.state_machine import scopes
+from aspenfs.state_machine.types import put
 from tests.features.secrets.tree.user import as_root
 from tests.support.secrets.cores import Secrets
 
@@ -47,6 +50,39 @@ def test_a_change_and_a_revocation_by_another_node_count_at_once(deleted):
         assert b"longer" in content
         await other("delete", deleted.format(user.uid))
         await assert_refused(user, ino)
+
+    as_root(main)
+
+
+def test_a_commit_empties_only_the_caches_that_it_affects():
+    async def main(root):
+        core, (user, ino) = root.api.core, await warm(root)
+        core.period = lambda: 0
+
+        async def cached():
+            return await core.authorizer(
+                CallerCredentials(uid=user.uid, gid=user.gid)
+            ), await user.tree.getattr(ino)
+
+        rights, attr = await cached()
+        await core.store.txn([], [put(b"k/other", b"")])
+        assert list(map(id, await cached())) == [id(rights), id(attr)]
+        await root.write(PATH, b"longer")
+        assert (now := await cached())[0] is rights
+        assert now[1].size == len(b"longer")
+        core.store.engine.rebase(core.store.revision + 1)  # as by a state transfer, without events
+        root.tree.replaced()
+        assert core.rules.revision == core.store.revision
+
+    as_root(main)
+
+
+def test_only_plain_keys_wait_for_other_rows_than_those_of_the_secrets():
+    async def main(root):
+        tree, (_, ino) = root.tree, await warm(root)
+        assert tree._scope(ino, b"") == tree._scope(tree.root, b"secret") == scopes.SECRETS
+        keys = (await root.stat("keys")).ino
+        assert tree._scope(tree.root, b"keys") is tree._scope(keys, b"db") is None
 
     as_root(main)
 

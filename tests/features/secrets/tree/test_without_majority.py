@@ -16,7 +16,7 @@ from tests.support.vfs.file_systems import file_system
 class CutOff:
     alone, revision, leaderless = False, 0, True
 
-    async def barrier(self):
+    async def barrier(self, scope=None):
         raise errors.NoQuorum("no majority")
 
 
@@ -25,6 +25,7 @@ def test_an_outage_serves_only_reads_and_no_error_blames_the_user():
         await root.write("secret/a")
         user = await root.other({"secret/*": "read create update"})
         coherence = Coherence(CutOff(), outage=SimpleNamespace(has_begun=True, serves_copy=True))
+        root.api.store.barrier = coherence.store.barrier  # the tree passes its barriers there
         system = file_system([lambda _: root.tree], 0, coherence)
         top, *_ = await system.lookup(ROOT_INODE, b"secrets", user)
         await system.lookup(top, b"secret", root)
