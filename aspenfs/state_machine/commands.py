@@ -74,6 +74,14 @@ def may_take_long(command: Command) -> bool:
     return bool(compares) and any(one[0] == types.EACH for one in compares)
 
 
+def ranges_of(command: Command) -> list[tuple[bytes, bytes]]:
+    """Returns the ranges that have a row for each key which a command that `may_take_long` passes."""
+    if command.kind != TXN:
+        return [keys.attached_range(lease) for lease in command.body]
+    deleted = [one[1:] for one in operations_of(command) if one[0] == types.DELETE_RANGE]
+    return deleted + [(one[2], one[3][0]) for one in command.body[0] if one[0] == types.EACH]
+
+
 def encode(command: Command) -> bytes:
     """Encodes a command for the log. Raises InvalidArgument if it contains a value that msgpack
     cannot pack.

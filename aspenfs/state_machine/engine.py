@@ -9,22 +9,29 @@ owner does all input and output: it writes the entry to the log between `prepare
 All methods run in one thread. Only async methods suspend, so all others are atomic.
 """
 
+import copy
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import islice
 
 from aspenfs import errors
-from aspenfs.limits import HANDOVER_TTL_MS, LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
+from aspenfs.limits import (
+    HANDOVER_TTL_MS,
+    LEASE_EXPIRE_MAX,
+    LEASE_TIME_WRITE_MS,
+    LEASE_TTL_MS_MAX,
+    STEP_KEYS_MAX,
+)
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import commands, history, journal, keys, leases, levels, ranges, snapshots, spared
 from aspenfs.state_machine.apply import evaluate
 from aspenfs.state_machine.commands import TXN, Command
-from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX, HistorySize
+from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX, HistorySize, row_bytes
 from aspenfs.state_machine.leases import Lease
 from aspenfs.state_machine.log_clock import LogClock
-from aspenfs.state_machine.overlay import Overlay
+from aspenfs.state_machine.overlay import Overlay, PackedEffects
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.state import Effect, Listable, Outcome, first
@@ -123,11 +130,30 @@ class Engine:
         return self._command(commands.LEASE_REVOKE, lease)
 
     def expire_command(self, *, is_alone: bool = True) -> Command | None:
-        """Builds the command that ends up to LEASE_EXPIRE_MAX expired leases; None if there are none. It is
-        cheap.
+        """Builds the command that ends up to LEASE_EXPIRE_MAX expired leases; None if there are none. They
+        have at most STEP_KEYS_MAX keys, unless it is a single lease.
         """
         due = [lease for lease in self.expired_leases() if is_alone or not self._was_just_renewed(lease)]
-        return self._command(commands.LEASE_EXPIRE, *due[:LEASE_EXPIRE_MAX]) if due else None
+        count = self._count_within_step(map(keys.attached_range, due[:LEASE_EXPIRE_MAX]))
+        return self._command(commands.LEASE_EXPIRE, *due[: max(count, 1)]) if due else None
+
+    def is_large(self, command: Command) -> bool:
+        """Whether a command that `may_take_long` passes more than STEP_KEYS_MAX keys."""
+        passed = commands.ranges_of(command)
+        with suppress(errors.Corrupt):  # its evaluation reports that
+            return self._count_within_step(passed) < len(passed)
+        return False
+
+    def _count_within_step(self, passed: Iterable[tuple[bytes, bytes]]) -> int:
+        """Returns how many of the first ranges have about STEP_KEYS_MAX rows together, or fewer."""
+        count, left = 0, STEP_KEYS_MAX
+        for start, end in passed:
+            end = end or b"\xff"
+            found, stop = self.overlay.keys(start, end, left + 1) if start < end else ((), end)
+            if (left := left - len(found)) < 0 or stop != end:
+                break
+            count += 1
+        return count
 
     def _was_just_renewed(self, lease: int) -> bool:
         """Whether less than its TTL has passed since this node applied the renewal of a daemon's lease. A
@@ -205,6 +231,25 @@ class Engine:
             outcome = journal.recorded(self.overlay, index, command, outcome)
         return index, outcome
 
+    def prepare_large(self, command: Command) -> Outcome:
+        """Like `prepare`, and does ahead what would take `accept` the longest."""
+        index, outcome = self.prepare(command)
+        packed = PackedEffects(index, outcome.effects)
+        for key, record in packed[len(outcome.events) :]:
+            if key[:2] not in (keys.VERSION_OF, keys.ATTACHED):
+                packed.to_note.append((key, record))
+            elif record is not None and key[:2] == keys.VERSION_OF:
+                packed.version_bytes += row_bytes(key, record)
+        return outcome._replace(effects=packed)
+
+    def fork(self, base: Listable) -> "Engine":
+        """Returns a copy whose `prepare_large` may run in another thread. `base` shows the applied
+        state as it is now.
+        """
+        fork = copy.copy(self)
+        fork.overlay = self.overlay.copy_on(base)
+        return fork
+
     def accept(self, index: int, outcome: Outcome, origin: object = None) -> None:
         """Stages the result of `prepare` and notifies observers. No other entry may have been
         accepted since.
@@ -215,7 +260,10 @@ class Engine:
         if not effects:
             return
         self.overlay.stage(index, effects)
-        if len(effects) != len(events):
+        if type(effects) is PackedEffects:
+            self._history.note_bytes(effects.version_bytes)
+            self._note(effects.to_note)
+        elif len(effects) != len(events):
             self._note(effects[len(events) :])
         if events:
             self._uncommitted.append(_new(Batch, (index, events)))

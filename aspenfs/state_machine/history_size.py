@@ -39,7 +39,7 @@ class HistorySize:
         for key, row in reversed(rows):
             if -before < 2 * HISTORY_BYTES_MAX:
                 before -= _versions_bytes(state, row)
-            before -= _row_bytes(keys.CHANGED_AT, row)
+            before -= row_bytes(keys.CHANGED_AT, row)
             if not history.is_part(key):
                 self._revisions.appendleft((row.mod_revision, before))
 
@@ -47,11 +47,15 @@ class HistorySize:
         """Counts an old version, or a part of a list. `note_revision` is called for its revision next."""
         self._counted += len(key) + len(record.value) + _ROW_OVERHEAD_BYTES
 
+    def note_bytes(self, size: int) -> None:
+        """Like `note_version`, for the sum of many `row_bytes`."""
+        self._counted += size
+
     def note_revision(self, row: Record | None) -> None:
         """Counts the new row of a revision. None means that the oldest such row was deleted."""
         if row is not None:
             self._revisions.append((row.mod_revision, self._completed))
-            self._counted = self._completed = self._counted + _row_bytes(keys.CHANGED_AT, row)
+            self._counted = self._completed = self._counted + row_bytes(keys.CHANGED_AT, row)
         elif self._revisions:
             self._revisions.popleft()
 
@@ -89,7 +93,7 @@ class HistorySize:
         return revisions[count][0] if count < len(revisions) else revisions[-1][0] + 1
 
 
-def _row_bytes(key: bytes, record: Record) -> int:
+def row_bytes(key: bytes, record: Record) -> int:
     return len(key) + len(record.value) + _ROW_OVERHEAD_BYTES
 
 
@@ -98,5 +102,5 @@ def _versions_bytes(state: State, row: Record) -> int:
     for key in history.version_keys(row):
         with suppress(errors.Corrupt):  # compaction deletes it without reading it
             if (record := state.get(key)) is not None:
-                size += _row_bytes(key, record)
+                size += row_bytes(key, record)
     return size

@@ -47,6 +47,10 @@ def attached_prefix(lease: int) -> bytes:
     return ATTACHED + lease.to_bytes(8, "big")
 
 
+def attached_range(lease: int) -> tuple[bytes, bytes]:
+    return attached_prefix(lease), attached_prefix(lease + 1)
+
+
 def versions_prefix(key: bytes) -> bytes:
     """Returns the prefix of the history keys of `key`; the revision follows it.
 

@@ -20,7 +20,23 @@ from aspenfs.state_machine.types import Record
 
 _ENTRY_BYTES = 200  # the approximate overhead of the objects around a key and a value
 _CHUNK = 64  # staged keys that a walk fetches at a time
+_SKIPPED_KEYS_MAX = 4_096  # that `_first_key` reads at a time
 _STALE_KEYS_MAX = 1_024
+
+
+class PackedEffects(list[Effect]):
+    """The many effects of entry `index`, with most of the work of `Overlay.stage` done ahead, in any thread.
+
+    The engine fills the last two fields, for its own part of that step.
+    """
+
+    def __init__(self, index: int, effects: Sequence[Effect]) -> None:
+        super().__init__(effects)
+        self.staged = {key: index if record is None else record for key, record in effects}
+        self.order = sorted(self.staged)
+        self.size = sum(len(key) + _ENTRY_BYTES + (len(row[0]) if row else 0) for key, row in effects)
+        self.version_bytes = 0  # that they add to the history
+        self.to_note: list[Effect] = []  # those on internal keys, without old versions and attachments
 
 
 class Overlay:
@@ -42,6 +58,12 @@ class Overlay:
         self._fresh: list[bytes] = []
         self._evictions = 0
         self.bytes = 0  # estimated memory use
+
+    def copy_on(self, base: State) -> "Overlay":
+        """Returns an overlay for reading, with what is staged now. `base` must have all that is evicted."""
+        copy = Overlay(base)
+        copy._staged, copy._fresh = dict(self._staged), list(self._staged)
+        return copy
 
     def get(self, key: bytes) -> Record | None:
         staged = self._staged.get(key)
@@ -78,15 +100,20 @@ class Overlay:
         """Stages the effects of entry `index`, which must be greater than all earlier indices."""
         staged = self._staged
         size = 0
-        for key, record in effects:
-            if key not in staged:
-                self._fresh.append(key)
-            size += len(key) + _ENTRY_BYTES
-            if record is None:
-                staged[key] = index
-            else:
-                staged[key] = record
-                size += len(record[0])
+        if type(effects) is PackedEffects:
+            staged.update(effects.staged)
+            self._fresh += effects.order
+            size = effects.size
+        else:
+            for key, record in effects:
+                if key not in staged:
+                    self._fresh.append(key)
+                size += len(key) + _ENTRY_BYTES
+                if record is None:
+                    staged[key] = index
+                else:
+                    staged[key] = record
+                    size += len(record[0])
         self._entries.append((index, effects, size))
         self.bytes += size
 
@@ -147,7 +174,7 @@ class Overlay:
             evictions = self._evictions
             base = walk(start, end, reverse=reverse)
             over = self._walk(start, end, reverse)
-            there, mine = next(base, None), next(over, None)
+            there, mine, deleted = next(base, None), next(over, None), 0
             while evictions == self._evictions:
                 if there is None and mine is None:
                     return
@@ -172,9 +199,22 @@ class Overlay:
                 else:
                     start = key + b"\x00"
                 if found is not None:
+                    deleted = 0
                     yield key, found
+                elif (deleted := deleted + 1) >= _CHUNK and end and not reverse:
+                    start = self._first_key(start, end)
+                    break
             if end and start >= end:
                 return
+
+    def _first_key(self, start: bytes, end: bytes) -> bytes:
+        """Returns the first key in [start, end), or `end`. It passes deleted keys much faster than a walk."""
+        limit = _CHUNK
+        while start < end:
+            found, start = self.keys(start, end, limit := min(2 * limit, _SKIPPED_KEYS_MAX))
+            if found:
+                return min(found)
+        return end
 
     def _walk(self, start: bytes, end: bytes, reverse: bool) -> Iterator[bytes]:
         """Yields each staged key in [start, end) once. It reads slices, so the overlay may change

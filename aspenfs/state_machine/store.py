@@ -134,8 +134,9 @@ class Store(Protocol):
         *accepted*.
 
         On a single node it does not suspend, so no other transaction comes between the caller's reads and its
-        return. With `dedup`, a retry is applied only once and returns the original result. Local observers
-        receive `origin`. Raises TxnTooLarge or NoSpace.
+        return, unless it must wait for room or for a deletion of thousands of keys. With `dedup`, a retry is
+        applied only once and returns the original result. Local observers receive `origin`. Raises
+        TxnTooLarge or NoSpace.
         """
 
     async def committed(self, revision: int | None = None) -> int:

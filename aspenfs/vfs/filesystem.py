@@ -68,6 +68,7 @@ REFUSALS: Final = (
     errors.WouldBlock,
 )
 Result = TypeVar("Result")
+_CONDENSED_EVENTS_MIN: Final = 256  # of one revision; fewer are not worth `Tree.condensed`
 HANDLE_BITS: Final = 44  # the bits of a handle above these count the daemons of the mount
 
 
@@ -1030,6 +1031,8 @@ class FileSystem:
         if not own:
             for tree in self.inodes.trees:
                 tree.before_changes(events)
+            for tree in self.inodes.trees if len(events) > _CONDENSED_EVENTS_MIN else ():
+                events = tree.condensed(events)
         held = self.fronts.holders
         # All keys of a deleted range may name one entry, and each repetition would wake the notifier.
         last: tuple[Tree, Invalidation] | None = None

@@ -606,6 +606,12 @@ class TreeEvents:
         invalidated for them. None if the tree makes no transactions."""
         return None
 
+    def condensed(self, events: Sequence[Event]) -> Sequence[Event]:
+        """Returns the many changes of one revision, less those that would only repeat the invalidations of
+        others. Called if they did not come through this mount, after `before_changes`.
+        """
+        return events
+
     def before_changes(self, events: Sequence[Event]) -> None:
         """Receives all changes of one revision that did not come through this mount, before `on_change` gets
         each of them.

@@ -8,10 +8,11 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX
+from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX, STEP_KEYS_MAX
 from aspenfs.state_machine import commands, keys
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.history_size import HistorySize
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.types import put
 from tests.support.state_machine.entries import run, settle
@@ -170,7 +171,8 @@ def test_looking_for_expired_leases_reads_nothing_while_none_can_be() -> None:
         engine.submit(engine.grant_command(1_000 * lease, lease))
     assert engine.expire_command() is None
     calls, counted = _counting(engine.overlay.items)
-    engine.overlay = type("Counted", (), {"items": staticmethod(counted), "get": engine.overlay.get})()
+    others = {"get": engine.overlay.get, "keys": engine.overlay.keys}
+    engine.overlay = type("Counted", (), {"items": staticmethod(counted), **others})()
     for _ in range(10):
         assert engine.expire_command() is None
     assert calls == []
@@ -235,6 +237,23 @@ def test_a_watch_that_cannot_be_is_refused_when_asked_for() -> None:
         engine.watch(b"k/", b"k0", from_revision=1)
     with pytest.raises(errors.InvalidArgument):
         engine.watch(b"k/", b"k0", from_revision=-1)
+
+
+def test_an_expiry_ends_a_bounded_number_of_keys_unless_one_lease_has_more() -> None:
+    engine = an_engine(clock=(clock := FakeClock()))
+    for lease, tenths in enumerate((4, 6, 1, 11, 2), 1):
+        engine.submit(engine.grant_command(1_000, lease))
+        for batch in range(tenths):
+            puts = [put(b"k/%d/%d/%d" % (lease, batch, n), b"", lease) for n in range(STEP_KEYS_MAX // 10)]
+            engine.submit(engine.txn_command([], puts)[0])
+    clock.advance_ms(1_000)
+    ended = []
+    while (command := engine.expire_command()) is not None:
+        ended.append((command.body, engine.is_large(command)))
+        engine.accept(engine.revision + 1, engine.prepare_large(command))
+    assert engine.range(b"k/", b"k0") == engine.leases() == []
+    assert ended == [((1, 2), False), ((3,), False), ((4,), True), ((5,), False)]
+    assert engine._history.total_bytes == pytest.approx(HistorySize(engine.overlay).total_bytes, rel=0.001)
 
 
 def test_many_leases_end_a_bounded_number_at_a_time() -> None:

@@ -39,6 +39,18 @@ def test_staged_effects_hide_the_base_and_the_newest_wins() -> None:
     assert shown(overlay, b"b", b"c") == {}
 
 
+def test_a_walk_passes_long_runs_of_deletions_without_their_rows() -> None:
+    keys = [b"%04d" % number for number in range(3000)]
+    base, overlay = overlay_over(*keys)
+    overlay.stage(1, [effect(key, None) for key in keys if key not in (b"0700", b"0764", b"2000")])
+    overlay.stage(2, [effect(b"1500", b"again"), effect(b"1600+", b"new")])
+    items, passed = base.items, []
+    base.items = lambda *bounds, **how: (passed.append(item) or item for item in items(*bounds, **how))
+    base.keys = overlay_over(*keys)[0].keys
+    assert list(shown(overlay, b"0", b"3")) == [b"0700", b"0764", b"1500", b"1600+", b"2000"]
+    assert len(passed) < 500
+
+
 def test_evicting_shows_the_base_again_but_keeps_what_was_staged_later() -> None:
     base, overlay = overlay_over(b"a")
     overlay.stage(1, [effect(b"a", b"1"), effect(b"b", b"1")])

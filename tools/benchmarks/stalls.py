@@ -2,7 +2,8 @@
 
 While a command runs, a bystander calls statfs(2) every 5 ms. A stall is the most CPU time that the daemon's
 event loop has used during one such call, less the time for which the bystander waited for a CPU. So a busy
-machine makes it too low rather than too high. The aim is 50 ms, except for the atomic deletion of a prefix.
+machine makes it too low rather than too high. The aim is 50 ms, and 100 ms for the atomic deletion of
+40,000 keys.
 """
 
 import argparse
@@ -53,6 +54,10 @@ def keys(node: Node, scaled: Scaled) -> Iterator[str]:
     for folder in ("many", "large"):
         yield from (f"ls -l kv/{folder}", f"aspen kv ls {folder}/", f"ls -l .snapshots/keys/kv/{folder}")
     yield "cat kv/large/*"
+    with Client(str(node.state)) as client:
+        for batch in scaled(400):
+            client.txn([], [Op.put(f"old/{batch}-{n}", "v" * 64) for n in range(100)])
+    yield "test -d kv/old && echo then delete-prefix old/ | aspen kv txn # delete-prefix"
 
 
 def files(node: Node, scaled: Scaled) -> Iterator[str]:

@@ -17,13 +17,14 @@ import msgpack
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster.consensus.large_entries import evaluate_in_thread
 from aspenfs.cluster.consensus.pending_entries import PendingEntries
 from aspenfs.cluster.raft.configuration_changes import read_configuration
 from aspenfs.cluster.raft.messages import HEADER, Message
 from aspenfs.cluster.raft.node import Raft
 from aspenfs.cluster.raft.progress import ProgressView
 from aspenfs.cluster.raft.reads import Scope
-from aspenfs.cluster.raft.replica import Replica
+from aspenfs.cluster.raft.replica import EntryNotReady, Replica
 from aspenfs.cluster.raft.types import Configuration, Done, Entry, EntryKind, HardState, Role, StatePosition
 from aspenfs.cluster.state.applier import Applier
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
@@ -114,6 +115,8 @@ class Consensus:
         self._network: RaftNetwork = _NoNetwork()
         self.replica: Replica
         self._waiting: trio.lowlevel.Task | None = None
+        self._nursery: trio.Nursery | None = None  # while `run` runs
+        self._large: dict[int, Outcome | None] = {}  # by index: the result of `evaluate_in_thread`
         self._awake = False
         self.commits = Histogram()  # from this node's proposal to its result
         self._next_request_s = 0.0  # for `request_commits`
@@ -159,8 +162,9 @@ class Consensus:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._pump)
                 nursery.start_soon(self._tick)
+                self._nursery = nursery
         finally:
-            self.run_inline = True
+            self.run_inline, self._nursery = True, None
 
     def wake(self) -> None:
         """Schedules a pump, which runs when all tasks that are ready have had their turn."""
@@ -376,19 +380,38 @@ class Consensus:
                 logger.error("index=%d not a command: %s", entry.index, error)
                 self._accept(entry.index, nothing_changed(error))
                 return error
+        did = None
         if command.kind == commands.CHECKPOINT:
             self._applier.checkpoint(entry.index)
         elif commands.may_take_long(command):
+            if entry.index not in self._large and self._nursery and self._engine.is_large(command):
+                self._nursery.start_soon(self._evaluate_large, entry.index, command, self._large)
+                raise EntryNotReady
+            did = self._large.pop(entry.index, None)
             self.replica.before_long_entry()
             self._start_io()
         try:
-            index, did = self._engine.submit(command, origin)
+            if did is None:
+                index, did = self._engine.submit(command, origin)
+            else:
+                self._engine.accept(index := entry.index, did, origin)
         except errors.Corrupt as error:
             self.report_unreadable(error)
             raise
         assert index == entry.index, f"entry {entry.index} evaluated as {index}"
         self._applier.add(index, did.effects)
         return did.result
+
+    async def _evaluate_large(self, index: int, command: Command, large: dict[int, Outcome | None]) -> None:
+        """Leaves the outcome of a large entry in `large`, which `rebase` discards, and applies the entry."""
+        try:
+            large[index] = await evaluate_in_thread(self._engine, self._applier.state, command)
+        except Exception as error:
+            self._failed(error)
+            return
+        finally:
+            self.replica.raft.continue_apply()
+        self._guarded(self.replica.pump)
 
     def _accept(self, index: int, did: Outcome) -> None:
         self._engine.accept(index, did)
@@ -442,6 +465,7 @@ class Consensus:
     def rebase(self, position: StatePosition, *, keeps_log: bool) -> None:
         """Records that a state transfer has replaced the state; `keeps_log`: the log continues from it."""
         self._pending.clear()
+        self._large = {}
         later = tuple(change for change in self._terms if change[0] > position.index)
         self._terms = ((position.index, position.term), *(later if keeps_log else ()))
         self._configurations = ((position.index, position.configuration),)

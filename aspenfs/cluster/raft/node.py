@@ -69,7 +69,7 @@ class Raft:
         self.term, self.vote = self._hard_state = hard_state  # the latter as last handed to the owner
         self.role = _FOLLOWER
         self.leader: int = NOBODY
-        self.suspended = self._may_defer_apply = False
+        self.suspended = self.is_apply_paused = self._may_defer_apply = False
         self.stopped: errors.EntriesLost | None = None  # once set, the node has no input or output
         self.log = log = RaftLog(base_index, base_term, entries, applied)
         assert log.last_term <= hard_state.term, "the log is of a later term than the node"
@@ -441,6 +441,14 @@ class Raft:
     def resume(self) -> None:
         self.suspended = False
 
+    def pause_apply(self, applied: int) -> None:
+        """Withholds the entries after `applied` until `continue_apply`. The state stays fit for reads."""
+        self.is_apply_paused = True
+        self.log.take_back(applied)
+
+    def continue_apply(self) -> None:
+        self.is_apply_paused = False
+
     def report_unreachable(self, node: int) -> None:
         """Records that the link to `node` broke, so recent appends may be lost."""
         if self.leadership is not None:
@@ -510,7 +518,7 @@ class Raft:
         log = self.log
         if self._may_defer_apply and log.applying + 1 == log.committed == log.persisted == log.last_index - 1:
             return False
-        return self._follower.fetching is None and not self.suspended
+        return self._follower.fetching is None and not (self.suspended or self.is_apply_paused)
 
     @property
     def has_ready(self) -> bool:

@@ -313,6 +313,10 @@ class ProposalTracker:
             self._acknowledged = number  # the PROP_RESP may be lost, and later proposals wait for it
         return self._sent.pop((entry.term, number), None)
 
+    def put_back(self, entry: Entry, proposal: TrackedProposal) -> None:
+        """Undoes `take`. The proposal comes first again, since entries are applied in order."""
+        self._sent = {(entry.term, HEADER.unpack_from(entry.data)[1]): proposal, **self._sent}
+
     def resolve(self, proposal: TrackedProposal, result: object) -> None:
         """Completes a proposal that was removed; the result of an abandoned one is discarded."""
         self.size_bytes -= len(proposal.command)

@@ -45,6 +45,10 @@ _REQUESTS: Final = frozenset((MessageType.PROP, MessageType.READ_INDEX, MessageT
 _LEASE_MESSAGES: Final = frozenset((MessageType.LEASE, MessageType.LEASE_GRANT, MessageType.LEASE_RECALL))
 
 
+class EntryNotReady(Exception):
+    """The owner needs time for an entry, and has changed nothing. It calls `Raft.continue_apply` later."""
+
+
 class ReplicaOwner(ReadOwner, Protocol):
     """The disk, network and state machine of a replica."""
 
@@ -63,7 +67,8 @@ class ReplicaOwner(ReadOwner, Protocol):
         """Evaluates a NORMAL or PROPOSAL entry as revision `entry.index`, and returns its result.
 
         `context` is the argument of `propose` if a caller on this node waits for the entry, else None. Raises
-        Corrupt if the state is damaged: nothing was evaluated, and the owner suspends the replica.
+        Corrupt if the state is damaged: nothing was evaluated, and the owner suspends the replica. Raises
+        EntryNotReady to get the entry again.
         """
 
     def apply_configuration(self, entry: Entry, configuration: Configuration) -> None:
@@ -272,8 +277,9 @@ class Replica:
         elif self.leaderless:
             # Fail sooner: callers may be queued on a directory's lock, and would time out one after another.
             now_ns += max(0, self._timeout_ns - _LEADERLESS_WAIT_NS)
-        self.proposals.expire(now_ns, self._no_quorum)
-        self.reads.expire(now_ns, self._no_quorum)
+        if not self.raft.is_apply_paused:  # else they wait for this node, not for a quorum
+            self.proposals.expire(now_ns, self._no_quorum)
+            self.reads.expire(now_ns, self._no_quorum)
 
     def _no_quorum(self) -> errors.NoQuorum:
         leader, voters = self.raft.leader, len(self.raft.configuration.voters)
@@ -465,6 +471,10 @@ class Replica:
                 owner.committed(entry.index - 1)
                 self.raft.suspend(applied=entry.index - 1)
                 return
+            except EntryNotReady:
+                owner.committed(entry.index - 1)
+                self.raft.pause_apply(entry.index - 1)
+                return
         last, self._batch_count = committed[-1].index, len(committed)
         owner.committed(last)
         self.raft.applied_to(last)
@@ -475,6 +485,9 @@ class Replica:
                 result = self._owner.apply(entry, None if proposal.abandoned else proposal.context)
             except errors.Corrupt as error:
                 self.proposals.resolve(proposal, error)  # the entry is applied later, to a repaired state
+                raise
+            except EntryNotReady:
+                self.proposals.put_back(entry, proposal)
                 raise
             self.proposals.resolve(proposal, result)
         elif entry.kind == _CONFIGURATION:

@@ -29,6 +29,7 @@ from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 
 logger = logging.getLogger(__name__)
 
+_EXPIRY_PAUSE_S: Final = 0.005  # between two entries of one expiry, in which the loop serves others
 # Any other error stops a single node. ClusterError means that another node joined meanwhile.
 _TOLERATED_ALONE: Final = (errors.NoSpace, errors.Compacted, errors.Corrupt, errors.ClusterError)
 
@@ -66,6 +67,14 @@ class StoreMaintenance:
 
     async def expire_leases(self) -> None:
         """Ends the expired leases. If there are none, a single node may record log time instead."""
+        while await self._expire_some():
+            await trio.sleep(_EXPIRY_PAUSE_S)
+            self._look_for_outage()
+
+    async def _expire_some(self) -> bool:
+        """Returns whether it has ended leases, and others have expired too."""
+        if self._writer.is_held_up:  # so are the renewals
+            return False
         command = self._engine.expire_command(is_alone=self._consensus.replica.alone)
         if self._consensus.replica.alone:
             command = command or self._engine.time_command()
@@ -75,15 +84,15 @@ class StoreMaintenance:
             await self._consensus.read_index()
             self._look_for_outage()
             command = self._engine.expire_command(is_alone=False) if self._consensus.leading else None
-        if command is not None:
-            await self._writer.execute(command)
+        return bool(command and await self._writer.execute(command) and self._engine.expired_leases())
 
     def _look_for_outage(self) -> None:
         raft, leads = self._consensus.replica.raft, self._consensus.leading
         sight = LeadershipSample(
             int(trio.current_time() * 1e9), raft.term, bool(raft.leader), leads, bool(raft.vote)
         )
-        if self._health.is_sound:
+        # A long gap between two samples counts as an outage, so leases outlast the wait for a large command.
+        if self._health.is_sound and not self._writer.is_held_up:
             with suppress(errors.Corrupt):  # a row about leases is damaged: only leases are unusable
                 self._outages.look(sight)
 

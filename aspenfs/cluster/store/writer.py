@@ -2,6 +2,7 @@
 
 On a node alone, without suspending: check -> evaluate on the overlay -> append to the log -> stage on the
 overlay and notify observers. So an append that fails leaves no trace, and everything visible is in the log.
+Only a command of thousands of keys suspends, and later ones wait for it (`consensus/large_entries.py`).
 In a cluster: check -> propose -> durable on a majority -> evaluated on every node; the call returns then.
 
 Not here: syncing and applying (`pipeline.py`), which transactions a full disk refuses (`disk_space.py`).
@@ -12,6 +13,7 @@ from typing import Final
 
 import trio
 
+from aspenfs.cluster.consensus.large_entries import evaluate_in_thread
 from aspenfs.cluster.store.disk_space import DiskSpace
 from aspenfs.cluster.store.health import StoreHealth
 from aspenfs.cluster.store.pipeline import FLUSH_BYTES, Pipeline
@@ -23,6 +25,7 @@ from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.schema import RowSchema
+from aspenfs.state_machine.state import Outcome
 from aspenfs.state_machine.store import Dedup
 from aspenfs.state_machine.types import Compare, Operation, TxnResult
 
@@ -51,6 +54,12 @@ class CommandWriter:
         self._before_propose: BeforePropose | None = None
         self.are_chunks_refused = False  # no majority had space for this node's latest chunks
         self._unsynced_bytes = 0  # appended since this writer last requested a sync
+        self._large: trio.Event | None = None  # while a single node evaluates a large command
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether commands wait for the evaluation of a large one."""
+        return self._large is not None or self._replica.raft.is_apply_paused
 
     def await_before_proposals(self, hook: BeforePropose) -> None:
         """Has each proposal await `hook` first: a majority must have the chunks that it references."""
@@ -71,8 +80,10 @@ class CommandWriter:
         ):
             await self._wait_to_accept(then)
         command, encoded = self._engine.txn_command(compares, then, else_, dedup)
+        may_wait = self._large is not None or commands.may_take_long(command)
+        outcome = await self._take_turn(command) if may_wait else None
         if self._replica.alone:  # tested again: a node may have joined during the wait
-            result = self._accept(command, encoded, origin)
+            result = self._accept(command, encoded, origin, outcome)
         else:
             result = await self._propose(command, encoded, then, origin)
         assert type(result) is TxnResult
@@ -102,9 +113,10 @@ class CommandWriter:
         """Runs a command other than a transaction, and returns its result. `DiskSpace` does not
         refuse these.
         """
+        outcome = await self._take_turn(command)
         if self._replica.alone:
             self._health.check_sound()
-            return self._accept(command, commands.encode(command), None)
+            return self._accept(command, commands.encode(command), None, outcome)
         return await self._propose(command, commands.encode(command), (), None)
 
     async def compact(self, revision: int) -> None:
@@ -141,11 +153,30 @@ class CommandWriter:
 
     # --- on a node alone ---
 
-    def _accept(self, command: Command, encoded: bytes, origin: object) -> object:
-        """Evaluates, logs and stages a command, and returns its result. A failed append to the log changes
-        nothing.
+    async def _take_turn(self, command: Command) -> Outcome | None:
+        """Waits for the large commands that came earlier. Returns the outcome of `command` if that is large
+        too, which holds until the caller suspends. Does not suspend otherwise.
         """
-        index, outcome = self._engine.prepare(command)
+        engine = self._engine
+        while self._large is not None:
+            await self._large.wait()
+            self._health.check_sound()
+        if not (self._replica.alone and commands.may_take_long(command) and engine.is_large(command)):
+            return None
+        self._large, revision = trio.Event(), engine.revision
+        try:
+            outcome = await evaluate_in_thread(engine, self._pipeline.applier.state, command)
+        finally:
+            self._large.set()
+            self._large = None
+        self._health.check_sound()
+        return outcome if engine.revision == revision else None
+
+    def _accept(self, command: Command, encoded: bytes, origin: object, outcome: Outcome | None) -> object:
+        """Evaluates a command unless its `outcome` is given, logs and stages it, and returns its result. A
+        failed append to the log changes nothing.
+        """
+        index, outcome = (self._engine.revision + 1, outcome) if outcome else self._engine.prepare(command)
         result = outcome[0]
         if isinstance(result, AspenError):
             raise result

@@ -7,7 +7,7 @@ stale too. The entry of a directory that still exists must not be invalidated: t
 process whose working directory it is.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from aspenfs.features.kv.tree.attributes import is_symlink
 from aspenfs.features.kv.tree.inodes import FileInode
@@ -15,7 +15,29 @@ from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event, Record
 from aspenfs.vfs.tree import Invalidation
-from aspenfs.vfs.values.paths import VALUE_NAME, levels, place_of
+from aspenfs.vfs.values.paths import VALUE_NAME, is_continuation, levels, place_of
+
+
+def condensed(space: KeySpace, events: Sequence[Event]) -> Sequence[Event]:
+    """Drops most deletions of keys that have no inode. No cache has the name of such a key, so one deletion
+    stands for all that have the same nearest directory with an inode.
+    """
+    files, directories = space.inodes.files, space.inodes.directories
+    kept, seen, last = list[Event](), set[tuple[bytes, bool]](), b""
+    if any(map(is_continuation, directories)):
+        return events
+    for event in events:
+        key = event[0]
+        if event[1] is not None or key[:2] != KEYS or key in files or key[2:] + b"/" in directories:
+            kept.append(event)
+        elif (parent := key[: key.rfind(b"/") + 1]) != last:
+            last, nearest = parent, parent[2:]
+            while nearest not in directories:
+                nearest = nearest[: nearest.rfind(b"/", 0, -1) + 1]
+            if (place := (nearest, nearest == parent[2:])) not in seen:
+                seen.add(place)
+                kept.append(event)
+    return kept
 
 
 def invalidations(space: KeySpace, event: Event) -> Iterator[Invalidation]:

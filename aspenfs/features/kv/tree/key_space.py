@@ -356,7 +356,9 @@ class KeySpace:
             return True
         found = self.store.range(witness, prefix_end(base), limit=1, keys_only=True)
         inode.witness = found[0][0] if found else b""
-        return bool(found) or self.is_stored(prefix, likely=False)
+        if found or witness != base:
+            return bool(found) or self.is_stored(prefix, likely=False)
+        return bool(self.store.range(MARKERS + prefix, prefix_end(MARKERS + prefix), limit=1, keys_only=True))
 
     def _is_continued(self, prefix: bytes) -> bool:
         """Returns whether a continuation directory contains anything other than its own marker.

@@ -19,7 +19,7 @@ from aspenfs.features.kv.tree import attributes, namespace, provisional, takeove
 from aspenfs.features.kv.tree.gate import KeyGate
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.inotify import KeyChanges
-from aspenfs.features.kv.tree.invalidations import invalidations
+from aspenfs.features.kv.tree.invalidations import condensed, invalidations
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
 from aspenfs.features.kv.tree.listing import kept_names, list_names
 from aspenfs.features.kv.tree.locks import KeyLocks
@@ -474,6 +474,9 @@ class KVTree(Tree):
                 self.space.new_directory(key[len(MARKERS) :], record.attributes)
             elif record is None and key.startswith(MARKERS):
                 self.space.lost_marker(key[len(MARKERS) :])
+
+    def condensed(self, events: Sequence[Event]) -> Sequence[Event]:
+        return condensed(self.space, events)
 
     def on_change(self, event: Event, own: bool) -> None:
         if own:

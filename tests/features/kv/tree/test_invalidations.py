@@ -9,7 +9,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.state_machine.memory_state import MemoryState
-from aspenfs.state_machine.types import Record, delete, put
+from aspenfs.state_machine.types import Record, delete, delete_range, put
 from aspenfs.vfs.tree import Invalidation, SetAttr
 from tests.support.trees.subject import KVSetup, run, whole
 
@@ -151,6 +151,21 @@ def test_file_that_becomes_a_directory_and_back_is_touched_each_time() -> None:
         assert await kv.mounted.read(b"a") == b"own"
         await kv.store.txn([], [put(b"k/a/c", b"")])
         assert (root, b"a") in entries(kv)
+
+    run(test)
+
+
+def test_a_large_deletion_is_condensed_to_what_a_cache_can_have() -> None:
+    async def test(kv: KVSetup) -> None:
+        for form in (b"k/a/%d", b"k/a/deep/%d/x", b"k/a/known/%d", b"k/b/%d"):
+            await kv.store.txn([], [put(form % number, b"") for number in range(100)])
+        await kv.store.txn([], [put(b"k/a/known", b""), put(b"k/a/known/stays", b"")])
+        await known(kv, b"a/known/7", b"b")
+        kv.tree.invalidations = lambda event: ()
+        kv.events.clear()
+        await kv.store.txn([], [delete_range(b"k/a/", b"k/a/known/s"), delete_range(b"k/b", b"k/c")])
+        kept = [event.key[2:] for event in kv.tree.condensed(kv.events)]
+        assert kept == [b"a/0", b"a/deep/0/x", b"a/known", b"a/known/0", b"a/known/7", b"b/0"]
 
     run(test)
 
