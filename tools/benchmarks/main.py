@@ -9,7 +9,8 @@ round, after one round that warms the caches. A row that is named after a progra
 
 The figures are for one operation, or for one file of a command that handles many. CPU time is that of the
 caller and of all daemons with their children, less what these take at rest. It leaves a peer's servers out.
-Elapsed time means something only on an idle machine.
+Elapsed time means something only on an idle machine. Commits are counted too, and so are the waits of a
+follower's reads while the leader's host writes another key.
 """
 
 import argparse
@@ -26,6 +27,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from tests.support.mount.clusters import Node
 from tools.harness.dispatch import ROOT
 from tools.harness.figures import cpu_s, in_turn, median_ratio, new_samples, print_table, save
 from tools.harness.fixtures import new_cluster, scratch, start_peer
@@ -35,7 +37,7 @@ VALUE = b"setting = 0123456789 abcdefghijklmnopqrstuvwxyz 0123456789 abcd\n"
 ENVIRONMENT = os.environ | {"LC_ALL": "C", "GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1"}
 USER = "nobody"
 REST_S = 5.0
-ELAPSED, CPU = "elapsed µs", "CPU µs"
+ELAPSED, CPU, COMMITS, WAITS = "elapsed µs", "CPU µs", "commits", "waits for a commit"
 Work = tuple[int, Callable[[], object]]  # a number of operations, and the function that makes them
 
 
@@ -101,7 +103,9 @@ def own_cpu_s() -> float:
 class Target:
     """A mount with the daemons of its cluster, or without `pids` an ordinary directory."""
 
-    def __init__(self, top: Path, scale: float, pids: Sequence[int] = ()) -> None:
+    def __init__(self, top: Path, scale: float, pids: Sequence[int] = (), nodes: Sequence[Node] = ()) -> None:
+        """`nodes` are the one that has `top`, and the leader."""
+        self.nodes = nodes
         self.top, self.scale, self.pids, self.local = top, scale, pids, scratch()
         self.bare, self.tree = top / "forge/bench.git", top / "forge/bench/branches/main"
         self.resting_cores = 0.0
@@ -119,11 +123,33 @@ class Target:
         return sum(map(family_cpu_s, self.pids))
 
     def measure(self, count: int, work: Callable[[], object]) -> dict[str, float]:
+        revision = self.nodes[0].figure("revision") if self.nodes else 0
         before = self.daemons_s(), own_cpu_s(), time.monotonic()
         work()
         elapsed_s, own_s = time.monotonic() - before[2], own_cpu_s() - before[1]
         daemons_s = max(0.0, self.daemons_s() - before[0] - self.resting_cores * elapsed_s)
-        return {ELAPSED: 1e6 * elapsed_s / count, CPU: 1e6 * (own_s + daemons_s) / count}
+        commits = {COMMITS: (self.nodes[0].figure("revision") - revision) / count} if self.nodes else {}
+        return {ELAPSED: 1e6 * elapsed_s / count, CPU: 1e6 * (own_s + daemons_s) / count, **commits}
+
+    def count_waits(self, tree: str) -> float | None:
+        """Returns the waits of each read beside a writer; None on a single node, and in older releases."""
+        if len(set(self.nodes)) < 2 or "read_waits_total" not in self.nodes[0].call("status")["figures"]:
+            return None
+        path, (node, leader) = self.file(f"{tree}/read"), self.nodes
+
+        def waits_after(count: int) -> int:
+            for _ in range(count):
+                expect(read(path), VALUE)
+                time.sleep(0.004)
+            return node.figure("read_waits_total")
+
+        script = f"while :; do echo v > {leader.mountpoint}/kv/unrelated; done"
+        with subprocess.Popen(["sh", "-c", script]) as writer:
+            try:
+                before = waits_after(self.times(30))  # by then the follower has a read lease
+                return (waits_after(self.times(200)) - before) / self.times(200)
+            finally:
+                writer.kill()
 
     def checkout(self) -> Path:
         """Returns a local repository, whose first commit of 100 files has been pushed."""
@@ -190,6 +216,22 @@ def copying(target: Target) -> Work:
     return target.times(30), partial(command, "cp", "-r", source, copy)
 
 
+def extracting(target: Target) -> Work:
+    source, copy = filled(target.local / "source", target.times(30)), target.top / "kv/extracted"
+    command(
+        "tar", "-C", source, "--owner=1", "--mode=640", "-cf", archive := target.local / "source.tar", "."
+    )
+    command("rm", "-rf", copy)
+    copy.mkdir(parents=True)
+    return target.times(30), partial(command, "tar", "-C", copy, "-xf", archive)
+
+
+def echoing(target: Target) -> Work:
+    (place := target.top / f"files/new/{time.time_ns()}").mkdir(parents=True)
+    script = f"for n in $(seq {target.times(30)}); do echo v > {place}/$n; done"
+    return target.times(30), partial(command, "bash", "-c", script)
+
+
 def removing(target: Target) -> Work:
     return target.times(30), partial(command, "rm", "-r", filled(target.top / "kv/copy", target.times(30)))
 
@@ -231,11 +273,13 @@ JOBS: dict[str, tuple[str, Callable[[Target], Work | None]]] = {
     "grep_keys": ("`grep -r`, per key", partial(visiting, "grep -rl setting", "kv", 500)),
     "cp_keys": ("`cp -r`, per key", copying),
     "rm_keys": ("`rm -r`, per key", removing),
+    "tar_keys": ("`tar x`, per key", extracting),
     "read_secret": ("read a secret", partial(reading_as_user, SECRETS)),
     "write_secret": ("write a secret", partial(writing, SECRETS)),
     "ls_secrets": ("`ls -l`, per secret", partial(visiting, "ls -l", SECRETS, 100)),
     "encrypt": ("encrypt by a file", encrypting),
     "read_file": ("read a file", partial(reading, "files", 500)),
+    "new_file": ("`echo >` a new file", echoing),
     "grep_files": ("`grep -r`, per file", partial(visiting, "grep -rl setting", "files", 300)),
     "push": ("`git push` of one commit", pushing),
     "clone": ("`git clone` of 100 files", cloning),
@@ -257,7 +301,7 @@ def start(nodes: int, source: Path, scale: float) -> Target:
     if node is not cluster[1]:
         node.catch_up()
         node.aspen("secrets", "unseal", stdin="\n".join(shares[:3]).encode())
-    return Target(node.mountpoint, scale, [one.pid for one in cluster])
+    return Target(node.mountpoint, scale, [one.pid for one in cluster], (node, leader))
 
 
 def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dict[str, dict]:
@@ -266,7 +310,7 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
     time.sleep(REST_S)
     for target, spent_s, began_s in before:
         target.resting_cores = (target.daemons_s() - spent_s) / (time.monotonic() - began_s)
-    results = {ELAPSED: new_samples(), CPU: new_samples()}
+    results = {ELAPSED: new_samples(), CPU: new_samples(), COMMITS: new_samples(), WAITS: new_samples()}
     for label, target in targets.items():
         results[CPU]["a second at rest"][label].append(1e6 * target.resting_cores if target.pids else None)
     for number in range(-1, rounds):
@@ -276,6 +320,10 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
                 if (work := job(target)) and (spent := target.measure(*work)) and number >= 0:
                     for figure, value in spent.items():
                         results[figure][row][label].append(value)
+    for name, tree in (("read_key", "kv"), ("read_secret", SECRETS)):
+        for label, target in targets.items() if name in jobs else ():
+            if (waits := target.count_waits(tree)) is not None:
+                results[WAITS][f"{JOBS[name][0]} beside a writer"][label].append(waits)
     return results
 
 

@@ -119,6 +119,7 @@ class Consensus:
         self._large: dict[int, Outcome | None] = {}  # by index: the result of `evaluate_in_thread`
         self._awake = False
         self.commits = Histogram()  # from this node's proposal to its result
+        self._read_waits = 0
         self._next_request_s = 0.0  # for `request_commits`
         # Observers. Those of `unreadable` may be called in the middle of applying an entry.
         self.unreadable: Final[list[Callable[[errors.Corrupt], object]]] = []
@@ -298,6 +299,7 @@ class Consensus:
 
     async def read_index(self, inodes: Scope = None) -> int:
         """Waits until a local read of `inodes` is linearizable, and returns that index. Raises NoQuorum."""
+        self._read_waits += 1
         while True:
             waiter = self._new_waiter()
             self.replica.read(waiter.resolve, inodes)
@@ -526,6 +528,7 @@ class Consensus:
             "leader": raft.leader,
             "log_last": raft.last_index,
             "log_committed": raft.commit,
+            "read_waits_total": self._read_waits,
             "read_lease_held": int(self.replica.reads.has_read_lease()),
             "read_leases_granted": len(leases.holders) if leases else 0,
             "read_leases_paused": sum(map(leases.is_paused, raft.configuration.members)) if leases else 0,

@@ -67,6 +67,7 @@ HELP: Final = {
     "states_compared_entry": "Log index at which the members last compared their states.",
     "quarantine": "1 if this node does not serve its state because it differs or is damaged.",
     "feature_level": "Feature level that is in force in the cluster.",
+    "read_waits_total": "Reads that have waited for a commit, or for the leader's answer.",
     "read_lease_held": "1 if this node may read without asking the leader.",
     "read_leases_granted": "Followers that hold a read lease of this leader.",
     "read_leases_paused": "Members to which this leader grants no read lease for a while.",
