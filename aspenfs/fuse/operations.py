@@ -413,7 +413,9 @@ class Operations(pyfuse3.Operations):
                 unlocked = self.fs.closed(fh, owner)
         else:
             unlocked = self.fs.closed(fh, owner)
-            await self._sync(header.unique, file, file.flush(header.pid))
+            inode, thread, request = header.inode, header.pid, header.unique
+            if not (file.is_only_created() and await self.fs.is_standard_output(inode, thread)):
+                await self._sync(request, file, file.flush(thread))
         if unlocked is not None:
             await unlocked.wait()
 

@@ -271,6 +271,7 @@ class Search(NamedTuple):
     If it `is_for_close`, it includes their descendants, and ends at the first descriptor whose number is not
     `ignored`. With `skips_copies`, a descendant's does not count if it has O_CLOEXEC: that is a copy by
     fork(2), which nobody has meant to pass on. `waiting` is a process with a waiting thread, or 0.
+    `only` limits it to descriptors with these numbers.
     """
 
     inode: int
@@ -280,6 +281,7 @@ class Search(NamedTuple):
     is_for_close: bool = False
     ignored: Collection[str] = ()
     skips_copies: bool = False
+    only: Collection[str] = ()
 
     def run(self, *, is_short: bool = False) -> list[str]:
         """Returns the numbers of the descriptors. Raises OSError if /proc does not show them. If it
@@ -300,7 +302,7 @@ class Search(NamedTuple):
         for process in queue:
             if is_short and process != self.waiting:
                 raise BlockingIOError("this process may be in execve(2)")
-            for number, flags in self._descriptors(process, names(f"{process}/fd")):
+            for number, flags in self._descriptors(process, self.only or names(f"{process}/fd")):
                 if not (self.skips_copies and flags & os.O_CLOEXEC and process not in self.processes):
                     found.append(number)
                     if self.is_for_close:
@@ -312,7 +314,7 @@ class Search(NamedTuple):
                 queue += [child for child in children if child not in self.processes]
         return found
 
-    def _descriptors(self, process: int, numbers: list[str]) -> Iterator[tuple[str, int]]:
+    def _descriptors(self, process: int, numbers: Collection[str]) -> Iterator[tuple[str, int]]:
         for number in numbers:
             link = f"/proc/{process}/fd/{number}"
             with suppress(FileNotFoundError, ProcessLookupError):  # it has been closed

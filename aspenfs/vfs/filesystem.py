@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
+from aspenfs.host.callers import Search
 from aspenfs.host.local_user import MountView
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
@@ -866,6 +867,15 @@ class FileSystem:
         if tree.shows_store:
             await self.coherence.barrier()
         return await tree.test_lock(ino, wanted)
+
+    async def is_standard_output(self, inode: int, thread: int) -> bool:
+        """Whether a thread that waits in FLUSH certainly has a file as its descriptor 1, as a shell has after
+        `> FILE`. Then another FLUSH will follow.
+        """
+        if (closer := self.callers.process(thread)) is None or closer.is_in_exec:
+            return False
+        search = Search(inode, self.values.host.device(), (closer.pid,), closer.pid, only=("1",))
+        return bool(await self.callers.writers(search))
 
     def closed(self, fh: int, owner: int) -> Signal | None:
         """Releases the fcntl locks of the process `owner`, which closes a descriptor; see

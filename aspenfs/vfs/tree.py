@@ -175,6 +175,10 @@ class OpenFile:
     handle = 0  # the kernel's number for it; the mount sets it
     request = 0  # the kernel's number for the last write, as in `NumberedCaller`
 
+    def is_only_created(self) -> bool:
+        """Whether `flush` would wait for nothing but the file's creation, which a later close can do too."""
+        return False
+
     def describe(self) -> Any:
         """Returns what `Tree.reopen` needs to go on with this open file in the daemon's successor, as a value
         for the ledger. None means that it cannot, and each call then gives EIO.

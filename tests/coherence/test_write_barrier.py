@@ -145,6 +145,21 @@ def test_another_host_sees_what_was_closed_with_nowsync(look: str) -> None:
     with_holder(test, consistency=STRICT if look == "strict getattr" else OPEN)
 
 
+@pytest.mark.parametrize("then", ["write", "chmod", "flush"])
+def test_a_close_may_leave_its_wait_to_a_later_one_only_while_the_file_is_untouched(then: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        attr, file = await a.tree.create(1, b"new", 0o644, os.O_WRONLY | os.O_CREAT, CALLER)
+        assert file.is_only_created()
+        if then == "chmod":
+            await a.tree.setattr(attr.ino, SetAttr(mode=0o600), CALLER)
+        else:
+            await (file.write(0, b"x") if then == "write" else file.flush())
+        assert not file.is_only_created()
+        assert not (await a.tree.open(ino, os.O_WRONLY | os.O_TRUNC, CALLER)).is_only_created()
+
+    with_holder(test, "wsync")
+
+
 def test_a_lookup_covers_the_inode_that_its_barrier_brings() -> None:
     async def test(a: Mount, b: Mount, ino: int) -> None:
         b.store.paused = True

@@ -34,7 +34,8 @@ def test_a_search_finds_the_writers_of_a_file_also_in_a_child_but_not_from_the_d
     status = os.fstat(file)
     search = Search(status.st_ino, os.minor(status.st_dev), (own,), own, is_for_close=True)
     with select.epoll(), open(f"/proc/self/fd/{file}", "rb"):
-        assert search.run() == [str(file)]
+        assert search.run() == search._replace(only=(str(file),)).run() == [str(file)]
+        assert search._replace(only=("1",), is_for_close=False).run(is_short=True) == []
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=file):
             os.close(file)
             assert search.run() == ["1"]

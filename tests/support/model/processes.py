@@ -272,6 +272,8 @@ class ModelCallers(callers.Callers):
                 return None
             for number, file in found.files.items():
                 is_writer = file.inode.number == search.inode and file.flags & os.O_ACCMODE
+                if search.only and str(number) not in search.only:
+                    continue
                 if is_writer and str(number) not in search.ignored:
                     numbers.append(str(number))
             if search.is_for_close:

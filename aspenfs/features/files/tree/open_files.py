@@ -252,6 +252,7 @@ class OpenInode(ErrorReportingFile):
 
     __slots__ = (
         "appends",
+        "created_at",
         "direct_io",
         "files",
         "flags",
@@ -272,6 +273,7 @@ class OpenInode(ErrorReportingFile):
         self.is_member: GroupMembership = partial(in_group, opener)
         self.times_lost, self.is_inherited = files.locks.times_lost, False
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
+        self.created_at = 0  # the position of the file's creation, if close(2) must wait for that
         self.appends = bool(flags & os.O_APPEND)
         self.uses_reserve = False  # of a full cache, since its client waits for room before it sends more
         self.direct_io = must_append_whole(flags, files.store.alone)
@@ -434,6 +436,10 @@ class OpenInode(ErrorReportingFile):
         if self.flags & os.O_DSYNC:
             await self.sync(True)
         await self.gate.leave(self.ino, close_follows=True)
+
+    def is_only_created(self) -> bool:
+        is_last_change = 0 < self.created_at == self.files.volume.delegations.position_of(self.ino)
+        return is_last_change and not self.gate.is_buffered(self.ino)
 
     async def flush(self, thread: int = 0) -> None:
         self.files.closed(self)

@@ -307,6 +307,8 @@ class FilesTree(Tree):
         except BaseException:
             self.open_files.released(handle)
             raise
+        if not self.volume.delegations.nowsync:
+            handle.created_at = self.volume.delegations.position_of(ino)
         return self.stats.after_change(ino, inode), handle
 
     async def make_unnamed(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Attr, OpenFile]:

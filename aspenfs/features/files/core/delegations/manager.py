@@ -216,6 +216,10 @@ class Delegations:
         """Whether an accepted change of this inode, or of a name in it, is not committed yet."""
         return ino in self._positions and self._positions[ino] > self._store.ahead.settled
 
+    def position_of(self, ino: int) -> int:
+        """Returns the position of an inode's last change if that `is_under_way`, and otherwise 0."""
+        return self._positions[ino] if self.is_under_way(ino) else 0
+
     async def wait_committed(self, ino: int | None = None) -> None:
         """Proposes the accepted changes, and waits for the commit of those on `ino` (None: of all).
 
