@@ -49,11 +49,18 @@ def test_a_program_gets_the_event_and_nothing_of_the_daemon(monkeypatch: pytest.
 
 
 def test_a_program_does_not_inherit_the_signals_that_the_daemon_blocks() -> None:
+    """It starts the supervisor itself, because trio would use a thread that has another mask."""
+    line, other_end = socket.socketpair()
+    terms = other_end.fileno(), 100, os.geteuid(), os.getegid(), ""
+    command = [sys.executable, "-m", program.supervisor.__name__, *map(str, terms)]
     before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     try:
-        assert int(run("/bin/grep", "SigBlk", "/proc/self/status").output.split()[1], 16) == 0
+        with line, other_end:
+            grep = "/bin/grep", "SigBlk", "/proc/self/status"
+            output = subprocess.check_output([*command, *grep], pass_fds=[other_end.fileno()])
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    assert int(output.split()[1], 16) == 0
 
 
 def test_output_is_bounded_and_the_event_need_not_be_read() -> None:
