@@ -55,6 +55,7 @@ FOUND = {
     321485285: "a restart just after a crash goes on checking the names of the crashed daemon",
     321485596: "a stat is not refused for an invalidation that its own lock holds up",
     321485802: "a reader that waits during a handover is left to the successor",
+    961167981: "a refused revalidation does not let a rename pass although the kernel forgets its inode",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

@@ -76,8 +76,10 @@ class Workload:
             return
         # The kernel sends no request before it denies a removal by the sticky bit.
         is_sticky = failure.errno == errno.EPERM and process.call[0] in ("unlink", "rmdir", "rename")
+        # Nor does it repeat the last lookup of mkdir(2), whose name exists where the path leads now.
+        is_taken = (failure.errno, process.call[0]) == (errno.ESTALE, "mkdir") and errno.EEXIST in permitted
         is_forced = isinstance(failure, MoveInUse) or self._is_forced(process, failure, start_s)
-        if is_lost or is_sticky or is_forced:
+        if is_lost or is_sticky or is_taken or is_forced:
             self.world.counts["errors that the manual allows"] += 1
         elif failure.errno in DENIALS:
             self.broken("a granted permission holds at once", process, f"{process.call[0]} was denied")
