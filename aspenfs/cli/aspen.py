@@ -47,6 +47,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
         "Replace the daemon, while programs keep using the mount.",
     ),
     "restore": ("aspenfs.cli.restore", "restore", "Restore a cluster, or one path, from a backup."),
+    "serve": ("aspenfs.cli.serve", "serve", "Run a member or client in the foreground, for containers."),
     "setup": ("aspenfs.cli.setup.command", "setup", "Set this host up for production: boot, secrets, HTTPS."),
     "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a power loss."),
     "status": ("aspenfs.cli.status", "status", "Show the health of the cluster, and how to fix it."),
@@ -59,7 +60,7 @@ for _record in records():
 
 # The help lists the commands of other people's features after these.
 SECTIONS = {
-    "Get started": ("setup", "init", "ticket", "join", "status"),
+    "Get started": ("setup", "init", "ticket", "join", "serve", "status"),
     "Files": ("snapshot", "trash", "quota", "lock-timeout", "sync"),
     "Keys and secrets": ("kv", "lock", "election", "secrets", "run"),
     "Git": ("forge", "issue", "patch", "review", "git-credential"),

@@ -1,4 +1,4 @@
-"""Creates a node in a state directory: the steps that `aspen init` and `aspen join` share.
+"""Creates a node in a state directory: the steps that `aspen init`, `join` and `serve` share.
 
 It validates the options, rejects a directory that already holds a node, and removes what it created after a
 failure. Mounting is done by `mount.py`.
@@ -117,11 +117,16 @@ class NodePlan:
     def create(self, options: MountOptions | None = None) -> identity.NodeIdentity:
         """Creates and mounts the first node of a new cluster. A failure leaves nothing behind."""
         with StateDirectorySetup(self.directory) as making:
-            made = identity.create(self.directory.path, self.options.name, SystemEntropy())
-            credentials.establish(self.directory.path, SystemClock(), SystemEntropy())
-            peer_settings.write(self.directory.path, self.settings)
+            made = self.write_first_node()
             making.hand_over()
             self.mount(options=options)
+        return made
+
+    def write_first_node(self) -> identity.NodeIdentity:
+        """Writes the files of a new cluster's first node. Call it within a `StateDirectorySetup`."""
+        made = identity.create(self.directory.path, self.options.name, SystemEntropy())
+        credentials.establish(self.directory.path, SystemClock(), SystemEntropy())
+        peer_settings.write(self.directory.path, self.settings)
         return made
 
     def mount(

@@ -211,7 +211,7 @@ def _become_member(
     """
     reporter.say(f"asking {ticket.cluster_name} to let this host in")
     with StateDirectorySetup(wanted.directory) as making:
-        joined = trio.run(_request_admission, wanted, ticket, learner)
+        joined = trio.run(request_admission, wanted, ticket, learner)
         making.keep()  # admitted: a rollback would leave the cluster with a member that never responds
         making.hand_over()
         reporter.say(f"admitted as node {joined.identity.node_id}; mounting")
@@ -227,7 +227,7 @@ def _become_member(
     return joined
 
 
-async def _request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool) -> JoinResult:
+async def request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool) -> JoinResult:
     """Requests admission, retrying transient errors for _ASK_S. The cluster recognizes a repeated request."""
 
     def save(members: dict[int, BootstrapPeer]) -> None:

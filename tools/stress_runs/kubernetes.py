@@ -87,7 +87,7 @@ class ApiServer:
             bind-address=127.0.0.1 advertise-address=127.0.0.1 secure-port={self._port} cert-dir={home}
             endpoint-reconciler-type=none service-cluster-ip-range=10.0.0.0/24 token-auth-file={home}/tokens
             service-account-issuer=https://localhost service-account-key-file={home}/key
-            service-account-signing-key-file={home}/key"""
+            service-account-signing-key-file={home}/key allow-privileged=true"""
         command = [str(program), *(f"--{one}" for one in options.split())]
         CLEANUP.enter_context(running(command, {}, log := home / "log"))
 

@@ -50,6 +50,7 @@ STRESS_RUNS: Final = [
     "package",
     "services --minutes 5",
     "kubernetes --minutes 5",
+    "containers",
     "clients",
     "hard-clients --minutes 10",
     "durability --faults 20",

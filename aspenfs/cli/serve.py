@@ -1,0 +1,143 @@
+"""`aspen serve`: creates, joins or continues a node, and runs it in the foreground, as a container does.
+
+The command stays as the first process, which reaps orphans and passes signals on. Its child prepares the
+state directory, and then becomes the keeper by `mount.aspen -f`.
+"""
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+import trio
+
+from aspenfs.cli import mount
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
+from aspenfs.cli.join import request_admission
+from aspenfs.cluster.peers import tickets
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import Failure, failures
+from aspenfs.daemon.mount_options import is_client, join_options
+from aspenfs.host import descendants, identity, user_files
+
+_STOPPING: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+_PASSED_ON: Final = _STOPPING | {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
+_TICKET_BYTES_MAX: Final = 10_000
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  aspen serve /mnt/aspen --create demo
+  aspen serve /mnt/aspen --ticket-file /run/secrets/ticket -o unseal=/run/secrets/unseal
+  aspen serve /mnt/aspen                                   continues, or else fails
+  aspen serve /mnt/builds -o client=/run/secrets/client,bg
+
+The exit code is 0 after SIGTERM, SIGINT or an unmount, 1 or 2 for a refusal or a mistake, and 32 if the mount
+has failed. docs/containers.md shows it under Docker, Podman and Kubernetes.
+"""
+)
+@click.argument("directory", metavar="DIR")
+@click.option("--create", metavar="NAME", help="If there is no node yet, make the new cluster NAME.")
+@click.option(
+    "--ticket-file",
+    metavar="FILE",
+    type=click.Path(path_type=Path, readable=False),
+    help="If there is no node yet, join with the ticket in FILE.",
+)
+@click.option("--learner", is_flag=True, help="Join as a member that does not vote.")
+@node_options
+@click.pass_context
+def serve(
+    context: click.Context,
+    directory: str,
+    create: str | None,
+    ticket_file: Path | None,
+    learner: bool,
+    node: NodeOptions,
+) -> None:
+    """Mount at DIR and stay in the foreground, with the log on stderr, as the main process of a container.
+
+    A node that is in the state directory continues. An empty state directory is an error without --create or
+    --ticket-file, so a lost volume never becomes a new cluster by itself. With -o client=FILE it mounts as a
+    client. SIGTERM unmounts, and writes everything to the disk.
+    """
+    is_member = not is_client(node.mount_options)
+    if (create is not None) + (ticket_file is not None) + (not is_member) > 1:
+        raise click.UsageError("give only one of --create, --ticket-file and -o client=")
+    if learner and ticket_file is None:
+        raise click.UsageError("--learner needs --ticket-file")
+    _continue_in_child()
+    settings: GlobalOptions = context.obj
+    with failures():
+        if is_member:
+            _prepare(settings, directory, node, create, ticket_file, learner)
+        names_directory = is_member or node.own_state_dir or context.find_root().params["state_dir"]
+        lists = node.option_lists(settings) if names_directory else list(node.mount_options)
+    words = [
+        *([f"listen={node.listen}"] if node.listen else []),
+        *(f"advertise={one}" for one in node.advertise),
+    ]
+    with suppress(OSError):  # it exists, perhaps as a dead mount; the mount reports anything else
+        os.makedirs(directory)
+    options = (word for one in (*lists, join_options(words)) if one for word in ("-o", one))
+    sys.exit(mount.main(["-f", create or mount.OWN_CLUSTER, os.path.abspath(directory), *options]))
+
+
+def _continue_in_child() -> None:
+    """Returns in a new child. This process stays until that has ended, and exits as it does."""
+    awaited = _PASSED_ON | {signal.SIGCHLD}
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, no exit code is kept
+    signal.pthread_sigmask(signal.SIG_BLOCK, awaited)  # PID 1 gets only signals that it blocks or handles
+    descendants.adopt()
+    if not (child := os.fork()):
+        descendants.signal_at_death_of_parent(signal.SIGTERM)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING | {signal.SIGCHLD})  # the keeper does the rest
+        return
+    while (code := descendants.reap().get(child)) is None:
+        if (number := signal.sigwait(awaited)) != signal.SIGCHLD:
+            os.kill(child, number)
+    os._exit(code if code >= 0 else 0 if -code in _STOPPING else 128 - code)
+
+
+def _prepare(
+    settings: GlobalOptions,
+    mountpoint: str,
+    node: NodeOptions,
+    create: str | None,
+    ticket_file: Path | None,
+    learner: bool,
+) -> None:
+    """Makes sure that the state directory holds a node."""
+    path = node.directory(settings).path
+    if (found := identity.read(path)) is not None:
+        if create == found.name:
+            advice = "remove --create, which would make a new cluster if this state directory were lost"
+            click.echo(f"aspen: {create} exists, and continues; {advice}", err=True)
+    elif create is not None:
+        plan = NodePlan(settings, create, mountpoint, node)
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)  # or the next start would find half a node
+        with StateDirectorySetup(plan.directory):
+            plan.write_first_node()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING)
+        click.echo(f"aspen: the cluster {create} is created", err=True)
+    elif ticket_file is not None:
+        ticket = tickets.decode(user_files.read_text(ticket_file, _TICKET_BYTES_MAX))
+        if ticket.sets_up:
+            raise Failure(
+                f"{ticket_file}: a ticket of --setup is for `aspen join`, which sets a whole host up",
+                advice="make one without --setup, and give this member a key file with -o unseal=",
+            )
+        plan = NodePlan(settings, ticket.cluster_name, mountpoint, node, joining=True)
+        with StateDirectorySetup(plan.directory):
+            joined = trio.run(request_admission, plan, ticket, learner).identity
+        click.echo(f"aspen: {joined.name} has admitted this host as node {joined.node_id}", err=True)
+    else:
+        raise Failure(
+            f"{path} holds no node",
+            advice="mount the volume that has it; or join with --ticket-file FILE; or make a new, empty "
+            "cluster with --create NAME",
+        )

@@ -1,0 +1,66 @@
+"""`aspen serve` runs a node in the foreground. In `tools/stress containers` it also joins and continues."""
+
+import os
+import signal
+import subprocess
+from contextlib import closing, contextmanager
+
+import pytest
+
+from tests.support.mount.mounting import BIN, Mount, find_keeper, read_pid
+from tests.support.mount.networks import free_port
+from tests.support.waiting import wait_for
+
+START_S = 240  # no process is forked from a warm one
+
+
+@pytest.fixture
+def node():
+    with closing(Mount()) as unstarted:
+        yield unstarted
+
+
+def command(node, *options):
+    return [BIN / "aspen", "--state-dir", node.state, "serve", node.mountpoint, *options]
+
+
+@contextmanager
+def serving(node, *options):
+    """Yields the process once the mount answers, and then stops it, which must unmount in order."""
+    with subprocess.Popen(command(node, *options)) as process:
+        try:
+            assert wait_for(
+                lambda: process.poll() is not None or os.path.exists(node.mountpoint / "kv"), START_S
+            )
+            assert process.poll() is None
+            yield process
+        finally:
+            process.terminate()
+    assert (process.returncode, node.is_mounted()) == (0, False)
+
+
+def children(pid):
+    return set(
+        map(int, subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False).stdout.split())
+    )
+
+
+def test_an_empty_state_directory_makes_no_cluster(node):
+    done = subprocess.run(command(node), capture_output=True, text=True, timeout=START_S, check=False)
+    assert (done.returncode, node.state.exists()) == (1, False)
+    assert "holds no node" in done.stderr
+
+
+@pytest.mark.timeout(900)
+def test_it_creates_a_cluster_reaps_orphans_and_stops_during_a_takeover(node):
+    with serving(node, "--create", "demo", "--listen", f"127.0.0.1:{free_port()}") as first:
+        node.aspen("secrets", "init")  # which starts the key process
+        daemon, keeper = read_pid(node.state / "daemon.pid"), find_keeper(node.state)
+        orphans = children(daemon)
+        first.send_signal(signal.SIGSTOP)  # so that they can be seen
+        try:
+            os.kill(daemon, signal.SIGKILL)
+            assert wait_for(lambda: orphans & children(first.pid))
+        finally:
+            first.send_signal(signal.SIGCONT)
+        assert wait_for(lambda: children(first.pid) == {keeper})
