@@ -144,12 +144,13 @@ class Client:
                 release=installed.release(),
                 late_writes=filesystem.values,
             )
+            # Before an await: a keeper that is stopping signals a successor as soon as that serves.
+            nursery.start_soon(stop_at_signals, self._unmount)
             await nursery.start(control.serve, str(self._directory.control_socket))
             nursery.start_soon(self._outage.run)
             nursery.start_soon(repeat, TICK_S, self._tick)
             nursery.start_soon(repeat, _SWEEP_S, self._sweep)
             nursery.start_soon(self._admit_writers_at_stop)
-            nursery.start_soon(stop_at_signals, self._unmount)
             if takeover is not None:
                 nursery.start_soon(takeover.listen, self._stop.set, self._keeper_gone)
                 takeover.begin_serving()

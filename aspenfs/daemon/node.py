@@ -387,6 +387,8 @@ class Node:
                     nursery.start_soon(replace_removed_root, self.filesystem, options.subtree)
                 if options.metrics is not None:
                     await self.listeners.open("metrics", partial(self._serve_metrics, nursery))
+                # Before an await: a keeper that is stopping signals a successor as soon as that serves.
+                nursery.start_soon(stop_at_signals, self._unmount)
                 await self.front.start(
                     nursery,
                     str(self.directory.http_socket),
@@ -400,7 +402,6 @@ class Node:
                 nursery.start_soon(self.trees.run)
                 nursery.start_soon(self.chunks.collection.run)
                 nursery.start_soon(self.expiry.run)
-                nursery.start_soon(stop_at_signals, self._unmount)
                 nursery.start_soon(self.events.run)
                 if takeover is not None:
                     nursery.start_soon(takeover.listen, self._hand_over, self._keeper_gone)
