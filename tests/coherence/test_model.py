@@ -56,6 +56,7 @@ FOUND = {
     321485596: "a stat is not refused for an invalidation that its own lock holds up",
     321485802: "a reader that waits during a handover is left to the successor",
     961167981: "a refused revalidation does not let a rename pass although the kernel forgets its inode",
+    554519115: "a successor does not take the first size that it gives for the kernel's",
     927238411: "the successor of a lone member checks the names that its clients have changed",
 }
 

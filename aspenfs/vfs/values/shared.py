@@ -47,6 +47,7 @@ class KernelSizes:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self._first_certain_ns = 0
         self._sizes: dict[int, tuple[int, int]] = {}  # by inode: the size, and when it becomes certain
 
     def note(self, inode: int, size: int) -> bool:
@@ -55,10 +56,15 @@ class KernelSizes:
         if known is None and len(self._sizes) >= _SIZES_MAX:
             self._sizes.clear()
         if known is None or known[0] != size:
-            known = self._sizes[inode] = size, self._clock.monotonic_ns() + _CERTAIN_NS if known else 0
-        elif known[1] and known[1] < self._clock.monotonic_ns():
+            certain_ns = self._clock.monotonic_ns() + _CERTAIN_NS if known else self._first_certain_ns
+            known = self._sizes[inode] = size, certain_ns
+        if known[1] and known[1] < self._clock.monotonic_ns():
             known = self._sizes[inode] = size, 0
         return not known[1]
+
+    def doubt_all(self) -> None:
+        """Records a takeover, whose invalidations may overtake the first reply for an inode."""
+        self._first_certain_ns = self._clock.monotonic_ns() + 2 * _CERTAIN_NS
 
     def doubt(self, inode: int, size: int) -> None:
         """Records the size that the kernel should have, and may not have yet."""

@@ -465,6 +465,7 @@ class WholeValues:
 
     def drop_unused_records(self) -> None:
         """Ends a takeover. A crash may have left records of files that are not open, or of a stored draft."""
+        self._sizes.doubt_all()
         for fh in [fh for fh in self._records if fh not in self.inodes.handle_records]:
             del self._records[fh]
         drafting = {one.handle for one in self.writers if one.draft_size is not None}
