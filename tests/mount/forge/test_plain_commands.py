@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import threading
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -101,7 +102,7 @@ def test_a_commit_from_a_work_tree_does_not_undo_that_of_another_user(mount):
     for name, uid in (("c", NOBODY), ("d", 0)):
         add(name, uid, refused)
         refused(work, *there, "commit", "-am", name, uid=uid)
-        assert "run `git read-tree HEAD`" in mount.new_log()
+        assert "`git read-tree HEAD`" in mount.new_log()
         git(work, *there, "read-tree", "HEAD", uid=uid)
         add(name, uid)
     git(work, *there, "rm", "a")
@@ -109,6 +110,27 @@ def test_a_commit_from_a_work_tree_does_not_undo_that_of_another_user(mount):
     git(work, *there, "reset", "--soft", "HEAD~")
     add("e", 0)
     assert git(work, *there, "ls-tree", "--name-only", "main").split() == ["b", "c", "d", "e"]
+
+
+def test_a_commit_from_a_work_tree_does_not_undo_an_own_push_and_the_advice_keeps_it(mount):
+    bare = mount.aspen("forge", "create", "pushed-dotfiles").decode().strip()
+    (work := mount.base / "pushed-dotfiles").mkdir()
+    there = f"--git-dir={bare}", f"--work-tree={work}"
+    for names in ("a", "bc", "d"):  # a partial commit leaves `c` in the index
+        for name in names:
+            (work / name).write_text(name)
+        git(work, *there, "add", *names)
+        git(work, *there, "commit", "-m", names, names[0])
+    git(work, "clone", bare, clone := mount.base / "pushed-clone")
+    commit(clone, "pushed", "text")
+    git(clone, "push")
+    (work / "a").write_text("edited")
+    refused(work, *there, "commit", "-am", "edit")
+    for advised in re.findall("`git (.*?)`", mount.new_log())[-2:]:
+        git(work, *there, *advised.split())
+    git(work, *there, "commit", "-am", "edit")
+    assert git(work, *there, "ls-tree", "--name-only", "main").split() == [*"abd", "pushed"]
+    assert git(work, *there, "show", "main:a") == "edited"
 
 
 class WithPassword(BaseHTTPRequestHandler):

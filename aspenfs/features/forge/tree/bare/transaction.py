@@ -107,6 +107,8 @@ class RefTransaction:
                 at, verified = at + count, {}
         if any(one.new for one in changes):
             self._unreported.clear()
+        if len(changes) == 1 and changes[0].new:
+            area.work.note_changed(self._who.uid, self._pid, changes[0].new)
 
     @asynccontextmanager
     async def _undoing(self) -> AsyncIterator[None]:

@@ -3,8 +3,8 @@
 Each user has their own on each host, and they are not listed. A shared index would let a contributor choose
 the files of another user's checkout, and git takes any file at the top for a ref of that name.
 
-The branch is shared, though. A commit stores the whole index, so it would undo what other users and hosts
-have added since the index last matched the branch. `WorkFiles.check_commit` refuses that.
+The branch is shared, though. A commit stores the whole index, so it would undo what other users, hosts,
+pushes and merges have added since the index last matched the branch. `WorkFiles.check_commit` refuses that.
 """
 
 import re
@@ -16,6 +16,7 @@ from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.names import printable_ref
 from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable, is_left
 from aspenfs.limits import MIB
@@ -49,6 +50,7 @@ class WorkFiles:
             bases,
         )
         self.table = LocalFileTable(identity, {})
+        self._committers: dict[int, int] = {}  # by uid: the process that has last passed `check_commit`
 
     async def find(self, name: bytes, caller: Caller) -> LocalFile:
         path = _path(name, caller)
@@ -104,16 +106,31 @@ class WorkFiles:
         return file is self.table.get(_path(COMMIT_MESSAGE, caller))
 
     async def check_commit(self, caller: Caller) -> None:
-        """Raises NotPermitted if another user or host has changed the branch since the caller's index matched
-        it. `git commit` writes its message after it has read HEAD, and compares that value in the end.
+        """Raises NotPermitted if the branch has changed since the caller's index matched it, unless the
+        caller has only reset it. `git commit` writes its message after it has read HEAD, and compares that
+        value in the end.
         """
         index, lock = (self.table.file(_path(name, caller)) for name in (_INDEX, _INDEX + b".lock"))
         if not (index or lock) or self._host.callers.runs(caller.pid, b"git") is False:
             return  # GIT_INDEX_FILE names another index, or an editor saves the message
         await self._note_base(caller, index)
+        await self._check_branch(caller)
+        self._committers[caller.uid] = caller.pid
+
+    def note_changed(self, uid: int, pid: int, commit: bytes) -> None:
+        """Records that a process has set a ref. The index matches a partial commit of it well enough."""
+        if self._committers.get(uid) == pid:
+            del self._committers[uid]
+            self._bases[self._id, uid] = commit
+
+    async def _check_branch(self, caller: Caller) -> None:
+        """The base is unknown after an unmount. Then all changes by this user and host pass for commits."""
         repository, base = self._forge.by_id(self._id), self._bases.get((self._id, caller.uid), b"")
         ref = symbolic_ref_chain(repository, b"HEAD")[-1]
         value = repository.refs.get(ref)
+        with suppress(errors.NotFound):  # the base has been pruned
+            if base and value and not await is_ancestor(repository, value, base):
+                raise _outdated(ref, base)
         for page in reflog.pages(repository):
             if value in (base, None):
                 return
@@ -121,17 +138,18 @@ class WorkFiles:
                 is_own = (entry.uid, entry.host) == (caller.uid, self._forge.host())
                 if value not in (base, None):
                     if not is_own:
-                        raise _outdated(ref)
+                        raise _outdated(ref, base)
                     value = entry.change.old
             await repository.chunks.yield_to_loop()
         if value not in (base, None):
-            raise _outdated(ref)
+            raise _outdated(ref, base)
 
 
-def _outdated(ref: bytes) -> errors.NotPermitted:
+def _outdated(ref: bytes, base: bytes) -> errors.NotPermitted:
+    update = f"`git read-tree -m -u {base.decode()} HEAD` to update your work tree, then " if base else ""
+    advice = f"{update}`git read-tree HEAD`, and add your changes again{'' if base else ', by name'}"
     return errors.NotPermitted(
-        f"another user or host has changed {printable_ref(ref)}, and this commit would undo that: "
-        "run `git read-tree HEAD`, and add your changes again"
+        f"{printable_ref(ref)} has changed without your index, and this commit would undo that: run {advice}"
     )
 
 
