@@ -5,6 +5,7 @@ The inputs are rows that are readable while sealed: the share sets (`share_sets.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -100,6 +101,9 @@ class Seal:
         self._keyring_at = 0
         self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
         self._is_initializing = False
+        # `init` holds it, and so does each attempt of `unseal=`, which sets a lock here. Both use the one key
+        # process, and end it when they fail.
+        self.turn: AbstractAsyncContextManager[None] = nullcontext()
         self._is_removed = False
         self.is_outdated = False  # it has sealed itself, since its root key was replaced
         self.file_failure = ""  # why the file of `unseal=` does not open the secrets
@@ -144,6 +148,12 @@ class Seal:
         are replaced if they are unchanged since their init. After an error, this node is sealed and init can
         be repeated.
         """
+        async with self.turn:
+            return await self._init(shares, threshold, write_first_rows, again)
+
+    async def _init(
+        self, shares: int, threshold: int, write_first_rows: Callable[[], Awaitable[str]], again: bool
+    ) -> InitResult:
         store = self._store
         if self._is_initializing or (self.config is not None and not again):
             raise init_state.already_initialized()

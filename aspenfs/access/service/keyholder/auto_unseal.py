@@ -40,6 +40,8 @@ class AutoUnseal:
         self._settled = trio.Event()
         self._has_majority = False
         self._seal = core.seal
+        if not isinstance(core.seal.turn, trio.Lock):  # a daemon has several instances
+            core.seal.turn = trio.Lock()
         self._checked: object = None  # the inputs of the last `check`
 
     async def run(self) -> None:
@@ -126,7 +128,9 @@ class AutoUnseal:
         again.
         """
         try:
-            await open_by_file(self._core, self._path)
+            async with self._seal.turn:
+                if not self._seal.is_open:  # by an init that came first
+                    await open_by_file(self._core, self._path)
         except errors.AspenError as error:
             if self._seal.is_open:
                 log.warning("the secrets are made, but not all of %s is in them: %s", self._path, error)
