@@ -104,9 +104,9 @@ def join(
         with _JoinReporter(quiet=as_json) as reporter:
             joined = _become_member(wanted, admission, learner, reporter)
             role = _wait_until_caught_up(wanted, joined, learner, reporter)
-            members = _members(wanted)
+            members = _members(wanted.directory)
         with ControlClient(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
-            _log_in_to_store(client, _status(wanted) or {})
+            _log_in_to_store(client, _status(wanted.directory) or {})
         result, notes = (
             finish_join(settings, node, admission.encode(), not no_unit) if admission.sets_up else ({}, {})
         )
@@ -131,7 +131,7 @@ def join(
     else:
         click.echo(f"{cluster} is mounted at {mountpoint}; this host is {name}, a {role}")
         print_notes(notes)
-        if obstacle := (_status(wanted) or {}).get("stays_learner"):
+        if obstacle := (_status(wanted.directory) or {}).get("stays_learner"):
             click.echo(f"  it does not vote for now: {obstacle}")
         if os.geteuid() == 0 and not notes:
             click.echo(f"  {boot_advice(wanted.options)}")
@@ -267,7 +267,7 @@ def _wait_until_caught_up(
         except KeyboardInterrupt:
             click.echo("this host is a member, and mounted; it catches up by itself", err=True)
             sys.exit(EXIT_INTERRUPTED)
-        if row is not None and _is_caught_up(row, learner or "stays_learner" in (_status(wanted) or {})):
+        if row is not None and _is_caught_up(row, learner or _stays_learner(wanted.directory)):
             return str(row["role"])
         if row != told:
             told, since = row, time.monotonic()
@@ -285,11 +285,24 @@ def _is_caught_up(row: Mapping[str, Any], learner: bool) -> bool:
     return row["role"] in ("voter", "leader")
 
 
-def _members(wanted: NodePlan) -> Sequence[Mapping[str, Any]]:
+def _stays_learner(directory: StateDirectory) -> bool:
+    return "stays_learner" in (_status(directory) or {})
+
+
+def await_warnings(directory: StateDirectory, learner: bool) -> list[str]:
+    """Returns the warnings about a join that another process makes. It waits for that without a limit."""
+    while True:
+        row = _own_row(_status(directory) or {})
+        if row is not None and _is_caught_up(row, learner or _stays_learner(directory)):
+            return _warnings(_members(directory), row["name"])
+        time.sleep(_LOOK_S)
+
+
+def _members(directory: StateDirectory) -> Sequence[Mapping[str, Any]]:
     """Returns the rows of the members, once this node has had the time to connect to all voters."""
     end = time.monotonic() + _CONNECT_S
     while True:
-        rows: Sequence[Mapping[str, Any]] = (_status(wanted) or {}).get("members", ())
+        rows: Sequence[Mapping[str, Any]] = (_status(directory) or {}).get("members", ())
         if time.monotonic() > end or not any(map(_is_absent_voter, rows)):
             return rows
         time.sleep(_LOOK_S)
@@ -328,7 +341,7 @@ class _MountMonitor:
         self._reached = False
 
     def __call__(self) -> None:
-        status = _status(self._wanted)
+        status = _status(self._wanted.directory)
         if status is None:
             return
         _show(status, self._reporter)
@@ -346,10 +359,10 @@ class _MountMonitor:
             )
 
 
-def _status(wanted: NodePlan) -> Mapping[str, Any] | None:
+def _status(directory: StateDirectory) -> Mapping[str, Any] | None:
     """Returns the new node's status, or None if it does not respond yet."""
     try:
-        with ControlClient(str(wanted.directory.control_socket), timeout_s=5) as client:
+        with ControlClient(str(directory.control_socket), timeout_s=5) as client:
             found: Mapping[str, Any] = client.call("status").result
     except errors.ControlError:
         return None
@@ -358,15 +371,19 @@ def _status(wanted: NodePlan) -> Mapping[str, Any] | None:
 
 def _show_status(wanted: NodePlan, reporter: "_JoinReporter") -> dict[str, Any] | None:
     """Displays the new node's progress and returns its member row, or None if that is not available yet."""
-    status = _status(wanted)
+    status = _status(wanted.directory)
     return _show(status, reporter) if status is not None else None
 
 
 def _show(status: Mapping[str, Any], reporter: "_JoinReporter") -> dict[str, Any] | None:
     """Displays the progress in `status`, and returns this node's member row, if any."""
-    row = next((row for row in status.get("members", ()) if row.get("state") == "here"), None)
+    row = _own_row(status)
     reporter.show(row, status.get("snapshot"))
     return row
+
+
+def _own_row(status: Mapping[str, Any]) -> dict[str, Any] | None:
+    return next((row for row in status.get("members", ()) if row.get("state") == "here"), None)
 
 
 class _JoinReporter(ProgressReporter):

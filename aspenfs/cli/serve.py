@@ -7,6 +7,8 @@ state directory, and then becomes the keeper by `mount.aspen -f`.
 import os
 import signal
 import sys
+import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -16,7 +18,7 @@ import trio
 
 from aspenfs.cli import mount
 from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
-from aspenfs.cli.join import request_admission
+from aspenfs.cli.join import await_warnings, request_admission
 from aspenfs.cluster.peers import tickets
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
@@ -70,8 +72,15 @@ def serve(
         raise click.UsageError("give only one of --create, --ticket-file and -o client=")
     if learner and ticket_file is None:
         raise click.UsageError("--learner needs --ticket-file")
-    _continue_in_child()
     settings: GlobalOptions = context.obj
+    with failures():
+        is_joining = ticket_file is not None and identity.read(node.directory(settings).path) is None
+
+    def warn_of_voters() -> None:
+        for warning in await_warnings(node.directory(settings), learner) if is_joining else ():
+            click.echo(f"aspen: warning: {warning}", err=True)
+
+    _continue_in_child(warn_of_voters)
     with failures():
         if is_member:
             _prepare(settings, directory, node, create, ticket_file, learner)
@@ -87,8 +96,10 @@ def serve(
     sys.exit(mount.main(["-f", create or mount.OWN_CLUSTER, os.path.abspath(directory), *options]))
 
 
-def _continue_in_child() -> None:
-    """Returns in a new child. This process stays until that has ended, and exits as it does."""
+def _continue_in_child(meanwhile: Callable[[], None]) -> None:
+    """Returns in a new child. This process stays until that has ended, and exits as it does, even if the
+    thread that runs `meanwhile` has not finished.
+    """
     awaited = _PASSED_ON | {signal.SIGCHLD}
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, no exit code is kept
     signal.pthread_sigmask(signal.SIG_BLOCK, awaited)  # PID 1 gets only signals that it blocks or handles
@@ -97,6 +108,7 @@ def _continue_in_child() -> None:
         descendants.signal_at_death_of_parent(signal.SIGTERM)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING | {signal.SIGCHLD})  # the keeper does the rest
         return
+    threading.Thread(target=meanwhile, daemon=True).start()  # it inherits the blocked signals
     while (code := descendants.reap().get(child)) is None:
         if (number := signal.sigwait(awaited)) != signal.SIGCHLD:
             os.kill(child, number)

@@ -1,4 +1,4 @@
-"""`aspen serve` runs a node in the foreground. In `tools/stress containers` it also joins and continues."""
+"""`aspen serve` runs a node in the foreground. In `tools/stress containers` it also continues one."""
 
 import os
 import signal
@@ -25,9 +25,9 @@ def command(node, *options):
 
 
 @contextmanager
-def serving(node, *options):
+def serving(node, *options, log=None):
     """Yields the process once the mount answers, and then stops it, which must unmount in order."""
-    with subprocess.Popen(command(node, *options)) as process:
+    with subprocess.Popen(command(node, *options), stderr=log) as process:
         try:
             assert wait_for(
                 lambda: process.poll() is not None or os.path.exists(node.mountpoint / "kv"), START_S
@@ -64,3 +64,13 @@ def test_it_creates_a_cluster_reaps_orphans_and_stops_during_a_takeover(node):
         finally:
             first.send_signal(signal.SIGCONT)
         assert wait_for(lambda: children(first.pid) == {keeper})
+
+
+@pytest.mark.timeout(900)
+def test_a_join_warns_that_two_voters_survive_no_failure(node):
+    with closing(Mount(f"listen=127.0.0.1:{free_port()}", deadline_s=900)) as first:
+        (ticket := node.base / "ticket").write_bytes(first.start().aspen("ticket", "create", "--quiet"))
+        options = "--ticket-file", ticket, "--listen", f"127.0.0.1:{free_port()}"
+        with (log := node.base / "log").open("w") as file, serving(node, *options, log=file):
+            assert wait_for(lambda: "aspen: warning: " in log.read_text(), START_S)
+    assert "voter" in log.read_text().partition("aspen: warning: ")[2].partition("\n")[0]
