@@ -91,7 +91,10 @@ def attach(
         words = [join_options([f"client={path}"]), *option_lists]
         options = parse_mount(spec, os.path.abspath(directory), words, environ=os.environ, uid=os.geteuid())
         is_mounted = _is_mounted(given, path, options)
-        skip_if(lambda: is_mounted, f"{options.mountpoint} is mounted already")
+        skip_if(
+            lambda: is_mounted and credentials_file.read(path).token == given.token,
+            f"{options.mountpoint} is mounted already",
+        )
         (_renew if is_mounted else _save_and_mount)(given, path, options)
     fstab = " ".join(
         map(

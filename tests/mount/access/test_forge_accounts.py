@@ -128,6 +128,8 @@ def test_a_local_user_needs_no_login(server):
     assert 'admins = ["nobody"]' in nobody("forge", "policy", "nobody/a").stdout
     assert json.loads(nobody("issue", "create", "nobody/a", "Mine", "--json").stdout)["author"] == "nobody"
     token = nobody("account", "token", "create", "t", "--read", "nobody/*").stdout.strip()
+    again = nobody("account", "token", "create", "t", "--read", "nobody/*", "--if-missing")
+    assert (again.returncode, again.stdout, again.stderr[:10]) == (0, "", "unchanged:")
     server.git(server.mount.base, "ls-remote", server.url("nobody/a", token))
     assert (
         json.loads(server.mount.aspen("account", "token", "list", "--of", "nobody", "--json"))[0]["name"]

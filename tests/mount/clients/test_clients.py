@@ -127,6 +127,18 @@ def test_a_refused_line_does_not_replace_the_credentials_of_a_mount(member: Node
     assert Path(host.credentials_file).read_bytes() == saved
 
 
+def test_if_missing_still_saves_a_rotated_token(member: Node, host: ClientHost) -> None:
+    attach = "attach", str(host.mountpoint), "--file", host.credentials_file, "-o", f"state_dir={host.state}"
+
+    def has_changed(line: bytes) -> bool:
+        return json.loads(host.aspen(*attach, "--if-missing", "--json", stdin=line))["changed"]
+
+    host.attach(line := add_client(member, "all", "repeated"))
+    assert not has_changed(line.encode())
+    rotated = member.aspen("client", "rotate", "repeated", "--overlap", "1h", "-q")
+    assert [has_changed(rotated), has_changed(rotated)] == [True, False]
+
+
 def test_restarts_of_a_client_fail_no_call_by_path(member: Node, host: ClientHost) -> None:
     """A restart outdates all names, so the next one falls between refusals and their repetitions."""
     host.attach(add_client(member, "all", "restarted"))
