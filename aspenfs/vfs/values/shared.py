@@ -56,6 +56,8 @@ class KernelSizes:
         if known is None and len(self._sizes) >= _SIZES_MAX:
             self._sizes.clear()
         if known is None or known[0] != size:
+            if self._first_certain_ns < 0:
+                self._first_certain_ns = self._clock.monotonic_ns() + 2 * _CERTAIN_NS
             certain_ns = self._clock.monotonic_ns() + _CERTAIN_NS if known else self._first_certain_ns
             known = self._sizes[inode] = size, certain_ns
         if known[1] and known[1] < self._clock.monotonic_ns():
@@ -64,7 +66,7 @@ class KernelSizes:
 
     def doubt_all(self) -> None:
         """Records a takeover, whose invalidations may overtake the first reply for an inode."""
-        self._first_certain_ns = self._clock.monotonic_ns() + 2 * _CERTAIN_NS
+        self._first_certain_ns = -1  # that time begins with the next reply
 
     def doubt(self, inode: int, size: int) -> None:
         """Records the size that the kernel should have, and may not have yet."""
