@@ -264,10 +264,17 @@ is_running() {
     [ -n "$1" ] && tr '\0' ' ' 2>/dev/null <"/proc/$1/cmdline" | grep -qE 'aspenfs\.cli\.(daemon|keeper)'
 }
 
+# is_exiting PID: whether it has lost its command line, while a thread of it may still hold its files and locks.
+# A thread of the kernel has none either.
+is_exiting() {
+    [ -n "$1" ] && ! grep -qs . "/proc/$1/cmdline" && grep -qsE '^State:\s[^ZX]' "/proc/$1"/task/*/status &&
+        ! grep -qsE '^PPid:\s2$' "/proc/$1/status"
+}
+
 # wait_for_end PID SECONDS
 wait_for_end() {
     local deadline=$((SECONDS + $2))
-    while is_running "$1"; do
+    while is_running "$1" || is_exiting "$1"; do
         if [ $SECONDS -ge $deadline ]; then return 1; fi
         sleep 0.1
     done

@@ -235,9 +235,10 @@ def test_a_first_call_passes_although_the_only_request_of_another_user_overtakes
 ):
     member = hosts[1]
     bound, out = bind(binds, member, f"{app}/{name}"), member.base / "first-call"
+    place = "stack" if IS_UML else "wchan"
     script = f"""
-        queued() {{ until grep -qs request_wait_answer /proc/$!/{"stack" if IS_UML else "wchan"}; do sleep
-        0.01; done; }} cd /; trap 'kill -CONT {member.pid}' EXIT; kill -STOP {member.pid}
+        queued() {{ until grep -qs request_wait_answer /proc/$!/{place}; do sleep 0.01; done; }}
+        cd /; trap 'kill -CONT {member.pid}' EXIT; kill -STOP {member.pid}
         stat --cached=never {bound} > /dev/null & queued
         {as_user(ANN)} cat {bound}{below} > {out} 2>&1 & queued
         kill -CONT {member.pid}; wait; cat {out}"""
