@@ -1,0 +1,44 @@
+"""The seeds with which the model kernel has found faults."""
+
+import pytest
+
+from tests.support.model.command import model
+
+FOUND = {
+    493041419: "a job is claimed once although the daemon of the second rename has crashed",
+    927237316: "a refused revalidation of a rename's target does not count as its refusal",
+    927237871: "an earlier refusal does not let a rename between two names of one file pass",
+    927237826: "an earlier denial does not let an open pass after its permission is withdrawn",
+    927237615: "a rename keeps the mounts inside from a thread that has found the name expired",
+    998907303: "a refusal that a crashed daemon has not sent does not let its request pass",
+    138436157: "an open that would create a file is refused only once for its directory's mode",
+    138436466: "a copy whose answer was lost with a connection gets its length",
+    138436879: "after a crash a file is found in the directory that has replaced a cached one",
+    698061860: "a job is claimed once after a crash, also by a caller whose system call is unknown",
+    698061961: "a reader that opens a key during an append gets no zeros",
+    698062154: "a successor does not refuse a repeated lookup",
+    698062448: "after a crash an open is not denied by the file that its name has had",
+    23576915: "a secret's writer is not told of an earlier draft that was lost",
+    23577302: "after a crash a thread's earlier refusal does not let its next rename pass",
+    23578465: "after a crash a refused revalidation does not let a rename pass",
+    468006364: "after a crash a walk is repeated that has met a removed directory",
+    468007354: "after a reconnection a call that only seems repeated does not pass through a former name",
+    468005840: "a client's reader gets the append for which its open has waited",
+    468007273: "a secret's reader that has waited for a writer does not keep the former size",
+    468007385: "an unknown caller is not denied by a directory that another host has removed",
+    161318317: "a directory that a holder with nowsync has closed cannot be passed on another host",
+    161319465: "a repeated walk is not refused for the former path of a moved directory",
+    1855: "a call that ended in the kernel does not let the next one pass a directory that was closed since",
+    321484035: "a repeated rename waits for the invalidation of its directory's former name",
+    321485285: "a restart just after a crash goes on checking the names of the crashed daemon",
+    321485596: "a stat is not refused for an invalidation that its own lock holds up",
+    321485802: "a reader that waits during a handover is left to the successor",
+    961167981: "a refused revalidation does not let a rename pass although the kernel forgets its inode",
+    554519115: "a successor does not take the first size that it gives for the kernel's",
+    927238411: "the successor of a lone member checks the names that its clients have changed",
+}
+
+
+@pytest.mark.parametrize("seed", FOUND, ids=FOUND.get)
+def test_a_seed_that_has_found_a_fault(seed: int) -> None:
+    model("--seeds", f"{seed}-{seed}")
