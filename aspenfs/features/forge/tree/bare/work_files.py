@@ -124,12 +124,12 @@ class WorkFiles:
             self._bases[self._id, uid] = commit
 
     async def _check_branch(self, caller: Caller) -> None:
-        """The base is unknown after an unmount. Then all changes by this user and host pass for commits."""
+        """The base is unknown if the index has never matched, or had staged changes at an unmount."""
         repository, base = self._forge.by_id(self._id), self._bases.get((self._id, caller.uid), b"")
         ref = symbolic_ref_chain(repository, b"HEAD")[-1]
         value = repository.refs.get(ref)
         with suppress(errors.NotFound):  # the base has been pruned
-            if base and value and not await is_ancestor(repository, value, base):
+            if value and not (base and await is_ancestor(repository, value, base)):
                 raise _outdated(ref, base)
         for page in reflog.pages(repository):
             if value in (base, None):
