@@ -133,6 +133,23 @@ def test_a_commit_from_a_work_tree_does_not_undo_an_own_push_and_the_advice_keep
     assert git(work, *there, "show", "main:a") == "edited"
 
 
+def test_a_commit_from_a_work_tree_is_refused_if_the_base_of_its_index_was_pruned(mount):
+    bare = mount.aspen("forge", "create", "pruned-dotfiles").decode().strip()
+    (work := mount.base / "pruned-dotfiles").mkdir()
+    there = f"--git-dir={bare}", f"--work-tree={work}"
+    for name in "ab":
+        (work / name).write_text(name)
+        git(work, *there, "add", name)
+        git(work, *there, "commit", "-m", name)
+    git(work, *there, "reset", "--soft", "HEAD~")
+    git(work, "clone", bare, clone := mount.base / "pruned-clone")
+    commit(clone, "pushed", "text")
+    git(clone, "push")
+    mount.aspen("forge", "gc", "pruned-dotfiles", "--prune", "now", "--force")
+    refused(work, *there, "commit", "-am", "again")
+    assert "may have changed without your index" in mount.new_log()
+
+
 class WithPassword(BaseHTTPRequestHandler):
     """Serves the repository `server.work` to ann:hunter2, by version 2 of git's protocol."""
 

@@ -128,9 +128,12 @@ class WorkFiles:
         repository, base = self._forge.by_id(self._id), self._bases.get((self._id, caller.uid), b"")
         ref = symbolic_ref_chain(repository, b"HEAD")[-1]
         value = repository.refs.get(ref)
-        with suppress(errors.NotFound):  # the base has been pruned
-            if value and not (base and await is_ancestor(repository, value, base)):
-                raise _outdated(ref, base)
+        try:
+            is_reset = not value or (base and await is_ancestor(repository, value, base))
+        except (errors.NotFound, errors.InvalidArgument):  # the base has been pruned
+            is_reset, base = False, b""
+        if not is_reset:
+            raise _outdated(ref, base)
         for page in reflog.pages(repository):
             if value in (base, None):
                 return
@@ -148,8 +151,9 @@ class WorkFiles:
 def _outdated(ref: bytes, base: bytes) -> errors.NotPermitted:
     update = f"`git read-tree -m -u {base.decode()} HEAD` to update your work tree, then " if base else ""
     advice = f"{update}`git read-tree HEAD`, and add your changes again{'' if base else ', by name'}"
+    change = "has changed" if base else "may have changed"
     return errors.NotPermitted(
-        f"{printable_ref(ref)} has changed without your index, and this commit would undo that: run {advice}"
+        f"{printable_ref(ref)} {change} without your index, and this commit would undo that: run {advice}"
     )
 
 
