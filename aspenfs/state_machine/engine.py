@@ -213,6 +213,11 @@ class Engine:
         """Returns the revision at which to compact the history now, or None. See `HistorySize.due`."""
         return self._history.due(bytes_max, is_strict=is_strict)
 
+    @property
+    def horizon(self) -> int:
+        """The revision below which the history is compacted, or will be soon."""
+        return max(history.compacted(self.overlay), self._history.middle())
+
     def _command(self, kind: int, *body: int) -> Command:
         return Command(kind, self.log_clock.now_ns(), None, body)
 

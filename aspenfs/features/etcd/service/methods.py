@@ -142,8 +142,8 @@ class _Methods:
     async def watch(self, call: Call) -> ItemSubscription:
         """Sends the current revision, and then items like those of `kv.watch` with progress.
 
-        Without `progress`, it is reported only around compactions. A watch from a revision that automatic
-        compaction has dropped continues if it has missed nothing.
+        Without `progress`, it is reported only when the `horizon` of the history moves, which each item has.
+        A watch from a revision that automatic compaction has dropped continues if it has missed nothing.
 
         An event is a pair: the new row, and with `previous` the replaced one, else an empty list.
         """
@@ -252,6 +252,9 @@ class _Events(KeyChanges):
         super().__init__(store, start, end, reports=True, is_periodic=progress)
         self._previous, self.selection = previous, ("etcd", start, end, previous, progress)
         self._consensus, self._engine, self._health = store.consensus, store.engine, store.health
+
+    def _item(self, revision: int, events: list[Any], is_last: bool) -> dict[str, Any]:
+        return super()._item(revision, events, is_last) | {"horizon": self._engine.horizon}
 
     async def wait(self, position: Cursor) -> Cursor:
         async def pause() -> None:
