@@ -244,14 +244,15 @@ class Notifier:
         """Whether an invalidation of the inode's pages is queued or in progress."""
         return inode in self._old_pages or bool(self._all_untold)
 
-    def drop_attributes(self, inode: int) -> None:
+    def drop_attributes(self, inode: int) -> bool:
         """Drops an inode's cached attributes synchronously, in the caller's thread. The kernel never blocks
-        that.
+        that. Returns False if it lacks the inode.
         """
         failure = self._call(self._invalidate_inode, inode, True)
         with self._changed:
             self._kernel_calls += 1
             self._unknown += failure in _HARMLESS
+        return not failure
 
     async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
         """Raises the size that the kernel has for a file to that of `content`, by storing its last byte. The

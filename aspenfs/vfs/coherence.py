@@ -113,8 +113,8 @@ class NoKernel:
     def holds_old_pages(self, inode: int) -> bool:
         return False
 
-    def drop_attributes(self, inode: int) -> None:
-        pass
+    def drop_attributes(self, inode: int) -> bool:
+        return False
 
     async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
         pass
@@ -349,7 +349,7 @@ class Coherence:
         """Ages the records of the kernel's cache; `Ageing.step` does what is left."""
         is_uncached = self.gives_no_timeouts and not self.has_long_timeouts
         self._uncached_ticks = self._uncached_ticks + 1 if is_uncached else 0
-        if self._uncached_ticks == SHORT_TICKS:
+        if self._uncached_ticks == WALK_TICKS:  # no call is under way that has used a timeout
             self._facts["uncached by"] = self._generation
         self.ageing.now += 1
         self.ageing.step()
@@ -358,7 +358,7 @@ class Coherence:
         """Goes on from the mount's previous daemon. One of release 0.4.0 has given timeouts in any case."""
         self._generation = generation
         if self._facts.get("uncached by") == generation - 1 and not self.has_long_timeouts:
-            self._uncached_ticks, self._facts["uncached by"] = SHORT_TICKS, generation
+            self._uncached_ticks, self._facts["uncached by"] = WALK_TICKS, generation
 
     def refresh_membership(self) -> bool:
         """Updates `alone`, and returns True if it has changed. If other nodes have joined, invalidate all

@@ -40,8 +40,8 @@ class KernelCache(Protocol):
     def holds_old_pages(self, inode: int) -> bool:
         """Whether an invalidation of the inode's pages is queued or in progress."""
 
-    def drop_attributes(self, inode: int) -> None:
-        """Drops the inode's cached attributes synchronously."""
+    def drop_attributes(self, inode: int) -> bool:
+        """Drops the inode's cached attributes synchronously. Returns False if the kernel lacks the inode."""
 
     async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
         """Raises the size that the kernel has for a file to that of `content`. `is_open` may be False only if
@@ -231,7 +231,8 @@ class KernelInodes:
         due, record.due, record.limit = record.due, None, math.inf
         if due is not None:
             self._mark(record.inode)
-            self._kernel.invalidate_inode(record.inode, due)
+            if due or not self._kernel.drop_attributes(record.inode):  # a thread's would meet later replies
+                self._kernel.invalidate_inode(record.inode, due)
 
     def begin_getattr(self, inode: int) -> int:
         """Keeps an inode's holds from ending until after `end_getattr`, which takes the result."""

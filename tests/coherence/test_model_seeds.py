@@ -36,6 +36,8 @@ FOUND = {
     961167981: "a refused revalidation does not let a rename pass although the kernel forgets its inode",
     554519115: "a successor does not take the first size that it gives for the kernel's",
     927238411: "the successor of a lone member checks the names that its clients have changed",
+    146447978: "a second crash does not let a hidden caller's rename pass whose refusal was waiting",
+    1346: "the invalidation that a hold has kept back does not overtake the next call's attributes",
 }
 
 

@@ -100,7 +100,12 @@ class Values(Workload):
             except OSError as failure:
                 # After EINVAL, programs use read(2).
                 permitted = [errno.EINVAL] * (way == "sendfile" and self.path == SECRET)
-                if len(self.value.since(start_s, process.host)) > 2:  # the kernel repeats a call only once
+                # The kernel repeats a call only once, and a client may need that for its member's restart.
+                is_client = any(one.host is process.host for one in self.cluster.clients)
+                if (
+                    len(self.value.since(start_s, process.host)) + (is_client and self.restarted_s > start_s)
+                    > 2
+                ):
                     permitted.append(errno.ESTALE)
                 return self.check_error(process, failure, permitted, start_s)
             if data not in (values := self.value.since(start_s, process.host)) and not (

@@ -39,6 +39,7 @@ class Workload:
         self._word_counts = self.some((3, 3, 20, 1000, 4000))
         self._pauses_s = self.some((0.0, 0.0, 0.003, 0.003, 0.1, 1.2))
         self._numbers, self._faults_left = count(1), _FAULTS_MAX
+        self.restarted_s = -math.inf  # when a member's last restart has ended
         self._lasting: dict[tuple[Host, int], Process] = {}
 
     async def run(self) -> None:
@@ -199,9 +200,13 @@ class Workload:
             keeper.is_busy = False
 
     async def _restart(self, keeper: Keeper) -> None:
+        if keeper.node_id:
+            self.restarted_s = math.inf
         keeper.daemon.restart()
         await keeper.daemon.is_over.wait()
         await keeper.is_serving.wait()
+        if keeper.node_id:
+            self.restarted_s = self.world.now()
 
     async def _crash(self, keeper: Keeper) -> None:
         daemon, span = keeper.daemon, [self.world.now(), math.inf]
