@@ -55,7 +55,7 @@ Try:
 """
 )
 def member() -> None:
-    """Who belongs to the cluster. Each mount is a member.
+    """Who belongs to the cluster. Each member has a full copy of the data.
 
     A write needs a quorum: more than half of the voters. Learners get all data but do not
     vote; every new node begins as one, and becomes a voter by itself when it has caught up.
