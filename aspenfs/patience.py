@@ -1,4 +1,4 @@
-"""Tells the waits for a quorum whether their caller outlasts an outage, as with the mount option `hard`.
+"""*Patience*: whether a task's waits for a quorum outlast an outage, as with the mount option `hard`.
 
 No system call is ever repeated for that: only the wait that has timed out begins again, where that is safe.
 The tasks that a request starts inherit its patience, since they write what it has buffered. Commands, HTTP

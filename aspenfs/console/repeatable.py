@@ -1,7 +1,7 @@
 """The flag --if-missing, with which Ansible or a script can repeat a command that creates something.
 
-Most commands just try, and recognise the refusal by its words. So several hosts may run one at the same time,
-and it works with daemons of earlier releases. Those that set up a host look first, with `skip_if`.
+Most commands send their request, and recognise the error by its text. So several hosts may run a command at
+the same time, also on daemons of earlier releases. Commands that set up a host check first, with `skip_if`.
 """
 
 import functools

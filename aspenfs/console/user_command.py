@@ -1,7 +1,7 @@
-"""What `aspen lock` and `aspen run` share in running a user's command: signals and exit codes.
+"""The signals and exit codes of a user's command that `aspen lock` or `aspen run` runs.
 
-Both stand between the command and its caller, in the caller's process group. `host/descendants.py` ends what
-the command leaves behind.
+Both stand between the command and its caller, in the caller's process group. `host/descendants.py` ends the
+processes that the command leaves behind.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The daemon's port for questions about callers (`host/callers.py`), and warnings of what it cannot know."""
+"""The daemon's port for questions about callers (`host/callers.py`), and warnings of missing privileges."""
 
 from contextlib import suppress
 from functools import partial

@@ -1,4 +1,4 @@
-"""Gives the whole values of a mount what they need from its daemon, which is a member's or a client's."""
+"""Builds the `ValueHost` of a member's or a client's daemon: tasks, clock and checks for `vfs/values/`."""
 
 import select
 from collections.abc import Callable

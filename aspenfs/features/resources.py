@@ -1,4 +1,4 @@
-"""What the daemon gives to each feature."""
+"""`Resources`: the store, the chunks, the mount and the other parts of the node that each feature gets."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

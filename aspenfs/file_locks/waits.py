@@ -1,4 +1,4 @@
-"""What a request may wait for: this node's session, the recall of other nodes' delegations, and its grant.
+"""The waits of a lock request: for this node's session, the recall of other delegations, and its grant.
 A request that would wait for itself is refused here.
 """
 

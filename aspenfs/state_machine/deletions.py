@@ -1,4 +1,4 @@
-"""Where the deletions were that automatic compaction has dropped, so that a quiet watch can resume past it.
+"""Records the ranges of keys whose deletions automatic compaction has dropped, so a quiet watch can resume.
 
 A key that was written still shows that in its mod revision, but a deleted one leaves no trace. So SPARE notes
 the deletions of users' keys in one row, as a bounded number of *spans* of keys. Neighbouring spans are

@@ -1,6 +1,6 @@
 """Stateless directory listings, with positions that stay valid for all readers and for ever.
 
-The kernel caches listings and sends no OPENDIR (ADR 0008), so a request identifies no reader: it has
+The kernel shares its cached listings among readers (ADR 0008), so a request identifies no reader: it has
 only a directory and a position. readdir(3) must return each entry after a position exactly once, however late
 it is called and whatever has changed. So a position is derived from the name alone: entries are listed in the
 order of a hash of their names, as in ext4. A position can neither be lost nor pass to another entry, and a

@@ -1,4 +1,4 @@
-"""Keeps a program that has lost its lock from publishing its result.
+"""Refuses the renames and removals by which a program that has lost its file lock would publish its result.
 
 A rename names no lock owner, so a rule stands in for one: an exclusive lock *guards* the renames and removals
 of the user who took it, in the directory of its file and below. They fail once it is lost, and until it is

@@ -1,4 +1,4 @@
-"""A cache that is emptied by each commit that may concern it.
+"""A cache of results that depend on rows. Each commit that may change those rows empties it.
 
 Opening one secret makes the kernel send five requests for the same paths and the same user. A result that
 depends only on rows holds until one of those changes, so this cache delays no change and no revocation. One
@@ -73,8 +73,8 @@ _ALL: Final = WeakSet[RevisionCache[Any, Any] | SecretRows]()
 
 
 def clear_revision_caches() -> None:
-    """Empties all of them. Call it when the state is replaced: that has no events, and a repair can keep its
-    revision.
+    """Empties all revision caches. Call it when the state is replaced: that has no events, and a repair can
+    keep its revision.
     """
     for cache in _ALL:
         cache.clear()

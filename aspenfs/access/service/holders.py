@@ -1,6 +1,7 @@
-"""Finds whom a name denotes, for `aspen identity`, `access`, `audit` and `secrets allow`.
+"""Resolves a name to a *holder*: the person or machine that has credentials under it.
 
-A name can denote several. They come in this order, and the commands use the first and mention the others:
+`aspen identity`, `access`, `audit` and `secrets allow` all use this resolver. A name can denote several
+holders. They come in this order, and the commands use the first and mention the others:
 
 1. an entity, by its name or id
 2. a login, as METHOD:NAME

@@ -1,4 +1,4 @@
-"""A question of `aspen access` or `aspen audit search`, whether it has come by a socket or by HTTP."""
+"""An *inquiry*: a request of `aspen access` or `aspen audit search` with its caller, by socket or by HTTP."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""The control methods behind `aspen identity`: they resolve a name, and end all that its holder has.
+"""The control methods behind `aspen identity`: they resolve a name, and end its holder's credentials.
 
 identity.resolve
     params  name; with_tokens; to_grant, which refuses a name that is not `Resolved.is_exact`
@@ -144,7 +144,7 @@ class _Revocation:
                 await self._report(f"SSH key {key.fingerprint} ({key.title})")
 
     async def _end_secret_ids(self) -> None:
-        """Ends those of its own roles, and those that it has created and therefore seen."""
+        """Ends the secret IDs of the holder's roles, and those that the holder has created and so seen."""
         for mount in list((await self._opened.mounts.table()).values()):
             if isinstance(roles := self._opened.mounts.engine(mount), AppRoles):
                 own = {one.name for one in self._holder.logins if one.mount.accessor == mount.accessor}

@@ -85,8 +85,8 @@ class ClusterSchedules:
             await self._store.committed((await self._store.txn([], changes)).revision)
 
     async def handle(self, call: Call) -> list[dict[str, Any]]:
-        """Handles `backup.schedules`, and returns those of other hosts. With `changed`, an operator has just
-        set or removed this host's schedule, which settles the orphaned ones.
+        """Handles `backup.schedules`, and returns the schedules of other hosts. With `changed`, an operator
+        has just set or removed this host's schedule, which settles the orphaned ones.
         """
         if call.params.get("changed"):
             await self._store.barrier()
@@ -106,7 +106,7 @@ class ClusterSchedules:
         return [f"{ending.member} took a backup every {ending.every} into {ending.directory}, and {rest}"]
 
     def warnings(self, age_ns: int) -> list[tuple[str, str]]:
-        """Returns those for a host without a schedule. `age_ns` is that of the last backup, or 0."""
+        """Returns the warnings for a host without a schedule. `age_ns` is that of the last backup, or 0."""
         active, orphaned = self._read()
         for one in active.values():
             if schedule.is_late(one.every, age_ns):

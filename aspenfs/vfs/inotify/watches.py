@@ -1,4 +1,7 @@
-"""Keeps what each watched inode shows, and turns changes into notices. Inode numbers are the kernel's."""
+"""Keeps the entries of each watched inode, and turns changes into *notices*: the inotify events to raise.
+
+Inode numbers are the kernel's.
+"""
 
 import stat
 from collections import deque

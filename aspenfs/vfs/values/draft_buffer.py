@@ -1,4 +1,4 @@
-"""The bytes of a draft, with what its calls have done to the value that it began with.
+"""The bytes of a draft, with the ranges and the truncation by which it differs from its first value.
 
 Keys and secrets have this buffer, on members and on clients. `writer.py` decides when a draft begins and
 ends.

@@ -1,4 +1,4 @@
-"""A whole value as the kernel has it open: reading, and the claim on the inode. `writer.py` adds writing."""
+"""The handle of an open key or secret: its reads, and its claim on the inode. `writer.py` adds writing."""
 
 import os
 from functools import cached_property

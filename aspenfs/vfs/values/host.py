@@ -1,4 +1,4 @@
-"""What whole values need from the daemon: tasks, time, and facts about its kernel and its store."""
+"""`ValueHost`: the daemon's tasks, its clock, and facts about its kernel and its store, for whole values."""
 
 from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""What all open values of a mount share: the ledger's tables, the kernel's sizes, and a bound on memory."""
+"""The shared state of a mount's open values: the ledger's tables, the kernel's sizes, a bound on memory."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol

@@ -1,4 +1,4 @@
-"""The whole values that one kernel has open: opening and releasing them, and their attributes."""
+"""Opens and releases the *whole values* of a mount, its keys and secrets, and reports their attributes."""
 
 import os
 import stat

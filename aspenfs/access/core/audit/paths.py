@@ -1,4 +1,4 @@
-"""The several paths of Vault's API under which records name one secret."""
+"""Lists the paths of Vault's API, such as data/ and metadata/, under which audit records name one secret."""
 
 from typing import Final
 

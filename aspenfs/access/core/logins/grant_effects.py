@@ -1,4 +1,4 @@
-"""Asks `decide` what a change of grants does, for the answers of `aspen secrets allow` and `disallow`.
+"""Computes a user's rights before and after `aspen secrets allow` or `disallow`, by calling `decide`.
 
 Only the most specific rule applies to a path, so a new rule can hide another, or be hidden itself. A pattern
 is tried as a path, in which `*` and `+` stand for a name that no rule has. A pattern of hosts is tried alike.

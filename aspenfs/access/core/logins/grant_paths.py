@@ -1,4 +1,4 @@
-"""Refuses the paths of `aspen secrets allow` that are written like a secret, and are something else.
+"""Refuses a path of `aspen secrets allow` that is written like a secret, but names a folder or a field.
 
 It asks the engines directly, so that a grant is one request with one audit record.
 """

@@ -1,4 +1,5 @@
-"""The frame of all logins: turns what an auth method has verified into a token, and limits failures.
+"""The frame of all logins: creates a token for the caller that an auth method has verified, and limits
+failed logins.
 
 `method.py` tells how to add a method.
 """

@@ -1,4 +1,4 @@
-"""Assigns the slots of one connection's calls, and reads what the calls of earlier connections have done.
+"""Assigns the slots of one connection's calls, and reads the outcomes of earlier connections' calls.
 
 `state_machine/slots.py` has the rows. A table belongs to one mount of a client, and lasts until that is
 unmounted or has been away for LIFE_MS.

@@ -1,4 +1,4 @@
-"""Keeps a mount of a directory below an exported path usable when it or that path is replaced."""
+"""Keeps a client's mount of a subtree usable when its directory, or the exported one above, is replaced."""
 
 import math
 import os

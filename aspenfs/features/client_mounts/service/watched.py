@@ -1,6 +1,6 @@
-"""The member's side of inotify on one client: sends what its watched inodes show, and then their changes.
+"""The member's side of inotify on one client: sends its watched inodes' entries, and then their changes.
 
-The client names each watch by a *key* of its own. Where changes do not tell the whole story, as when the
+The client names each watch by a *key* of its own. Where a list of changes would not suffice, as when the
 inode is removed, moved or given another mode, the watch is *dropped*: the client asks for it again, which
 checks its rights anew, and compares.
 """

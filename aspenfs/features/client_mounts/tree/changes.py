@@ -1,4 +1,4 @@
-"""Tells the calls that change something from the others, for client and member alike."""
+"""Decides which calls of a client are *changes*, which must take effect only once. Members use it too."""
 
 import os
 from typing import Any, Final

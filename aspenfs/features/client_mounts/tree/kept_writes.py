@@ -1,7 +1,8 @@
-"""The writes to one file whose commit a client has not heard of.
+"""A client's copy of its writes to one file, until a member has confirmed their commit.
 
-Without a table of slots it also records the states that they may have left (`receipts.py`). A state is named
-by the file's ctime. One that is not recorded here is somebody else's work, and nothing is replayed over it.
+Without a table of slots, the client also records the states in which those writes may have left the file
+(`receipts.py`). A state is named by the file's ctime. An unrecorded state is another host's work, and no
+write is replayed over it.
 """
 
 from collections.abc import Callable, Mapping, Sequence

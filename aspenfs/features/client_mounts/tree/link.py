@@ -1,4 +1,4 @@
-"""What the trees of a client need from its connection to a member. `service/link.py` implements it."""
+"""The port `Link`, by which a client's trees send calls to a member. `service/link.py` implements it."""
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
@@ -75,10 +75,10 @@ class Link(Protocol):
         """Returns the calls that wait for the end of the recovery."""
 
     def conclude(self, call: RemoteCall, error: errors.AspenError | None) -> None:
-        """Gives one of those calls its outcome."""
+        """Gives a waiting call its outcome."""
 
     def repeat(self, call: RemoteCall) -> None:
-        """Adds a call to them that was answered before. It keeps its place in the order."""
+        """Puts an answered call among the waiting calls again. It keeps its place in their order."""
 
     async def run_call(self, call: RemoteCall) -> RemoteCall:
         """Queues a call, waits for its outcome and returns it, or raises its error.

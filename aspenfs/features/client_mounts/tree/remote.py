@@ -1,4 +1,4 @@
-"""What the trees of one client share: its inodes and open files, and the frames that change them.
+"""The shared state of one client's trees: its inodes and open files, and the frames that change them.
 
 The link passes each answer's entries and each notice to this module at once, in the order in which they have
 come. So a cached attribute is never older than the last notice.

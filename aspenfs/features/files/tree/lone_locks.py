@@ -1,4 +1,4 @@
-"""The locks on files of trees that have none, such as forge/. They work on a node without other members."""
+"""File locks for the trees that implement none, such as forge/. They work on a node without other members."""
 
 from collections.abc import Mapping
 from typing import Final

@@ -1,4 +1,4 @@
-"""Finds the shares in what people give to a command: lines with a share each, or any file that
+"""Parses the unseal shares in a command's input: lines with a share each, or any file that
 `aspen setup`, `aspen secrets init`, `rekey` or `replace-root` has written.
 """
 

@@ -1,4 +1,4 @@
-"""Filters that all templates may use."""
+"""The Jinja filters that the templates of all web pages may use: counts, times, names and URLs."""
 
 import time
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
-"""Gives the patches that are stacked on a merged one its target.
+"""Gives the target of a merged patch to the patches that are stacked on it.
 
-A patch is *stacked* on the one whose source branch it targets. The default branch and protected ones outlast
-their merge into another branch, so their patches stay.
+A patch is *stacked* on the patch whose source branch it targets. The default branch and protected branches
+outlast their merge into another branch, so their patches keep their target.
 """
 
 from contextlib import suppress
