@@ -131,7 +131,7 @@ class KeySpace:
         # Opening, fstat(2) and each read of a file need its record, so the last one is kept.
         self._last_record: tuple[object, Record | None] = None, None
         self._last_attr: tuple[Record, Attr] | None = None
-        # The files of the last step of a listing, for the lookups that follow it: by name, key and record.
+        # The files of the last steps of a listing, for the lookups that follow it: by name, key and record.
         self.listed: dict[bytes, tuple[bytes, Record]] = {}
         self.listed_at = 0, 0, 0  # the directory, `changes` and the revision for which they hold
 
@@ -338,7 +338,7 @@ class KeySpace:
             return self.store.get(MARKERS + prefix) is not None or self._is_continued(prefix)
         for space in (KEYS, MARKERS):
             base = space + prefix
-            if self.store.range(base, prefix_end(base), limit=1, keys_only=True):
+            for _ in self.store.heads(base, prefix_end(base)):
                 return True
         return False
 
