@@ -76,7 +76,7 @@ Try:
 {EXIT_CODES_HELP}""",
 )
 def secrets() -> None:
-    """Values that only those may read whom a policy allows: sealed on disks and in backups."""
+    """Secrets: values that are protected by policies, and encrypted on disks and in backups."""
 
 
 @secrets.command("init")
