@@ -145,8 +145,10 @@ class Names(Workload):
             nodes = view.nodes(path, wanted)
             self.world.counts["checked calls"] += 1
             if isinstance(result, OSError):
-                if sum(one.ended_s > start_s for one in self._spans[path[:7]]) > 1:
-                    view.errors.add(errno.ESTALE)  # the path may have changed twice during the call
+                # The path may have changed twice during the call, or have been closed to its repetition.
+                changes = sum(one.ended_s > start_s for one in self._spans[path[:7]])
+                if changes > 1 or (changes and errno.EACCES in view.errors):
+                    view.errors.add(errno.ESTALE)
                 self.check_error(process, result, view.errors, start_s)
             elif not nodes:
                 self._unrefused(process, view.errors, path)
