@@ -27,7 +27,7 @@ LENGTH_BYTES: Final = 4  # before each answer of the child process
 _READS_MAX: Final = 4096  # descriptors and threads of one search, which then takes some 15 ms
 _SHORT_READS_MAX: Final = 64  # in the daemon's own process
 _GENERATIONS_MAX: Final = 32  # between a process and its descendant
-_FILES_KEPT: Final = 128  # open `comm` and `loginuid` files
+_FILES_KEPT: Final = 128  # open `status`, `comm` and `loginuid` files
 _BLOCK_BYTES: Final = 1 << 14
 _RUNNING_READS_MAX: Final = 20  # a thread shows no system call until it has left its CPU
 _NO_LOGIN: Final = 0xFFFF_FFFF
@@ -108,9 +108,7 @@ class Callers:
         self._kept: OrderedDict[tuple[int, str], int] = OrderedDict()
 
     def _status(self, thread: int) -> bytes:
-        with suppress(OSError):
-            return _read(f"{thread}/status") if thread and abilities().has_proc else b""
-        return b""
+        return self._read_kept(thread, "status") if thread else b""
 
     def process(self, thread: int) -> Process | None:
         status = self._status(thread)
@@ -237,9 +235,9 @@ class Callers:
         return int(text) if text.isdigit() and int(text) != _NO_LOGIN else None
 
     def _read_kept(self, pid: int, name: str) -> bytes:
-        """Returns a short file of a process, or b"".
+        """Returns a file of a process, or b"".
 
-        The file stays open: it never refers to a later process with that pid, and is read ten times faster.
+        The file stays open: it never refers to a later process with that pid, and is read much faster.
         """
         for _ in range(2 if abilities().has_proc else 0):
             descriptor = self._kept.get((pid, name))
@@ -248,7 +246,8 @@ class Callers:
                     descriptor = self._kept[pid, name] = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)
                     if len(self._kept) > _FILES_KEPT:
                         os.close(self._kept.popitem(last=False)[1])
-                return os.pread(descriptor, 64, 0)
+                data = os.pread(descriptor, _BLOCK_BYTES, 0)
+                return data if len(data) < _BLOCK_BYTES else _read(f"{pid}/{name}")
             except OSError:  # it has ended; another one may have its number by now
                 if descriptor is None:
                     break
@@ -302,7 +301,9 @@ class Search(NamedTuple):
         for process in queue:
             if is_short and process != self.waiting:
                 raise BlockingIOError("this process may be in execve(2)")
-            for number, flags in self._descriptors(process, self.only or names(f"{process}/fd")):
+            # The descriptor 0 comes last, since it is seldom one for writing.
+            numbers = self.only or sorted(names(f"{process}/fd"), key="0".__eq__)
+            for number, flags in self._descriptors(process, numbers):
                 if not (self.skips_copies and flags & os.O_CLOEXEC and process not in self.processes):
                     found.append(number)
                     if self.is_for_close:
@@ -346,7 +347,7 @@ def _read(path: str, *, is_long: bool = False) -> bytes:
         descriptor = os.open(f"/proc/{path}", os.O_RDONLY)
         try:
             data = os.read(descriptor, _BLOCK_BYTES)
-            if is_long or len(data) == _BLOCK_BYTES:
+            if (is_long and data) or len(data) == _BLOCK_BYTES:
                 data += b"".join(iter(lambda: os.read(descriptor, _BLOCK_BYTES), b""))
             return data
         finally:

@@ -76,7 +76,6 @@ class WriterHandle(ValueHandle):
     _stored_before = 0  # the view's `stored_count` at its truncation
     _error: errors.AspenError | None = None
     _timer: Signal | None = None
-    _state_before: Any = None
 
     @cached_property
     def _draft(self) -> Draft:
@@ -117,13 +116,13 @@ class WriterHandle(ValueHandle):
         """Keeps other calls and the timer from the draft. Leaving the block records the state."""
         while self.is_busy:
             await self.view.wait_changed()
-        self.is_busy, self._state_before = True, self._describe_writer()
+        self.is_busy = True
 
     async def __aexit__(self, *_: object) -> None:
         self.is_busy = False
         if self.is_written and self.draft_size is None:  # its tree has stored or refused it
             self._end_draft()
-        if self._describe_writer() != self._state_before and self.handle in self.shared.records:
+        if (record := self.shared.records.get(self.handle)) and record[5] != self._describe_writer():
             self.record()
         self.view.changed()
 

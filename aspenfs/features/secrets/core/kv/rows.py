@@ -14,7 +14,7 @@ import binascii
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, NamedTuple, Self
 
 from aspenfs import errors
@@ -226,6 +226,14 @@ class SecretMetadata:
 
     def stamp_of(self, number: int) -> int:
         return (self.created_ns + number) % 2**63 if number else 0
+
+    def copy(self) -> Self:
+        """Returns one that shares nothing which can be modified."""
+        versions = {
+            number: VersionMetadata(one.created_ns, one.deletion_ns, one.destroyed)
+            for number, one in self.versions.items()
+        }
+        return replace(self, settings=replace(self.settings), custom=dict(self.custom), versions=versions)
 
     def packed(self) -> bytes:
         return json.dumps(self, ensure_ascii=False, default=_shallow).encode()

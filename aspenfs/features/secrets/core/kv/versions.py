@@ -81,14 +81,17 @@ class VersionStore:
         """Returns a secret's metadata, or None if there is no such secret. The object is cached and must not
         be modified.
         """
+        return (await self._with_revision(path))[1]
+
+    async def _with_revision(self, path: str) -> tuple[int, SecretMetadata | None]:
         row = METADATA + check_path(path)
         stat, known = self.storage.stat(row), self._known.get(path)
         if stat is None:
-            return None
+            return 0, None
         if known is not None and known[0] == stat.revision:
-            return known[1]
+            return known
         entry = await self.storage.get(row)
-        return self._keep(path, entry) if entry is not None else None
+        return (0, None) if entry is None else (entry.revision, self._keep(path, entry))
 
     async def load(self, directory: str, names: Sequence[str]) -> None:
         """Prefetches the metadata of many secrets in `directory`, with one request to the key process."""
@@ -327,12 +330,10 @@ class VersionStore:
         row = METADATA + check_path(path)
         retry = Retry(f"{path} changes all the time: try again")
         while retry.attempt():
-            entry, now_ns = await self.storage.get(row), self.clock.time_ns()
-            if entry is None and not create:
+            (revision, former), now_ns = await self._with_revision(path), self.clock.time_ns()
+            if former is None and not create:
                 return None
-            metadata = (
-                SecretMetadata(now_ns, now_ns) if entry is None else SecretMetadata.unpacked(entry.value)
-            )
+            metadata = SecretMetadata(now_ns, now_ns) if former is None else former.copy()
             others = change(metadata)
             metadata.updated_ns = now_ns
             packed = metadata.packed()
@@ -341,7 +342,7 @@ class VersionStore:
                 with slots.completing(metadata.stamp):
                     revision = await self.storage.commit(
                         {row: packed, **others, **more},
-                        {row: entry.revision if entry is not None else 0, **expected},
+                        {row: revision, **expected},
                         *fence(),
                     )
             except errors.Conflict:
