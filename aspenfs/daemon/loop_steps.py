@@ -32,7 +32,7 @@ _LOG_PAUSE_S: Final = 10.0  # unless a step is the longest so far
 _FUNCTIONS_MAX: Final = 12  # in one line of the log
 _SERVERS: Final = "aspenfs.fuse.", "aspenfs.control.server", "aspenfs.web.worker"
 # These run in a worker of the mount, whose last request has nothing to do with them.
-_BETWEEN_REQUESTS: Final = "Poller.dispatch", "WorkerTurns._visit", "PreparedReads._end_burst"
+_BETWEEN_REQUESTS: Final = "Poller.dispatch", "WorkerTurns._visit", "Bursts._end", "Bursts._audit"
 _FUSE_FIELDS: Final = "opcode={} inode={} uid={} pid={} "
 
 
@@ -115,8 +115,8 @@ def _request_of(frame: FrameType, module: str, name: str) -> str | None:
             return _FUSE_FIELDS.format(header.opcode, header.inode, header.uid, header.pid)
         case ("RawCalls._take", {"header": raw}) | ("RawCalls._serve", {"request": raw}):
             return _FUSE_FIELDS.format(raw.opcode, raw.inode, raw.uid, raw.pid)
-        case "PreparedReads._offer", {"inode": inode, "uid": uid, "thread": pid}:
-            return _FUSE_FIELDS.format(waiting.OPEN, inode, uid, pid)
+        case "Bursts._decide", {"opcode": opcode, "inode": inode, "uid": uid, "thread": pid}:
+            return _FUSE_FIELDS.format(opcode, inode, uid, pid)
         case _, {"request": ControlRequest(method=method), "uid": uid, "pid": pid}:
             return f"method={method} uid={uid} pid={pid} "
         case _, {"client": HttpConnection(peer=peer)}:

@@ -87,6 +87,7 @@ def value_host(
         try_barrier,
         DaemonCallers(),
         _has_requests,
+        int if store is None else store.lease_ns,
     )
 
 

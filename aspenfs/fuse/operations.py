@@ -18,8 +18,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.fuse import tap
+from aspenfs.fuse.bursts import Bursts
 from aspenfs.fuse.listing_ages import ListingAges
-from aspenfs.fuse.prepared_reads import PreparedReads
 from aspenfs.fuse.slots import SYNCING
 from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.fuse.waiting import abandoned, hold, own_abandoned
@@ -131,7 +131,7 @@ class Operations(pyfuse3.Operations):
         self.directories_without_open = directories_without_open
         self.fs, self.show = filesystem, overrides
         self.plain = overrides._replace(sync=False) == AttributeOverrides()
-        self._reads = PreparedReads(filesystem, is_plain=self.plain)
+        self._bursts = Bursts(filesystem, is_plain=self.plain)
         timeouts = filesystem.coherence.timeouts
         self.listed = ListingAges(lambda ino: timeouts(filesystem.inodes.locate(ino)[0]).attr_timeout_s)
         self.endless = StreamingFiles(filesystem.inodes.table("polled"))
@@ -140,7 +140,7 @@ class Operations(pyfuse3.Operations):
 
     def init(self) -> None:
         """Handles the kernel's INIT, which the tap repeats for a successor."""
-        self._reads.start()
+        self._bursts.start()
 
     # --- attributes ---
 
@@ -313,8 +313,6 @@ class Operations(pyfuse3.Operations):
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         request = tap.unique()
         fh, target, keep = await self.fs.open(inode, flags, _numbered(ctx) if flags & os.O_TRUNC else ctx)
-        if isinstance(target, ValueHandle) and not flags & (os.O_ACCMODE | os.O_TRUNC):
-            await self._reads.prepare(target)
         reads = flags & os.O_ACCMODE == os.O_RDONLY and not self.fs.may_have_locks(inode)
         if target.endless:
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_NONSEEKABLE | FOPEN_STREAM)

@@ -17,6 +17,7 @@
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
+#include <stddef.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
@@ -89,10 +90,10 @@ static int takes_reply(uint32_t opcode)
     return opcode != FUSE_FORGET && opcode != FUSE_BATCH_FORGET && opcode != FUSE_INTERRUPT;
 }
 
-static int64_t monotonic_ns(void)
+static int64_t clock_ns(clockid_t clock)
 {
     struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
+    clock_gettime(clock, &now);
     return now.tv_sec * 1000000000LL + now.tv_nsec;
 }
 
@@ -103,8 +104,8 @@ static void count_request(const struct fuse_in_header *header)
     if (tap_counts.on_request)
         tap_counts.on_request(header, header->len < OBSERVED_BYTES ? header->len : OBSERVED_BYTES);
     tap_counts.pending[tap_counts.pending_count++] = (struct pending){
-        header->unique, monotonic_ns(), header->pid, header->uid, tap_counts.tree_of[header->nodeid >> 48],
-        header->opcode};
+        header->unique, clock_ns(CLOCK_MONOTONIC), header->pid, header->uid,
+        tap_counts.tree_of[header->nodeid >> 48], header->opcode};
 }
 
 /* These say that something is absent or unsupported, or have the kernel repeat the call. */
@@ -123,7 +124,7 @@ static void count_reply(const struct iovec *parts, int count)
         return;
     struct pending *request = &tap_counts.pending[n - 1];
     struct histogram *histogram = &tap_counts.histograms[request->tree][request->opcode];
-    int64_t ns = monotonic_ns() - request->began_ns;
+    int64_t ns = clock_ns(CLOCK_MONOTONIC) - request->began_ns;
     int bucket = 0, has_failed = header->error && !is_routine(-header->error);
     *request = tap_counts.pending[--tap_counts.pending_count];
     while (bucket < BOUNDS && ns > tap_counts.bounds_ns[bucket])
@@ -151,7 +152,7 @@ static struct shared {
     unsigned char is_repeated[SLOTS];
 } *shared;
 static volatile struct ledger { /* its first words: vfs/ledger.py */
-    uint64_t end, replied, replying, request, read_handle, read_request;
+    uint64_t end, replied, replying, request;
 } *ledger;
 
 int tap_is_deaf, tap_is_mute; /* during a handover: no request is read; no reply is sent */
@@ -354,37 +355,52 @@ static ssize_t read_request(int fd, void *request, size_t size)
     return got;
 }
 
-/* --- bursts, in which requests are answered here: see prepared_reads.py and vfs/quick_opens.py --- */
+/* --- bursts, in which requests are answered here: see bursts.py and vfs/answers.py --- */
 
-enum { GAVE_ATTR = 1, GAVE_VALUE = 2, GAVE_END = 4, QUICK_OPENS = 8, OPEN_NOFLUSH = 1 << 5 };
-enum { READER_NS = 600000 }; /* that an open file gets for its requests, even if the loop has work */
+enum { GAVE_ATTR = 1, GAVE_VALUE = 2, GAVE_END = 4, QUICK_OPENS = 8, ANSWERS = 64, OPEN_NOFLUSH = 1 << 5 };
+enum { READER_NS = 600000 }; /* that a reader gets for its next requests, even if the loop has work */
 
-struct prepared {
-    uint64_t handle, inode, size; /* handle 0: nothing is prepared; size 0: no value is */
-    struct fuse_attr_out attr;    /* mode 0: this is not */
-} tap_prepared;
-char *tap_prepared_value;
+/* Python fills the first half, and keeps `reply` and `value` until the burst ends. */
+struct answer {
+    uint64_t inode, lookups;
+    char *reply, *value; /* the reply to an OPEN is a struct quick_open, from its inode on */
+    uint32_t reply_size, value_size, is_audited;
+    struct question {
+        uint32_t opcode, flags, thread, uid, gid;
+    } question;
+    uint64_t asked_inode;
+    int64_t until_ns; /* of CLOCK_BOOTTIME, like the leases */
+    char name[256];
+};
+_Static_assert(sizeof(struct answer) == 336, "Answer of vfs/answers.py");
 
 struct quick_open {
     uint64_t open_request, read_request;
     uint32_t given, flags, thread, uid;
-    struct prepared file;
-    char value[4448];
+    uint64_t handle, inode, size; /* handle 0: the entry is free */
+    struct fuse_attr_out attr;    /* mode 0: Python answers GETATTR */
+    char for_successor[4440];
+    uint64_t place; /* of its answer */
 };
-_Static_assert(sizeof(struct quick_open) == 4608, "ENTRY_BYTES of vfs/quick_opens.py");
+_Static_assert(sizeof(struct quick_open) == 4608, "ENTRY_BYTES of vfs/answers.py");
 
 struct hooks {
-    uint64_t (*offer)(int place, uint64_t inode, uint32_t flags, uint32_t thread, uint32_t uid); /* a handle, or 0 */
+    /* Fills the next answer. Returns for how many nanoseconds it holds, or -1 if there is none. */
+    int64_t (*decide)(uint32_t opcode, uint64_t inode, uint32_t flags, const char *name, uint32_t thread, uint32_t uid,
+                      uint32_t gid);
+    int (*audit)(int place);  /* returns whether it has recorded an open */
     int64_t (*idle_ns)(void); /* for which the loop has no work, unless `loop_fd` becomes readable; -1: unknown */
-    void (*report)(int given, uint64_t read_request, int open_count);
-    struct quick_open *opens;
+    void (*report)(int opened_count, int open_count);
+    struct {
+        struct quick_open opens[QUICK_OPENS];
+        struct answer answers[ANSWERS];
+    } *memory;
+    uint64_t first_handle, looked_up_trees; /* bit n: `decide` may answer a LOOKUP in tree number n, modulo 64 */
     int loop_fd;
 } tap_hooks;
 
 struct burst {
-    int fd, loop_fd, open_count;
-    uint32_t given; /* of `tap_prepared` */
-    uint64_t read_request;
+    int fd, loop_fd, answer_count, opened_count, open_count, is_walking;
     int64_t end_ns;
 };
 
@@ -395,76 +411,85 @@ int PyGILState_Check(void);
 void *PyEval_SaveThread(void);
 void PyEval_RestoreThread(void *state);
 
-/* Returns the bit of the prepared reply that answers a request, or 0. */
-static int reply_for(const struct fuse_in_header *header, const struct prepared *file, uint32_t given)
+/* Returns the answer to a LOOKUP or an OPEN, from the table or else from Python; NULL if there is none. */
+static struct answer *find_answer(struct burst *burst, const struct fuse_in_header *header, uint32_t flags,
+                                  const char *name)
+{
+    struct question asked = {header->opcode, flags, header->pid, header->uid, header->gid};
+    struct answer *first = tap_hooks.memory->answers, *next = first + burst->answer_count;
+    int64_t now_ns = clock_ns(CLOCK_BOOTTIME); /* after the request has come, and before Python's barrier */
+    for (struct answer *one = first; one < next; one++)
+        if (one->asked_inode == header->nodeid && !memcmp(&one->question, &asked, sizeof asked)
+            && now_ns < one->until_ns && !strcmp(one->name, name))
+            return one;
+    if (strlen(name) >= sizeof next->name)
+        return NULL;
+    int64_t lasts_ns = tap_hooks.decide(asked.opcode, header->nodeid, flags, name, asked.thread, asked.uid, asked.gid);
+    if (lasts_ns < 0)
+        return NULL;
+    next->question = asked;
+    next->asked_inode = header->nodeid;
+    next->until_ns = now_ns + lasts_ns;
+    strcpy(next->name, name);
+    burst->answer_count++;
+    return next;
+}
+
+/* Returns the bit of the reply that an open file has for a request, or 0. */
+static int reply_for(const struct fuse_in_header *header, const struct quick_open *file, uint32_t size)
 {
     const struct fuse_read_in *in = (const void *)(header + 1);
-    if (!file->handle || header->nodeid != file->inode || !file->size)
+    if (header->nodeid != file->inode || !size)
         return 0;
     if (header->opcode == FUSE_GETATTR && file->attr.attr.mode)
         return GAVE_ATTR;
     /* A READ without an owner is for the kernel's pages. */
     if (header->opcode != FUSE_READ || in->fh != file->handle || !(in->read_flags & FUSE_READ_LOCKOWNER))
         return 0;
-    if (!(given & GAVE_VALUE))
-        return !in->offset && in->size >= file->size ? GAVE_VALUE : 0;
-    return !(given & GAVE_END) && in->offset == file->size ? GAVE_END : 0;
-}
-
-static int give(int fd, uint64_t unique, int bit, struct prepared *file, char *value)
-{
-    if (bit == GAVE_ATTR)
-        tap_send(fd, unique, 0, &file->attr, sizeof file->attr);
-    else
-        tap_send(fd, unique, 0, value, bit == GAVE_VALUE ? file->size : 0);
-    return bit;
-}
-
-static int releases(const struct fuse_in_header *header, const struct prepared *file)
-{
-    const struct fuse_release_in *in = (const void *)(header + 1);
-    return header->opcode == FUSE_RELEASE && file->handle && in->fh == file->handle;
+    if (!(file->given & GAVE_VALUE))
+        return !in->offset && in->size >= size ? GAVE_VALUE : 0;
+    return !(file->given & GAVE_END) && in->offset == size ? GAVE_END : 0;
 }
 
 /* The next four return whether they have answered the request. */
 
-static int answer_prepared(struct burst *burst, const struct fuse_in_header *header)
+static int look_up(struct burst *burst, const struct fuse_in_header *header)
 {
-    int bit = reply_for(header, &tap_prepared, burst->given);
-    if (bit == GAVE_VALUE) {
-        burst->read_request = header->unique;
-        if (ledger) {
-            ledger->read_request = header->unique;
-            ledger->read_handle = tap_prepared.handle;
-        }
-    }
-    if (bit)
-        burst->given |= give(burst->fd, header->unique, bit, &tap_prepared, tap_prepared_value);
-    if (releases(header, &tap_prepared))
-        burst->given = 0; /* its progress no longer matters */
-    return bit;
+    if (!(tap_hooks.looked_up_trees >> (header->nodeid >> 48) % 64 & 1))
+        return 0;
+    struct answer *found = find_answer(burst, header, 0, (const char *)(header + 1));
+    if (!found)
+        return 0;
+    found->lookups++; /* first: after a crash, a count may only be too high */
+    tap_send(burst->fd, header->unique, 0, found->reply, found->reply_size);
+    return burst->is_walking = 1;
 }
 
 static int open_quickly(struct burst *burst, const struct fuse_in_header *header)
 {
     uint32_t flags = ((const struct fuse_open_in *)(header + 1))->flags;
-    struct quick_open *one = tap_hooks.opens;
+    struct quick_open *one = tap_hooks.memory->opens;
     if (flags & (O_ACCMODE | O_TRUNC | O_APPEND))
         return 0;
-    while (one->file.handle)
-        if (++one == tap_hooks.opens + QUICK_OPENS)
+    while (one->handle)
+        if (++one == tap_hooks.memory->opens + QUICK_OPENS)
             return 0;
-    uint64_t handle = tap_hooks.offer(one - tap_hooks.opens, header->nodeid, flags, header->pid, header->uid);
-    if (!handle)
+    struct answer *found = find_answer(burst, header, flags, "");
+    if (!found)
         return 0;
+    one->place = found - tap_hooks.memory->answers;
+    if (found->is_audited && !tap_hooks.audit(one->place))
+        return 0;
+    memcpy((char *)one + offsetof(struct quick_open, inode), found->reply, found->reply_size);
     one->open_request = header->unique;
     one->read_request = one->given = 0;
     one->flags = flags;
     one->thread = header->pid;
     one->uid = header->uid;
-    __atomic_store_n(&one->file.handle, handle, __ATOMIC_RELEASE); /* last, since a successor trusts the rest */
+    uint64_t handle = tap_hooks.first_handle + burst->opened_count++;
+    __atomic_store_n(&one->handle, handle, __ATOMIC_RELEASE); /* last, since a successor trusts the rest */
     burst->open_count++;
-    uint32_t caching = one->file.size ? FOPEN_DIRECT_IO : FOPEN_KEEP_CACHE;
+    uint32_t caching = found->value_size ? FOPEN_DIRECT_IO : FOPEN_KEEP_CACHE;
     struct fuse_open_out out = {.fh = handle, .open_flags = caching | OPEN_NOFLUSH};
     tap_send(burst->fd, header->unique, 0, &out, sizeof out);
     return 1;
@@ -472,17 +497,21 @@ static int open_quickly(struct burst *burst, const struct fuse_in_header *header
 
 static int answer_quick_open(struct burst *burst, const struct fuse_in_header *header, struct quick_open *one)
 {
-    if (releases(header, &one->file)) {
-        one->file.handle = 0;
+    if (header->opcode == FUSE_RELEASE && ((const struct fuse_release_in *)(header + 1))->fh == one->handle) {
+        one->handle = 0;
         burst->open_count--;
         tap_send(burst->fd, header->unique, 0, NULL, 0);
         return 1;
     }
-    int bit = reply_for(header, &one->file, one->given);
+    struct answer *opened = tap_hooks.memory->answers + one->place;
+    int bit = reply_for(header, one, opened->value_size);
     if (bit == GAVE_VALUE)
         one->read_request = header->unique;
-    if (bit)
-        one->given |= give(burst->fd, header->unique, bit, &one->file, one->value);
+    if (bit == GAVE_ATTR)
+        tap_send(burst->fd, header->unique, 0, &one->attr, sizeof one->attr);
+    else if (bit)
+        tap_send(burst->fd, header->unique, 0, opened->value, bit == GAVE_VALUE ? opened->value_size : 0);
+    one->given |= bit;
     return bit;
 }
 
@@ -490,25 +519,30 @@ static int answer(struct burst *burst, const struct fuse_in_header *header)
 {
     if (may_be_echo(header))
         return 0;
-    if (header->opcode == FUSE_OPEN)
+    if (header->opcode == FUSE_LOOKUP)
+        return look_up(burst, header);
+    if (header->opcode == FUSE_OPEN) {
+        burst->is_walking = 0;
         return open_quickly(burst, header);
+    }
     /* isatty(3) comes between the open and the read of many programs. libfuse would give the same answer. */
     if (header->opcode == FUSE_IOCTL && !(taken_opcodes >> FUSE_IOCTL & 1)) {
         tap_send(burst->fd, header->unique, -ENOSYS, NULL, 0);
         return 1;
     }
+    struct quick_open *opens = tap_hooks.memory->opens;
     for (int n = 0; burst->open_count && n < QUICK_OPENS; n++)
-        if (answer_quick_open(burst, header, &tap_hooks.opens[n]))
+        if (opens[n].handle && answer_quick_open(burst, header, &opens[n]))
             return 1;
-    return answer_prepared(burst, header);
+    return 0;
 }
 
 /* Returns 1 when the next request has come, and 0 when the burst must end. */
 static int wait_in_burst(struct burst *burst)
 {
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    int64_t now_ns = now.tv_sec * 1000000000LL + now.tv_nsec;
+    int64_t now_ns = clock_ns(CLOCK_MONOTONIC);
+    if (burst->answer_count == ANSWERS)
+        return 0;
     if (!burst->end_ns) {
         int64_t idle_ns = tap_hooks.idle_ns();
         if (idle_ns < 0)
@@ -516,7 +550,7 @@ static int wait_in_burst(struct burst *burst)
         burst->end_ns = now_ns + idle_ns;
         burst->loop_fd = tap_hooks.loop_fd;
     }
-    int64_t left_ns = burst->end_ns - now_ns + (burst->open_count || tap_prepared.handle ? READER_NS : 0);
+    int64_t left_ns = burst->end_ns - now_ns + (burst->open_count || burst->is_walking ? READER_NS : 0);
     if (left_ns <= 0)
         return 0;
     struct pollfd polled[] = {{burst->fd, POLLIN, 0}, {burst->loop_fd, POLLIN, 0}};
@@ -535,17 +569,15 @@ static int wait_in_burst(struct burst *burst)
 static ssize_t read_past_burst(int fd, struct fuse_in_header *request, size_t size)
 {
     struct burst burst = {.fd = fd};
-    int has_begun = tap_prepared.handle != 0;
     ssize_t got;
-    for (;; has_begun = 1) {
+    for (int has_begun = 0;; has_begun = 1) {
         got = has_begun && !wait_in_burst(&burst) ? interrupted() : read_request(fd, request, size);
         if (got < (ssize_t)sizeof *request || !answer(&burst, request))
             break;
     }
-    if (has_begun) {
+    if (burst.answer_count) {
         int error = errno;
-        tap_prepared.handle = 0;
-        tap_hooks.report(burst.given, burst.read_request, burst.open_count);
+        tap_hooks.report(burst.opened_count, burst.open_count);
         if (shared)
             shared->read_at = ledger->end; /* those records are not the work of this request */
         errno = error;
@@ -558,7 +590,7 @@ static ssize_t read_past_burst(int fd, struct fuse_in_header *request, size_t si
 static ssize_t tap_read(int fd, void *request, size_t size, void *userdata)
 {
     (void)userdata;
-    ssize_t got = tap_hooks.offer ? read_past_burst(fd, request, size) : read_request(fd, request, size);
+    ssize_t got = tap_hooks.decide ? read_past_burst(fd, request, size) : read_request(fd, request, size);
     const struct fuse_in_header *header = request;
     /* EINTR makes libfuse return to its caller, which calls again. EAGAIN, which a non-blocking descriptor gives
      * when a fatal signal has withdrawn the request since poll(2), would end the session. */

@@ -90,8 +90,7 @@ def variable(kind: type[ctypes.Structure], name: str) -> Any:
 def reset() -> None:
     """Forgets the previous session's descriptor. Call it before `pyfuse3.init`."""
     _fd.value = -1
-    prepared[:] = bytes(len(prepared))
-    hooks.offer = Offer()
+    hooks.decide = Decide()
 
 
 def check() -> None:
@@ -181,26 +180,29 @@ def send(descriptor: int, unique: int, code: int, payload: bytes = b"") -> None:
         raise OSError(failure, os.strerror(failure))
 
 
-# --- bursts: see prepared_reads.py ---
+# --- bursts: see bursts.py ---
 
-Offer: Final = ctypes.CFUNCTYPE(ctypes.c_uint64, ctypes.c_int, ctypes.c_uint64, *[ctypes.c_uint32] * 3)
+_U32, _U64 = ctypes.c_uint32, ctypes.c_uint64
+Decide: Final = ctypes.CFUNCTYPE(ctypes.c_int64, _U32, _U64, _U32, ctypes.c_char_p, _U32, _U32, _U32)
+Audit: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int)
 IdleNs: Final = ctypes.CFUNCTYPE(ctypes.c_int64)
-Report: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_uint64, ctypes.c_int)
+Report: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_int)
 
 
 class _Hooks(ctypes.Structure):
     _fields_ = (
-        ("offer", Offer),
+        ("decide", Decide),
+        ("audit", Audit),
         ("idle_ns", IdleNs),
         ("report", Report),
-        ("opens", ctypes.c_void_p),
+        ("memory", ctypes.c_void_p),
+        ("first_handle", _U64),
+        ("looked_up_trees", _U64),
         ("loop_fd", ctypes.c_int),
     )
 
 
 hooks: Final = _Hooks.in_dll(_library, "tap_hooks")
-prepared: Final = memoryview((ctypes.c_ubyte * 128).in_dll(_library, "tap_prepared")).cast("B")
-prepared_value: Final = ctypes.c_char_p.in_dll(_library, "tap_prepared_value")
 
 
 # --- slots: see slots.py ---

@@ -72,7 +72,6 @@ class WorkerTurns:
         self.direct = False
         self.cause: str | None = None  # why not `direct`
         self._fd = -1
-        self._skips_wait = self._has_skipped = False  # see `read_next_at_once`
         self.hand_overs = self.visits = self.dozes = 0
 
     async def open(self, nursery: trio.Nursery) -> None:
@@ -187,14 +186,6 @@ class WorkerTurns:
 
     # --- waiting ---
 
-    def read_next_at_once(self) -> bool:
-        """Lets the device be read right after the current handler, before anything else runs. Returns False
-        if the handler has suspended, or if its own request was read that way, since trio needs its turn.
-        """
-        if self._serving and self._holder is self._running and not (self._has_skipped or self._closing):
-            self._skips_wait = self._fd >= 0  # else inherited requests come first
-        return self._skips_wait
-
     def idle_ns(self) -> int:
         """Returns how long the tap may wait for requests in trio's place, or -1 if it must not wait."""
         if self._waiter is None or self._closing:
@@ -202,9 +193,6 @@ class WorkerTurns:
         return 0 if self._settling else int(self._waiter.idle_s() * 1e9)
 
     def wait_readable(self, fd: int) -> Awaitable[None]:
-        self._has_skipped, self._skips_wait = self._skips_wait, False
-        if self._has_skipped:
-            return DONE
         if self._fd != fd:
             self._adopt(fd)
         waiter = self._waiter

@@ -18,6 +18,7 @@ from aspenfs.host.local_user import MountView
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs import acl
+from aspenfs.vfs.answers import Answers
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT, UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.fronts import Front
@@ -33,7 +34,6 @@ from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import PathTracker
 from aspenfs.vfs.permissions import kernel_access_of
-from aspenfs.vfs.quick_opens import QuickOpens
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import (
     PAGE_BYTES,
@@ -125,7 +125,7 @@ class FileSystem:
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.values, self.callers = WholeValues(self.inodes, host), host.callers
         self._yield_to_loop, self._is_taking_over = yield_to_loop, False
-        self.quick_opens = QuickOpens(self.values, self.paths, ledger)
+        self.answers = Answers(self.values, self.paths, self.for_kernel)
         self.guests = Guests(self.inodes, self.values)
         self.lock_guards = LockGuards(self.inodes)
         self.lone_locks: Tree | None = None  # takes the locks in trees that have none
@@ -694,12 +694,12 @@ class FileSystem:
         return self._keep_handle(tree, inode, target)
 
     def end_burst(self, open_count: int) -> None:
-        """Makes ordinary open files of the quick opens that are left."""
+        """Makes ordinary open files of the quick opens that are left, and empties the table of answers."""
         try:
-            for inode, file in self.quick_opens.adopt() if open_count else ():
+            for inode, file in self.answers.adopt() if open_count else ():
                 self._keep_handle(self.inodes.locate(inode)[0], inode, file)
         finally:
-            self.quick_opens.end_burst()
+            self.answers.clear()
 
     def number(self, target: OpenFile) -> None:
         """Gives an open file a `handle` that no other one of this mount has."""
@@ -907,7 +907,7 @@ class FileSystem:
         `is_behind` means that the state may be older than what the previous daemon has shown. `private` is
         the result of its `hand_over`.
         """
-        self.quick_opens.inherit()
+        self.answers.inherit()
         records = self.inodes.handle_records
         self.next_handle = generation << HANDLE_BITS | 1
         self.directories.take_over(generation, self.next_handle)

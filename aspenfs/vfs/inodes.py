@@ -274,6 +274,10 @@ class MountInodes:
             if count == 1 and inode >> INO_BITS in self._describing:
                 self._describe(inode)
 
+    def remember_replied(self, inode: int, count: int) -> None:
+        """Counts lookups of a known inode whose replies were sent already."""
+        self.forget(inode, -count)
+
     def forget(self, inode: int, count: int) -> None:
         left = self.known.get(inode, 0) - count
         if left > 0:

@@ -4,7 +4,7 @@ It is a log in memory that outlives the daemon (docs/dev/design/takeover.md). It
 counts, and named *tables*: dictionaries that log each change, and that a successor finds as they were left.
 Record a change before the reply that depends on it. Never record a secret.
 
-The memory has six words, the table of `quick_opens.py`, and then two halves. One half has the log, a sequence
+The memory has six words, the tables of `answers.py`, and then two halves. One half has the log, a sequence
 of msgpack arrays. When the log has grown, its content is written to the other half, and a single store to the
 word END switches over. A large ledger is written in steps, a little with each new record.
 """
@@ -20,7 +20,7 @@ FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keepe
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
 REFUSED: Final = "paths.refused"  # that of the threads which have got ESTALE; its new keys do so too
 WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
-_QUICK_OPENS_AT: Final = 4096
+_ANSWERS_AT: Final = 4096
 GROWTH_BYTES_MIN: Final = 1 << 18  # between two compactions
 _FIRST_STEP_BYTES: Final = 1 << 16  # of a compaction; most need no second step
 _COPIED_PER_BYTE: Final = 8  # of each record that is appended during a compaction
@@ -123,7 +123,7 @@ class Ledger:
         gives a part of the memory back to the system.
         """
         self._memory, self._discard, self.is_waiting = memory, discard, is_waiting
-        self.quick_opens = memory[_QUICK_OPENS_AT:WORDS_BYTES]
+        self.answers = memory[_ANSWERS_AT:WORDS_BYTES]
         self._words = memory[: 8 * 6].cast("Q")
         self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
         self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
@@ -148,7 +148,7 @@ class Ledger:
 
     @property
     def prepared_read(self) -> tuple[int, int]:
-        """The handle and the request of the last READ that the tap has answered with a whole value."""
+        """The handle and the request of the last READ that the tap of release 0.4.0 has given a value."""
         return self._words[_READ_HANDLE], self._words[_READ_REQUEST]
 
     def mark_replied(self) -> None:

@@ -293,13 +293,14 @@ class UserInodes(Protocol):
 
 
 class QuickReader(NamedTuple):
-    """Stands for a file that is open for reading, until `open` makes that (`quick_opens.py`)."""
+    """Stands for a file that is open for reading, until `open` makes that (`answers.py`)."""
 
     open: Callable[[], OpenFile]
     description: Any  # as from `OpenFile.describe`; a few numbers
     content: bytes = b""  # of a whole value, like the next two
     origin: int = 0
     attr: Attr | None = None
+    audit: Callable[[], None] | None = None  # records one open, or raises
 
 
 # --- the roles of a tree ---
@@ -413,11 +414,25 @@ class TreeFiles:
         """
         return None
 
-    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
+    def quick_reader(self, ino: int, flags: int, caller: Caller) -> QuickReader | None:
         """Describes a read-only `open` that needs only a current store, and whose release would leave no
-        trace. Returns None for any other, such as one that checks a right or is audited.
+        trace. Returns None for any other.
         """
         return None
+
+    def quick_attr(self, ino: int, name: bytes, caller: Caller) -> Attr | None:
+        """Returns what `lookup_by` would, or without a name `getattr`, if that needs only a current store and
+        leaves no trace. It is for trees whose names the kernel does not cache.
+        """
+        return None
+
+    def quick_ns(self) -> int:
+        """Returns for how long the next results of the two methods above hold while nothing else runs."""
+        return 10**9
+
+    def may_change_ahead(self, ino: int, steps: Callable[[], Sequence[Step]]) -> bool:
+        """Whether another node may have changed a file, or the path to it, ahead of the log."""
+        return False
 
     def is_provisional(self, ino: int) -> bool:
         """Whether a file is not in the store yet. Only a mount that has it open may show its name."""
@@ -709,6 +724,7 @@ class Tree(
     is_remote = False
     writable = False
     has_quick_readers = False  # it implements `quick_reader`
+    has_quick_lookups = False  # it implements `quick_attr`
     has_values = False  # most of its files are whole values (`values/`), so the mount tracks their sizes
     has_keys = False  # they are `KeyFile`s, and it understands O_DRAFT
     # A number means the same inode to the daemon's successor: it is stored or fixed, or `adopt` restores it.

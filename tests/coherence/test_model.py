@@ -7,8 +7,9 @@ from tests.support.sizes import long_only
 
 
 def test_all_promises_are_kept_while_the_runs_reach_each_part() -> None:
-    counts = model("--seeds", "1-30")
-    for part in ("quick opens", "prepared replies", "restarts", "crashes", "cuts"):
+    counts = model("--seeds", "1-30") + model("--seeds", "31-70", "--workload", "values")
+    of_tap = "quick opens\n", "quick opens of secrets", "quick lookups", "repeated answers"
+    for part in (*of_tap, "restarts", "crashes", "cuts"):
         assert part in counts
 
 

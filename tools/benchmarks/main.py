@@ -169,13 +169,13 @@ class Target:
 # --- jobs: each prepares, which is not measured, and returns its work ---
 
 
-def reading(tree: str, count: int, target: Target) -> Work:
+def reading(tree: str, count: int, target: Target, pause_s: float = 0) -> Work:
     path = target.file(f"{tree}/read")
-    return target.repeated(count, lambda: expect(read(path), VALUE))
+    return target.repeated(count, lambda: (expect(read(path), VALUE), pause_s and time.sleep(pause_s)))
 
 
-def reading_as_user(tree: str, target: Target) -> Work:
-    (count, work), user = reading(tree, 150, target), pwd.getpwnam(USER)
+def reading_as_user(tree: str, target: Target, count: int = 150, pause_s: float = 0) -> Work:
+    (count, work), user = reading(tree, count, target, pause_s), pwd.getpwnam(USER)
 
     def as_user() -> None:
         try:
@@ -187,6 +187,10 @@ def reading_as_user(tree: str, target: Target) -> Work:
             os.setegid(os.getgid())
 
     return count, as_user
+
+
+def reading_rarely(target: Target) -> Work:
+    return reading_as_user(SECRETS, target, 25, 0.02)
 
 
 def missing(target: Target) -> Work:
@@ -275,6 +279,7 @@ JOBS: dict[str, tuple[str, Callable[[Target], Work | None]]] = {
     "rm_keys": ("`rm -r`, per key", removing),
     "tar_keys": ("`tar x`, per key", extracting),
     "read_secret": ("read a secret", partial(reading_as_user, SECRETS)),
+    "rare_secret": ("read a secret once in 20 ms", reading_rarely),
     "write_secret": ("write a secret", partial(writing, SECRETS)),
     "ls_secrets": ("`ls -l`, per secret", partial(visiting, "ls -l", SECRETS, 100)),
     "encrypt": ("encrypt by a file", encrypting),

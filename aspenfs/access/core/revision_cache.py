@@ -59,9 +59,10 @@ class RevisionCache(Generic[Key, Value]):
         """Caches and returns `value`. It is not cached if the rows have changed since `revision`, which the
         store had before it was computed.
         """
-        if self._revision == self._rows.revision <= revision:
-            if len(self._known) >= self._kept_max:
+        if self._rows.revision <= revision:
+            if self._revision != self._rows.revision or len(self._known) >= self._kept_max:
                 self._known.clear()
+                self._revision = self._rows.revision
             self._known[key] = value
         return value
 
@@ -73,8 +74,8 @@ _ALL: Final = WeakSet[RevisionCache[Any, Any] | SecretRows]()
 
 
 def clear_revision_caches() -> None:
-    """Empties all revision caches. Call it when the state is replaced: that has no events, and a repair can
-    keep its revision.
+    """Empties all revision caches. Call it at a seal, and when the state is replaced: that has no events, and
+    a repair can keep its revision.
     """
     for cache in _ALL:
         cache.clear()

@@ -132,6 +132,9 @@ class AccessCore:
         """Returns a number that changes when the host's users and groups must be looked up again."""
         return self.clock.monotonic_ns() // CACHE_NS
 
+    def period_left_ns(self) -> int:
+        return CACHE_NS - self.clock.monotonic_ns() % CACHE_NS
+
     def _is_rule(self, key: bytes) -> bool:
         """Whether a row may decide who a caller is, what it may do, or where its request goes."""
         return self._opened is None or not self._opened[1].mounts.is_content(key)

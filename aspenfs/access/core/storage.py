@@ -75,6 +75,9 @@ class EngineStorage(Protocol):
     async def get_many(self, paths: Sequence[str]) -> list[StorageEntry | None]:
         """Reads several rows with one request to the key process, which is faster than repeated `get`."""
 
+    def get_now(self, path: str) -> bytes | None:
+        """Returns a row's value; None if it is absent, or if `get` would have to wait for its key."""
+
     def stat(self, path: str) -> StorageStat | None:
         """Returns a row's revision and size without decrypting or waiting; None if it is absent. Useful to
         validate caches.
@@ -148,6 +151,13 @@ class SealedStorage:
             else None
             for path, record in zip(paths, records, strict=True)
         ]
+
+    def get_now(self, path: str) -> bytes | None:
+        self._check_open()
+        record = self._store.get(self._key(path))
+        if record is None or (key := self._keys.known_key(derivation_of(record.value))) is None:
+            return None
+        return self._open(path, record, key)
 
     def stat(self, path: str) -> StorageStat | None:
         self._check_open()

@@ -131,17 +131,17 @@ class FollowerLease:
         self._node_id, self._send, self._now = node_id, send, monotonic_ns
         self._number = incarnation << INCARNATION_SHIFT  # of the last request
         self._requested_ns: int | None = None  # None: that request is answered or withdrawn
-        self._term = self._until_ns = self.index = 0
+        self._term = self.until_ns = self.index = 0
 
     def is_running(self, term: int) -> bool:
-        return term == self._term and self._now() < self._until_ns
+        return term == self._term and self._now() < self.until_ns
 
     def renew(self, leader: int, term: int) -> None:
         """Requests a lease, unless half of one is left or a recent request may still be answered."""
         now_ns = self._now()
         if term != self._term:
-            self._term, self._until_ns, self._requested_ns = term, 0, None
-        if self._until_ns - now_ns > READ_LEASE_MS * NS_PER_MS // 2:
+            self._term, self.until_ns, self._requested_ns = term, 0, None
+        if self.until_ns - now_ns > READ_LEASE_MS * NS_PER_MS // 2:
             return
         if self._requested_ns is None or now_ns - self._requested_ns >= RESEND_TICKS * TICK_MS * NS_PER_MS:
             self._number += 1
@@ -157,13 +157,13 @@ class FollowerLease:
         if not self.is_running(grant.term):  # else no commit has bypassed this node since the first grant
             self.index = grant.commit
         duration_ns = min(grant.reject_hint, READ_LEASE_MS) * (NS_PER_MS - CLOCK_DRIFT_PPM_MAX) - _MARGIN_NS
-        self._until_ns = max(self._until_ns, self._requested_ns + duration_ns)
+        self.until_ns = max(self.until_ns, self._requested_ns + duration_ns)
         self._requested_ns = None
 
     def release(self, leader: int, term: int, *, recalled: bool = False) -> None:
         """Gives up the lease and any grant in flight, so that the leader need not wait for their end."""
-        is_held = self._until_ns or self._requested_ns is not None
-        self._until_ns, self._requested_ns = 0, None
+        is_held = self.until_ns or self._requested_ns is not None
+        self.until_ns, self._requested_ns = 0, None
         if recalled or (is_held and leader and term == self._term):
             release = Message(MessageType.LEASE_RELEASE, leader, self._node_id, term, index=self._number)
             self._send(leader, release)

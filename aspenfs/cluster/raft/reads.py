@@ -111,6 +111,11 @@ class ReadTracker:
         raft = self._raft
         return self._read_lease.is_running(raft.term) and raft.is_member and self._leases_allowed()
 
+    def lease_ns(self) -> int:
+        """Returns what is left of the leader lease or the read lease, if that has just been valid."""
+        until_ns = self._read_lease.until_ns if self._raft.leadership is None else self._lease_until_ns
+        return max(0, until_ns - self._now())
+
     def index_under_lease(self, scope: Scope) -> int | None:
         """Returns the index that must be applied before `scope` is read; None without a leader or
         read lease.

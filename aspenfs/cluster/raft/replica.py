@@ -19,7 +19,7 @@ from aspenfs.cluster.raft.messages import Message, MessageType, Ready
 from aspenfs.cluster.raft.node import Raft
 from aspenfs.cluster.raft.pacer import CommitTimer
 from aspenfs.cluster.raft.proposals import ProposalQueue, ProposalTracker, TrackedProposal
-from aspenfs.cluster.raft.reads import PendingRead, ReadOwner, ReadTracker, Scope
+from aspenfs.cluster.raft.reads import LEASE_NS, PendingRead, ReadOwner, ReadTracker, Scope
 from aspenfs.cluster.raft.types import (
     NS_PER_MS,
     Completions,
@@ -191,6 +191,10 @@ class Replica:
             return self.raft.leadership is not None
         index = self.reads.index_under_lease(scope)
         return index is not None and index <= self._owner.revision
+
+    def lease_ns(self) -> int:
+        """Returns what is left of the lease by which `can_read` was true. A node alone needs none."""
+        return LEASE_NS if self.alone else self.reads.lease_ns()
 
     def keep_lease(self, scope: Scope = None) -> None:
         """Keeps the leader lease or read lease renewed for a while. Call it once for each read, before

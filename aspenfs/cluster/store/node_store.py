@@ -393,6 +393,10 @@ class NodeStore:
             self._replica.keep_lease(inodes)
         return is_current
 
+    def lease_ns(self) -> int:
+        """Returns for how long a successful `try_barrier` holds while the loop runs nothing else."""
+        return self._replica.lease_ns()
+
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
         return self.engine.observe(observer, keyspaces)
 

@@ -138,20 +138,8 @@ class ValueHandle(OpenFile):
                 self.end_claim()
         return data
 
-    def undisputed_value(self) -> bytes | None:
-        """Returns the value of a new reader, if it is the stored one and no other file is open."""
-        view = self.view
-        if (
-            self.reader is None
-            or len(view.handles) > 1
-            or view.queue
-            or view.inode in self.shared.links.pairs
-        ):
-            return None
-        return self.reader.content if not self.is_key or self.target.is_unchanged() else None
-
     def note_whole_read(self, request: int, *, has_met_end: bool = False) -> None:
-        """Records that a first read was answered with `undisputed_value`, unless that is known already."""
+        """Records that a first read was answered with the whole value, unless that is known already."""
         if (reader := self.reader) is not None and reader.start < 0:
             reader.advance(0, reader.size, request)
             reader.has_met_end = has_met_end

@@ -20,6 +20,7 @@ class ValueHost(NamedTuple):
     try_barrier: Callable[[Collection[int] | None], bool] | None = None  # passes one if that needs no waiting
     callers: Callers = CALLERS
     has_requests: Callable[[], bool] = lambda: False  # whether the kernel has queued one that is not read yet
+    lease_ns: Callable[[], int] = lambda: 0  # see `NodeStore.lease_ns`
 
 
 def host_without_loop(now_ns: int) -> ValueHost:

@@ -431,7 +431,7 @@ class WholeValues:
         return bool(self._readers_opening) or any(one.claims and not one.writes for one in handles)
 
     def record_reader(self, fh: int, reader: Reader, flags: int, thread: int, uid: int) -> None:
-        """Records the reader of a key for `reopen`, if the previous daemon has had no object for it."""
+        """Records a reader for `reopen`, if the previous daemon has had no object for it."""
         self._records[fh] = flags, thread, uid, None, reader.describe(is_key=True, in_full=True), None
 
     def reopen(self, inode: int, target: OpenFile) -> OpenFile:

@@ -1,6 +1,6 @@
 """Requests that are answered early, or that programs leave out, give the results of the long way.
 
-Whether the tap gives a prepared reply depends on timing, and the result must not. So each test repeats.
+Whether the tap answers depends on timing, and the result must not. So each test repeats.
 """
 
 import os
@@ -19,7 +19,7 @@ def client(mount):
         yield client
 
 
-@pytest.mark.parametrize("old", [b"one", b"one" * 2000], ids=["quick open", "prepared replies"])
+@pytest.mark.parametrize("old", [b"one", b"one" * 2000], ids=["quick open", "not in the ledger"])
 def test_a_reader_that_was_served_at_once_sees_the_next_value_and_edit(mount, client, old):
     for number in range(ROUNDS):
         client.put(name := f"short-{len(old)}-{number}", old)

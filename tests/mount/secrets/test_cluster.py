@@ -1,6 +1,8 @@
 """Secrets on three hosts: made on one, opened on all, written and read anywhere."""
 
 import json
+import subprocess
+import sys
 from collections.abc import Sequence
 from itertools import product
 from typing import Any
@@ -9,6 +11,7 @@ import pytest
 
 from aspenfs import errors
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 
@@ -45,6 +48,62 @@ def test_a_secret_written_on_one_host_is_read_on_the_others(opened: Cluster) -> 
     assert opened[2].sh("ls secrets/secret/app") == "db\ntoken\n"
     opened[2].sh("rm secrets/secret/app/token")
     assert opened[3].sh("ls secrets/secret/app") == "db\n"
+
+
+READER = """
+import errno, os, sys
+os.setgid(4321), os.setuid(4321)
+def read():
+    try:
+        with open(sys.argv[1]) as file:
+            return file.read()
+    except OSError as error:
+        return errno.errorcode[error.errno]
+for _ in sys.stdin:
+    print(*{read() for _ in range(40)}, flush=True)
+"""
+
+
+def test_a_busy_reader_is_audited_each_time_and_meets_each_change_at_once(opened: Cluster) -> None:
+    """The tap serves its lookups and opens, from the second one on."""
+
+    def ask(operation: str, path: str, **data: object) -> Any:
+        return opened[1].call("secrets.request", operation=operation, path=path, data=data)
+
+    def reads() -> str:
+        print(file=reader.stdin, flush=True)
+        return reader.stdout.readline().strip()
+
+    node, policy = opened[2], 'path "secret/data/busy/*" { capabilities = ["read"] }'
+    ask("update", "sys/policies/acl/busy", policy=policy)
+    ask("update", "auth/unix/users/busy", uid=4321, policies=["busy"])
+    ask("update", "secret/data/busy/db", data={"value": "one"})
+    command = [sys.executable, "-c", READER, node.mountpoint / "secrets/secret/busy/db"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
+        assert reads() == "one"
+        ask("update", "secret/data/busy/db", data={"value": "two"})
+        assert reads() == "two"
+        lines = (line for path in node.state.glob("audit/*.jsonl") for line in path.read_text().splitlines())
+        own = [one for one in map(json.loads, lines) if one.get("pid") == reader.pid]
+        assert [(one["uid"], one["version"]) for one in own] == [(4321, 1)] * 40 + [(4321, 2)] * 40
+        ask("delete", "sys/policies/acl/busy")
+        assert reads() == "ENOENT"
+        group = ask("update", "identity/group", type="external", policies=["team"])["data"]["id"]
+        unix = ask("read", "sys/auth")["data"]["unix/"]["accessor"]
+        ask("update", "identity/group-alias", name="4321", canonical_id=group, mount_accessor=unix)
+        ask("update", "sys/policies/acl/team", policy=policy)
+        assert reads() == "two"
+        node.aspen("secrets", "seal")
+        assert reads() == "ENOKEY"
+        unseal(node)
+        assert reads() == "two"
+        ask("delete", f"identity/group/id/{group}")
+        assert reads() == "ENOENT"
+        ask("update", "sys/policies/acl/busy", policy=policy)
+        ask("update", "secret/metadata/busy/db", delete_version_after="1s")
+        ask("update", "secret/data/busy/db", data={"value": "brief"})
+        assert wait_for(lambda: reads() == "ENOENT")
+    node.aspen("audit", "verify")
 
 
 def test_a_sealed_node_serves_everything_else(opened: Cluster) -> None:

@@ -85,6 +85,8 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         needles.add(name, needle)
     clean = {"slots": set(), "ledger": {"name"}}
     secret.write_bytes(value * 300)  # more than a page
+    (small := secrets / "secret/small").write_bytes(value)
+    assert {small.read_bytes() for _ in range(20)} == {value}  # which the tap serves
     (secrets / "secret/empty").mkdir()
     (secrets / "transit/k").mkdir()
     bound.touch()

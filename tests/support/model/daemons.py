@@ -266,6 +266,9 @@ class _Store(HostStore):
     def try_barrier(self, inodes: Collection[int] | None = None) -> bool:
         return self.is_current()
 
+    def lease_ns(self) -> int:
+        return 10**9
+
 
 def open_access(store: HostStore, table: dict[str, Any] | None = None) -> AccessCore:
     return AccessCore(store, KeysHere(), store.hosts.clock, SystemEntropy(), inherited=table)
@@ -283,6 +286,7 @@ class Member(Daemon):
         cluster, world, takeover, nursery = self.cluster, self.world, self.takeover, self.nursery
         self.store = store = _Store(cluster, self.keeper.node_id, lambda: world.delay(world.plan.network_s))
         store.catch_up()
+        self.tap.has_lease = store.is_current
         nursery.start_soon(store.pump)
         tasks, stop, table = node.BackgroundTasks(), trio.Event(), takeover.ledger.table
         chunks = RefcountedChunks(store, cluster.chunk_store)

@@ -36,6 +36,13 @@ from tests.support.model.processes import ModelCallers
 from tests.support.model.tap import readdir_reply
 
 
+class _Hooks:
+    """Stands for `tap.hooks`, of which each daemon has its own."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(CURRENT.get().tap.hooks, name, value)
+
+
 def _of_tap(name: str) -> Callable[..., Any]:
     return lambda *arguments, **options: getattr(CURRENT.get().tap, name)(*arguments, **options)
 
@@ -201,8 +208,8 @@ def installed(seed: int) -> Iterator[None]:
         tap: {
             **{name: _of_tap(name) for name in ("patch", "take", "repeat", "send")},
             **dict.fromkeys(("reset", "check", "share"), _nothing),
-            **dict.fromkeys(("Offer", "Report", "IdleNs"), lambda function: function),
-            "hooks": None,
+            **dict.fromkeys(("Decide", "Audit", "Report", "IdleNs"), lambda function: function),
+            "hooks": _Hooks(),
             "device": lambda: CURRENT.get().tap.fd,
             "is_connected": lambda: True,
             "is_replying": lambda: not CURRENT.get().tap.is_mute,
@@ -215,7 +222,6 @@ def installed(seed: int) -> Iterator[None]:
         loop: {
             "install": _nothing,
             "read_repeats_first": _nothing,
-            "active": lambda: SimpleNamespace(session=CURRENT.get().tap),
         },
         mounts: {"find_mount": _nothing},
         handshake: {"kernel_release": lambda: (6, 12)},

@@ -1,7 +1,7 @@
 """A twin of fuse/tap.c, libfuse and pyfuse3's loop: what stands between a model kernel and a daemon's Python.
 
-It writes the same slots, marks of the ledger and quick opens as tap.c, under the names that tap.c uses. A
-burst ends before any other task of its daemon runs.
+It writes the same slots, marks of the ledger and table of answers as tap.c, under the names that tap.c uses.
+A burst ends before any other task of its daemon runs.
 """
 
 import ctypes
@@ -11,7 +11,7 @@ import os
 import struct
 from collections import deque
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,32 +20,36 @@ import trio
 
 from aspenfs.fuse import tap
 from aspenfs.fuse.extra_requests import RawCaller, entry_out
-from aspenfs.vfs.quick_opens import ENTRIES, ENTRY_BYTES, GAVE_ATTR, GAVE_END, GAVE_VALUE
+from aspenfs.vfs.answers import ANSWERS, ENTRIES, ENTRY_BYTES, GAVE_ATTR, GAVE_END, GAVE_VALUE, Answer
 from tests.support.model import device
 from tests.support.model.device import Device, Op
 from tests.support.model.world import World
 
 SLOTS, SLOT_BYTES, FIRST_SLOT_AT, _REPEATED_AT = 48, 1 << 15, 1 << 16, 1 << 15
-_END, _REPLIED, _REPLYING, _REQUEST, _READ_HANDLE, _READ_REQUEST = range(6)
+_END, _REPLIED, _REPLYING, _REQUEST = range(4)
 _WORKER = "FUSE worker"
 _U32 = struct.Struct("=I")
 _FIELDS = ("mode", "uid", "gid", "size", "atime", "mtime")
-
-
-class _Prepared(ctypes.Structure):
-    _fields_ = (
-        *((name, ctypes.c_uint64) for name in ("handle", "inode", "size")),
-        ("attr", ctypes.c_ubyte * 104),
-    )
 
 
 class _QuickOpen(ctypes.Structure):
     _fields_ = (
         *((name, ctypes.c_uint64) for name in ("open_request", "read_request")),
         *((name, ctypes.c_uint32) for name in ("given", "flags", "thread", "uid")),
-        ("file", _Prepared),
-        ("value", ctypes.c_ubyte * 4448),
+        *((name, ctypes.c_uint64) for name in ("handle", "inode", "size")),
+        ("attr", ctypes.c_ubyte * 104),
+        ("for_successor", ctypes.c_ubyte * 4440),
+        ("place", ctypes.c_uint64),
     )
+
+
+class _Memory(ctypes.Structure):
+    _fields_ = (("opens", _QuickOpen * ENTRIES), ("answers", Answer * ANSWERS))
+
+
+def _bytes(answer: Answer, name: str) -> bytes:
+    address = ctypes.c_void_p.from_buffer(answer, getattr(Answer, name).offset)
+    return ctypes.string_at(address, getattr(answer, f"{name}_size"))
 
 
 assert ctypes.sizeof(_QuickOpen) == ENTRY_BYTES
@@ -53,14 +57,12 @@ assert ctypes.sizeof(_QuickOpen) == ENTRY_BYTES
 
 @dataclass
 class _Burst(trio.abc.Instrument):
-    """`file` and `value` are what a handler has prepared."""
+    """`questions` has the request of each answer, and the time until which that holds."""
 
     owner: "Tap"
-    file: _Prepared
-    value: bytes
+    questions: list[tuple[object, float]] = field(default_factory=list)
+    opened_count: int = 0
     open_count: int = 0
-    given: int = 0
-    read_request: int = 0
 
     __hash__ = object.__hash__
 
@@ -76,6 +78,7 @@ class Tap:
     reader: trio.lowlevel.Task | None = None
     _burst: _Burst | None = None
     _unanswered: int | None = None
+    has_lease: Callable[[], bool]  # the model's log commits without its members, as after their leases
 
     def __init__(
         self,
@@ -92,7 +95,7 @@ class Tap:
         self._patches: list[tuple[int, int, int, int]] = []
         self._handlers: set[trio.lowlevel.Task] = set()
         self._taken: Collection[int] = ()
-        self.hooks = SimpleNamespace(offer=None)
+        self.hooks = SimpleNamespace(decide=None)
 
     # --- the functions of fuse/tap.py ---
 
@@ -164,93 +167,105 @@ class Tap:
 
     # --- bursts ---
 
-    def read_next_at_once(self) -> bool:
-        return self.reader is trio.lowlevel.current_task()  # the handler has not suspended
-
     def is_reader(self, task: trio.lowlevel.Task) -> bool:
         """Whether a task is the worker that reads, or the one that is about to."""
         return task.name == _WORKER and task not in self._handlers
-
-    def _begin_burst(self, file: _Prepared, value: bytes = b"") -> _Burst:
-        self._burst = _Burst(self, file, value)
-        trio.lowlevel.add_instrument(self._burst)
-        return self._burst
 
     def end_burst(self) -> None:
         if (burst := self._burst) is not None:
             self._burst = None
             trio.lowlevel.remove_instrument(burst)
             if not self.is_dead:
-                self.reader.context.copy().run(
-                    self.hooks.report, burst.given, burst.read_request, burst.open_count
-                )
+                self.reader.context.copy().run(self.hooks.report, burst.opened_count, burst.open_count)
                 self._note_read()
 
-    def _reply_for(self, header: tap.FuseInHeader, arguments: bytes, file: _Prepared, given: int) -> int:
-        if not file.handle or header.inode != file.inode or not file.size:
+    def _find_answer(self, header: tap.FuseInHeader, flags: int, name: bytes) -> int | None:
+        asked = header.opcode, header.inode, flags, name, header.pid, header.uid, header.gid
+        for place, (question, until_s) in enumerate(self._burst.questions if self._burst else ()):
+            if question == asked and trio.current_time() < until_s and self.has_lease():
+                self._world.counts["repeated answers"] += 1
+                return place
+        if (lasts_ns := self.hooks.decide(*asked)) < 0:
+            return None
+        if self._burst is None:
+            self._burst = _Burst(self)
+            trio.lowlevel.add_instrument(self._burst)
+        self._burst.questions.append((asked, trio.current_time() + lasts_ns / 1e9))
+        return len(self._burst.questions) - 1
+
+    def _reply_for(self, header: tap.FuseInHeader, arguments: bytes, file: _QuickOpen, size: int) -> int:
+        if header.inode != file.inode or not size:
             return 0
         if header.opcode == Op.GETATTR:
             return GAVE_ATTR if device.Entry.of_inode(bytes(file.attr)).attributes.mode else 0
         if header.opcode != Op.READ:
             return 0
-        handle, offset, size, flags, *_ = device.IO_IN.unpack_from(arguments)
+        handle, offset, wanted, flags, *_ = device.IO_IN.unpack_from(arguments)
         if handle != file.handle or not flags & device.READ_LOCKOWNER:
             return 0
-        if not given & GAVE_VALUE:
-            return GAVE_VALUE if not offset and size >= file.size else 0
-        return GAVE_END if not given & GAVE_END and offset == file.size else 0
-
-    def _send_prepared(self, unique: int, bit: int, file: _Prepared, value: bytes) -> None:
-        self._world.counts["prepared replies"] += 1
-        self.send(0, unique, 0, {GAVE_ATTR: bytes(file.attr), GAVE_VALUE: value, GAVE_END: b""}[bit])
+        if not file.given & GAVE_VALUE:
+            return GAVE_VALUE if not offset and wanted >= size else 0
+        return GAVE_END if not file.given & GAVE_END and offset == size else 0
 
     def _answer(self, header: tap.FuseInHeader, arguments: bytes) -> bool:
+        if self._burst is not None and len(self._burst.questions) == ANSWERS:
+            return False
+        if header.opcode == Op.LOOKUP:
+            return self._look_up(header, arguments[:-1])
         if header.opcode == Op.OPEN:
             return self._open_quickly(header, _U32.unpack_from(arguments)[0])
-        if (burst := self._burst) is None:
+        opens = self._memory.opens if self._burst else ()
+        return any(self._answer_quick_open(header, arguments, one) for one in opens if one.handle)
+
+    def _look_up(self, header: tap.FuseInHeader, name: bytes) -> bool:
+        if not self.hooks.looked_up_trees >> (header.inode >> 48) % 64 & 1:
             return False
-        released = device.U64.unpack_from(arguments)[0] if header.opcode == Op.RELEASE else -1
-        for one in self._opens if burst.open_count else ():
-            if one.file.handle == released:
-                one.file.handle, burst.open_count = 0, burst.open_count - 1
-                self.send(0, header.unique, 0)
-                return True
-            value = bytes(one.value)[: one.file.size]
-            if bit := self._reply_for(header, arguments, one.file, one.given):
-                one.read_request = header.unique if bit == GAVE_VALUE else one.read_request
-                self._send_prepared(header.unique, bit, one.file, value)
-                one.given |= bit
-                return True
-        if bit := self._reply_for(header, arguments, burst.file, burst.given):
-            if bit == GAVE_VALUE:
-                burst.read_request = self._ledger[_READ_REQUEST] = header.unique
-                self._ledger[_READ_HANDLE] = burst.file.handle
-            self._send_prepared(header.unique, bit, burst.file, burst.value)
-        burst.given = 0 if released == burst.file.handle else burst.given | bit
-        return bool(bit)
+        if (place := self._find_answer(header, 0, name)) is None:
+            return False
+        self._memory.answers[place].lookups += 1
+        self._world.counts["quick lookups"] += 1
+        self.send(0, header.unique, 0, _bytes(self._memory.answers[place], "reply"))
+        return True
 
     def _open_quickly(self, header: tap.FuseInHeader, flags: int) -> bool:
-        place = next((place for place, one in enumerate(self._opens) if not one.file.handle), None)
-        if flags & (os.O_ACCMODE | os.O_TRUNC | os.O_APPEND) or place is None:
+        one = next((one for one in self._memory.opens if not one.handle), None)
+        if flags & (os.O_ACCMODE | os.O_TRUNC | os.O_APPEND) or one is None:
             return False
-        if not (handle := self.hooks.offer(place, header.inode, flags, header.pid, header.uid)):
+        if (place := self._find_answer(header, flags, b"")) is None:
             return False
-        one = self._opens[place]
-        one.open_request, one.read_request, one.given = header.unique, 0, 0
-        one.flags, one.thread, one.uid, one.file.handle = flags, header.pid, header.uid, handle
-        (self._burst or self._begin_burst(_Prepared())).open_count += 1
-        self._world.counts["quick opens"] += 1
-        caching = device.DIRECT_IO if one.file.size else device.KEEP_CACHE
-        self.send(0, header.unique, 0, device.OPEN_OUT.pack(handle, caching | device.NOFLUSH))
+        burst, found = self._burst, self._memory.answers[place]
+        if found.is_audited and not self.hooks.audit(place):
+            return False
+        ctypes.memmove(ctypes.byref(one, _QuickOpen.inode.offset), _bytes(found, "reply"), found.reply_size)
+        one.open_request, one.read_request, one.given, one.place = header.unique, 0, 0, place
+        one.flags, one.thread, one.uid = flags, header.pid, header.uid
+        one.handle = self.hooks.first_handle + burst.opened_count
+        burst.opened_count, burst.open_count = burst.opened_count + 1, burst.open_count + 1
+        self._world.counts["quick opens of secrets" if found.is_audited else "quick opens"] += 1
+        caching = device.DIRECT_IO if found.value_size else device.KEEP_CACHE
+        self.send(0, header.unique, 0, device.OPEN_OUT.pack(one.handle, caching | device.NOFLUSH))
         return True
+
+    def _answer_quick_open(self, header: tap.FuseInHeader, arguments: bytes, one: _QuickOpen) -> bool:
+        if header.opcode == Op.RELEASE and device.U64.unpack_from(arguments)[0] == one.handle:
+            one.handle, self._burst.open_count = 0, self._burst.open_count - 1
+            self.send(0, header.unique, 0)
+            return True
+        value = _bytes(self._memory.answers[one.place], "value")
+        if bit := self._reply_for(header, arguments, one, len(value)):
+            one.read_request = header.unique if bit == GAVE_VALUE else one.read_request
+            self.send(
+                0, header.unique, 0, {GAVE_ATTR: bytes(one.attr), GAVE_VALUE: value, GAVE_END: b""}[bit]
+            )
+            one.given |= bit
+        return bool(bit)
 
     # --- pyfuse3 ---
 
     def init(self, operations: pyfuse3.Operations, *_: object) -> None:
         self.fd, self._operations = 0, operations
-        tap.hooks = self.hooks
         operations.init()
-        self._opens = (_QuickOpen * ENTRIES).from_address(self.hooks.opens)
+        self._memory = _Memory.from_address(self.hooks.memory)
 
     async def main(self, **_: int) -> None:
         async with trio.open_nursery() as self._workers:
@@ -284,9 +299,6 @@ class Tap:
             code, payload = 0, await self._handle(header, arguments)
         except pyfuse3.FUSEError as refusal:
             code, payload = -refusal.errno, b""
-        prepared, tap.prepared[:] = _Prepared.from_buffer_copy(tap.prepared), bytes(len(tap.prepared))
-        if prepared.handle:
-            self._begin_burst(prepared, ctypes.string_at(tap.prepared_value, prepared.size))
         if header.opcode != Op.FORGET:
             self.send(0, header.unique, code, payload)
 

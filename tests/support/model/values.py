@@ -87,11 +87,14 @@ class Values(Workload):
             await _check_revisions(self.cluster, self.path, [change.value for change in self.value.changes])
 
     async def _read(self) -> None:
+        """Some programs open a secret several times, since only then the tap answers."""
         way = self.random.choice(self.reads)
         async with self.process() as process:
             start_s = self.world.now()
             self.world.counts["checked calls"] += 1
             try:
+                for _ in range(2 if self.path == SECRET and way in ("read", "cat") else 0):
+                    await process.close(await process.open(self.path))
                 number = await process.open(self.path)
                 opened_s = self.world.now()
                 data = await self.read_all(process, number, way)

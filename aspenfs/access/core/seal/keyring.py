@@ -50,6 +50,9 @@ class RowKeys(Protocol):
     async def derive(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
         """Returns the row key for each (term, salt). Raises Corrupt for a term that the keyring lacks."""
 
+    def known_key(self, wanted: Derivation) -> bytes | None:
+        """Returns a row key if that needs no waiting."""
+
 
 class Keyring:
     """An immutable map from terms to keys. New rows are sealed with the highest term."""
@@ -103,6 +106,9 @@ class Keyring:
 
     async def derive(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
         return [self.row_key(term, salt) for term, salt in wanted]
+
+    def known_key(self, wanted: Derivation) -> bytes | None:
+        return self.row_key(*wanted)
 
     # --- at rest ---
 

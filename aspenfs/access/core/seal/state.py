@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
+from aspenfs.access.core.revision_cache import clear_revision_caches
 from aspenfs.access.core.seal import init_state
 from aspenfs.access.core.seal.keyring import Derivation, check_shares, has_former_terms
 from aspenfs.access.core.seal.root_row import ROOT, Replacement, last_replacement, put_replacement
@@ -307,6 +308,7 @@ class Seal:
         """Discards the keys. After a seal `by_request`, no successor of this daemon unseals by itself."""
         self._inherited[_STATE] = _SEALED_BY_REQUEST if by_request else None
         self._row_keys.clear()
+        clear_revision_caches()  # with the decisions and engines in them
         self._keyring_at = 0
         await self.keys.end()
 
@@ -386,6 +388,9 @@ class Seal:
             for each, key in zip(missing, await self.keys.ask("derive", missing), strict=True):
                 found[each] = kept.keep(each, key)
         return [found[each] for each in wanted]
+
+    def known_key(self, wanted: Derivation) -> bytes | None:
+        return self._row_keys.get(wanted)
 
     # --- changing keys ---
 

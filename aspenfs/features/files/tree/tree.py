@@ -194,10 +194,12 @@ class FilesTree(Tree):
             self.removers.note_writer(ino, caller)
         return await self.open_files.open(ino, flags, caller)
 
-    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
-        if self.volume.delegations.has_nowsync_peers():
-            return None
-        return self.open_files.quick_reader(ino, flags, uid)
+    def quick_reader(self, ino: int, flags: int, caller: Caller) -> QuickReader | None:
+        return self.open_files.quick_reader(ino, flags, caller.uid)
+
+    def may_change_ahead(self, ino: int, steps: Callable[[], Sequence[Step]]) -> bool:
+        delegations = self.volume.delegations
+        return delegations.has_nowsync_peers() and bool(delegations.held_on_path(steps(), (ino,)))
 
     def open_directory(self, ino: int, description: Any = None) -> OpenFile:
         directory = ErrorReportingFile(self.gate, ino)

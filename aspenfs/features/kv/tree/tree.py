@@ -163,7 +163,7 @@ class KVTree(Tree):
         found = self.space.file(ino)
         return await self._open(found, flags, caller)
 
-    def quick_reader(self, ino: int, flags: int, uid: int) -> QuickReader | None:
+    def quick_reader(self, ino: int, flags: int, caller: Caller) -> QuickReader | None:
         space, inode = self.space, self.space.file(ino)
         if inode.symlink or (record := space.record(inode)) is None:
             return None

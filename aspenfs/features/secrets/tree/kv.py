@@ -30,7 +30,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     truncate_flags,
     value_file,
 )
-from aspenfs.features.secrets.tree.readers import VersionFile
+from aspenfs.features.secrets.tree.readers import Repetition, VersionFile
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.host import exact_json
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
@@ -277,7 +277,7 @@ class KvSecretsView(EngineView, WrittenView):
             await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, path)
         elif not writes:
             value, number = await self.read(who, secret)
-            return VersionFile(value.content, number)
+            return VersionFile(value.content, number, await self._repetition(who, secret, number))
         else:
             value, stamp = await self._read_stamped(who, secret)
             if not flags & os.O_TRUNC:
@@ -286,6 +286,14 @@ class KvSecretsView(EngineView, WrittenView):
         return SecretWriter(self._writers, self._writing(who, secret, None, newest, is_new)).join(
             flags, newest
         )
+
+    async def _repetition(self, who: Authorizer, secret: str, number: int) -> Repetition | None:
+        metadata = await self._versions.metadata(secret)
+        version = metadata.versions.get(number) if metadata is not None else None
+        if version is None or version.deletion_ns:
+            return None
+        access = who.record(SecretsOperation.READ, self._data(secret)).access._replace(version=number)
+        return Repetition(access, partial(self._versions.content_now, secret, number))
 
     def _writing(self, who: Authorizer, secret: str, *versions: Any) -> Writing:
         identity = who.identity

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.values.files import Value, ValueFile
 
@@ -24,12 +25,21 @@ class ReaderRecord(NamedTuple):
     digest: bytes
 
 
-class VersionFile(FrozenFile):
-    """The content of one version of a KV secret, or of one of its fields."""
+class Repetition(NamedTuple):
+    """What another open of a file needs: its audit record, and a function that decrypts its content."""
 
-    def __init__(self, content: bytes, version: int) -> None:
+    access: AuditRecord
+    content: Callable[[], bytes | None]
+
+
+class VersionFile(FrozenFile):
+    """The content of one version of a KV secret, or of one of its fields. It has a `repetition` if only a
+    commit, or other groups of its user, can give the next open another result.
+    """
+
+    def __init__(self, content: bytes, version: int, repetition: Repetition | None = None) -> None:
         super().__init__(content)
-        self.version = version
+        self.version, self.repetition = version, repetition
 
 
 class Reader(FrozenFile, ValueFile):

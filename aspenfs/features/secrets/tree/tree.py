@@ -10,7 +10,9 @@ The kernel caches no content and no names, and attributes only briefly. Each ope
 the calling user again. While this node is sealed, everything except sys/ fails with ENOKEY.
 
 So each call looks up every part of its path. The tree keeps those attributes until a row of the secrets
-changes, and never keeps a value or a refusal: each of these needs its audit record.
+changes, or the host's groups must be looked up again. For as long it keeps the decision that a user may read
+a secret, by which the tap serves the next opens (`vfs/answers.py`). It never keeps a value or a refusal, and
+each of these gets its audit record.
 
 For the daemon's successor, the ledger gets each inode's path and user, and never a value (`readers.py`).
 
@@ -33,6 +35,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aspenfs import errors
+from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.revision_cache import RevisionCache, clear_revision_caches
@@ -50,7 +53,13 @@ from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.locks import LockedFile, SecretLocks, number_of
 from aspenfs.features.secrets.tree.pki import ClientPkiView
 from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
-from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
+from aspenfs.features.secrets.tree.readers import (
+    InheritedReader,
+    Reader,
+    ReaderRecord,
+    Repetition,
+    VersionFile,
+)
 from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_request
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
@@ -62,7 +71,7 @@ from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.lock_table import Lock
-from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
+from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, QuickReader, SetAttr, Tree, Usage
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +111,7 @@ class SecretsTree(Tree):
     entry_timeout_s = 0.0
     attr_timeout_s = 0.05  # the kernel looks at a directory's mode right after its name
     writable = True
-    keeps_numbers = has_values = True
+    keeps_numbers = has_values = has_quick_readers = has_quick_lookups = True
     keyspaces = (KEYSPACE,)
 
     def __init__(
@@ -131,6 +140,8 @@ class SecretsTree(Tree):
         self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.rules)
         # By `AccessCore.period`, and then the inode, or the parent, the name, the uid and the gid.
         self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.rows, _ATTRIBUTES_MAX)
+        # By the period, the path, the uid and the gid: an allowed read, with the digest of its content.
+        self._reads: RevisionCache[tuple[object, ...], tuple[Repetition, bytes]] = RevisionCache(core.rows)
         self._writers = OpenWriters(new_event, locks.check if locks else None)
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
@@ -364,6 +375,13 @@ class SecretsTree(Tree):
             # below it. It gets the error from GETATTR instead, which precedes each use of a directory.
             return self._attr(place, ViewStat(stat.S_IFDIR))
 
+    def quick_attr(self, ino: int, name: bytes, caller: Caller) -> Attr | None:
+        period = self.core.period()
+        return self._cached((period, ino, name, caller.uid, caller.gid) if name else (period, ino))
+
+    def quick_ns(self) -> int:
+        return self.core.period_left_ns()
+
     def timeouts_of(self, ino: int) -> tuple[float, float] | None:
         return None if self.core.seal.is_open else (0.0, 0.0)
 
@@ -461,10 +479,32 @@ class SecretsTree(Tree):
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         # Use the opener's ids, not those of the lookup: root may have come through another user's inode.
         place = self._inodes.item(ino)._replace(uid=caller.uid, gid=caller.gid)
+        period, revision = self.core.period(), self.core.store.revision
         area, who, below = await self._at(place, caller.pid)
         if flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_TRUNC:  # no write can follow
             await area.truncate(who, below, 0)
-        return await self._opened(await area.open(who, below, flags), area, place, caller)
+        file = await area.open(who, below, flags)
+        opened = await self._opened(file, area, place, caller)
+        if isinstance(file, VersionFile) and file.repetition and not self._client and self.core.seal.is_open:
+            self._reads.keep((period, *place), (file.repetition, opened.describe().digest), revision)
+        return opened
+
+    def quick_reader(self, ino: int, flags: int, caller: Caller) -> QuickReader | None:
+        core, uid, gid, pid = self.core, caller.uid, caller.gid, caller.pid
+        if (known := self._reads.get((core.period(), self._inodes.item(ino).path, uid, gid))) is None:
+            return None
+        (access, decrypt), digest = known
+        if (content := decrypt()) is None:
+            return None
+        record = ReaderRecord(uid, gid, pid, access.version, digest)
+        access = access._replace(uid=uid, gid=gid, pid=pid, revision=core.store.revision)
+        return QuickReader(
+            partial(Reader, content, record), record, content, audit=partial(self._audit, access)
+        )
+
+    def _audit(self, access: AuditRecord) -> None:
+        self.core.audit.check_room()
+        self.core.audit.write(access)
 
     async def _opened(self, file: OpenFile, area: EngineView, place: UserPath, caller: Caller) -> OpenFile:
         if not isinstance(file, FrozenFile):

@@ -1,6 +1,7 @@
 """Warm caches of attributes, routes, identities and rows delay no change, and skip no audit record."""
 
 import stat
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -26,7 +27,15 @@ async def warm(root):
     return user, (await user.stat(PATH)).ino
 
 
+def is_quick(user, ino):
+    with suppress(errors.Sealed):
+        return user.tree.quick_reader(ino, 0, user) is not None
+    return False
+
+
 async def assert_refused(user, ino, error=(errors.NotFound, errors.AccessDenied)):
+    assert not is_quick(user, ino)
+    assert user.tree.quick_attr(ino, b"", user) is None
     for call in (
         lambda: user.stat(PATH),
         lambda: user.tree.getattr(ino),
@@ -48,6 +57,7 @@ def test_a_change_and_a_revocation_by_another_node_count_at_once(deleted):
         await other("update", "secret/data/app/db", {"data": {"a": "longer"}})
         assert (await user.tree.getattr(ino)).size == len(content := await user.read(PATH))
         assert b"longer" in content
+        assert user.tree.quick_reader(ino, 0, user).content == content
         await other("delete", deleted.format(user.uid))
         await assert_refused(user, ino)
 
@@ -101,10 +111,11 @@ def test_a_version_expires_without_a_commit():
 def test_a_seal_counts_without_a_commit(by_request):
     async def main(root):
         core, (user, ino) = root.api.core, await warm(root)
+        assert is_quick(user, ino)
         await (core.close() if by_request else core.seal.keys.end())
         await assert_refused(user, ino, errors.Sealed)
         if by_request:  # engines have private keys
-            assert core._targets._known == core._current._known == {}
+            assert core._targets._known == core._current._known == user.tree._reads._known == {}
 
     as_root(main)
 
@@ -122,6 +133,8 @@ def test_leaving_a_group_of_the_host_counts_within_five_seconds():
         api.clock.advance_ms(4000)
         assert await user.read(PATH) == b"one"
         await user.tree.getattr(ino := (await user.stat(PATH)).ino)
+        assert is_quick(user, ino)
+        assert user.tree.quick_ns() <= 10**9
         account.groups = []
         api.clock.advance_ms(4000)
         await user.stat("secret")  # must not prolong what is cached
@@ -142,6 +155,29 @@ def test_each_open_is_audited_and_no_user_gets_anothers_attributes():
         assert [(one.uid, one.pid, one.result) for one in records] == [(user.uid, n, "ok") for n in (7, 7, 8)]
         with pytest.raises(errors.NotFound):
             await user.tree.lookup_by((await user.stat("secret/app")).ino, b"db", stranger)
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("is_owner", [False, True])
+def test_a_quick_open_has_the_record_of_an_ordinary_one_and_serves_only_its_user(is_owner):
+    async def main(root):
+        stranger = await root.other({"other": "read"})
+        (user, ino), records = await warm(root), []
+        root.api.core.audit = audit = NoAudit()
+        audit.write = records.append
+        if is_owner:
+            root.api.core.owner = user.uid
+            root.tree.replaced()
+        await user.read(PATH)
+        user.pid += 1
+        reader = user.tree.quick_reader(ino, 0, user)
+        reader.audit()
+        assert (await user.tree.open(ino, 0, user)).describe() == reader.description
+        assert records[1] == records[2] != records[0]
+        assert not is_quick(stranger, ino)
+        user.gid += 1
+        assert not is_quick(user, ino)
 
     as_root(main)
 

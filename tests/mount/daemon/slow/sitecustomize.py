@@ -11,7 +11,7 @@ if "ASPEN_MOUNT_OPTIONS" in os.environ and "daemon" in sys.orig_argv[-1]:
     from aspenfs.daemon import loop_steps
     from aspenfs.features.topics.core.catalog import TopicCatalog
     from aspenfs.fuse.extra_requests import ExtraRequests
-    from aspenfs.vfs.quick_opens import QuickOpens
+    from aspenfs.vfs.answers import Answers
 
     run, running = loop_steps.LoopSteps.run, []
 
@@ -35,4 +35,4 @@ if "ASPEN_MOUNT_OPTIONS" in os.environ and "daemon" in sys.orig_argv[-1]:
     slow_down(TopicCatalog, "find", lambda arguments: "sluggish" in arguments)
     slow_down(AccessCore, "_answer_sealed", lambda arguments: "sys/seal-status" in arguments)
     slow_down(ExtraRequests, "fallocate", lambda _: True)
-    slow_down(QuickOpens, "offer", lambda arguments: arguments[3] & os.O_NOATIME)
+    slow_down(Answers, "open", lambda arguments: arguments[2] & os.O_NOATIME)

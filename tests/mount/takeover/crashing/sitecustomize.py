@@ -3,8 +3,7 @@
 The file `fault` beside the state directory has the words WHERE HOW [TIMES]. WHERE is a method of
 `Operations`, or `start`. HOW is `before` or `after` (SIGKILL before the method, or between it and its reply),
 `bug` (an exception outside the handler), `wait` (no reply) or `hang`. Each time counts TIMES down.
-WHERE can also be `whole_read`: after the tap has given a prepared value, and before Python learns of it.
-With `quick_open` it fails while only the tap knows of an open file.
+WHERE can also be `quick_open`: then it fails while only the tap knows of an open file.
 """
 
 import os
@@ -40,10 +39,9 @@ def _patch() -> None:
     import trio
 
     from aspenfs.daemon import node
+    from aspenfs.fuse.bursts import Bursts
     from aspenfs.fuse.operations import Operations
     from aspenfs.vfs.filesystem import FileSystem
-    from aspenfs.vfs.quick_opens import QuickOpens
-    from aspenfs.vfs.values.handle import ValueHandle
 
     def wrap(name: str) -> None:
         method = getattr(Operations, name)
@@ -65,28 +63,20 @@ def _patch() -> None:
 
     for name in ("create", "forget", "getxattr", "lookup", "mkdir", "open", "release", "rename", "write"):
         wrap(name)
-    note_whole_read = ValueHandle.note_whole_read
+    decide, end_burst = Bursts._decide, FileSystem.end_burst
 
-    def faulty_note(*arguments, **named):
-        if how := _fault("whole_read"):
-            _fail(how)
-        note_whole_read(*arguments, **named)
-
-    ValueHandle.note_whole_read = faulty_note
-    offer, end_burst = QuickOpens.offer, FileSystem.end_burst
-
-    def careful_offer(*arguments):
+    def careful_decide(*arguments):
         with suppress(FileNotFoundError):
-            if _path().read_text().startswith(("open ", "release ")):  # the tap would bypass these
-                return False
-        return offer(*arguments)
+            if _path().read_text().startswith(("lookup ", "open ", "release ")):  # the tap would bypass these
+                return -1
+        return decide(*arguments)
 
     def faulty_end(filesystem, open_count):
         if open_count and (how := _fault("quick_open")):
             _fail(how)
         end_burst(filesystem, open_count)
 
-    QuickOpens.offer, FileSystem.end_burst = careful_offer, faulty_end
+    Bursts._decide, FileSystem.end_burst = careful_decide, faulty_end
     run = node.Node.run
 
     async def faulty_run(*arguments):

@@ -153,10 +153,14 @@ class Delegations:
             scope += (*scopes.of_name(layout.dirent_key(parent, name)), -child)
         await self._store.barrier(scope)
         if self.has_nowsync_peers():
-            self._observe()
-            # A holder changes a name ahead of the log only if it holds both the directory and the inode.
-            held = [parent for parent, _, child in steps if self._nowsync_holders((child,))]
-            await self.ask({*reads, *held})
+            await self.ask(self.held_on_path(steps, reads))
+
+    def held_on_path(self, steps: Sequence[tuple[int, bytes, int]], reads: Collection[int]) -> list[int]:
+        """Returns the inodes whose `nowsync` holders a `path_barrier` must ask."""
+        self._observe()
+        # A holder changes a name ahead of the log only if it holds both the directory and the inode.
+        parents = [parent for parent, _, child in steps if self._nowsync_holders((child,))]
+        return [ino for held in self._nowsync_holders({*reads, *parents}).values() for ino in held]
 
     def has_nowsync_peers(self) -> bool:
         """Whether another node may have changes that have returned and are not committed."""

@@ -1,5 +1,6 @@
 """When a quick open is refused, and what becomes of one that stays open. The tests play `fuse/tap.c`."""
 
+import ctypes
 import inspect
 import os
 import struct
@@ -11,12 +12,13 @@ import trio
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.types import merge, put, set_attributes
+from aspenfs.vfs.answers import NO_ANSWER, Answer
 from aspenfs.vfs.coherence import STRICT
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
-from aspenfs.vfs.quick_opens import VALUE_BYTES_MAX
 from aspenfs.vfs.values.host import ValueHost
+from aspenfs.vfs.values.shared import SMALL_BYTES
 from tests.support.trees.subject import ROOT, User, run
 
 HANDLE, OPEN_REQUEST = 77, 10
@@ -31,7 +33,9 @@ class Daemon:
 
     def start(self):
         store, clock, tasks = self.kv.store, self.kv.clock, SimpleNamespace(event=trio.Event)
-        host = ValueHost(tasks, clock, None, bool, int, True, True, lambda _: self.has_lease)
+        host = ValueHost(
+            tasks, clock, None, bool, int, True, True, lambda _: self.has_lease, lease_ns=lambda: 5
+        )
         self.ledger = Ledger(self.memory, self.waiting.__contains__, lambda *_: None)
         makers = [lambda mount: KVTree(store, clock, mount=mount)]
         self.fs = FileSystem(makers, 1, ledger=self.ledger, value_host=host)
@@ -49,12 +53,14 @@ class Daemon:
         self.ledger.mark_replied()
         return self
 
-    def offers(self):
-        return self.fs.quick_opens.offer(0, self.inode, os.O_RDONLY, ROOT.pid, 0)
+    def offers(self, user=ROOT):
+        return self.fs.answers.open(self.inode, os.O_RDONLY, user) != NO_ANSWER
 
     def open(self, read_request=0):
         assert self.offers()
-        struct.pack_into("=QQ16xQ", self.fs.quick_opens.table, 0, OPEN_REQUEST, read_request, HANDLE)
+        answer, memory = self.fs.answers.table[0], self.fs.answers.memory
+        reply = ctypes.string_at(ctypes.c_void_p.from_buffer(answer, Answer.reply.offset), answer.reply_size)
+        struct.pack_into(f"=QQ16xQ{len(reply)}s", memory, 0, OPEN_REQUEST, read_request, HANDLE, reply)
 
 
 OBSTACLES = {
@@ -85,17 +91,17 @@ def test_an_open_that_may_have_to_wait_takes_the_ordinary_way(obstacle):
 def test_a_lease_can_expire_within_a_burst():
     async def test(kv):
         daemon = await Daemon(kv).with_key()
-        assert daemon.offers()
+        assert daemon.fs.answers.open(daemon.inode, os.O_RDONLY, ROOT) == 5
         daemon.has_lease = False
         assert not daemon.offers()
 
     run(test)
 
 
-@pytest.mark.parametrize("size", [0, VALUE_BYTES_MAX, VALUE_BYTES_MAX + 1])
+@pytest.mark.parametrize("size", [0, SMALL_BYTES, SMALL_BYTES + 1])
 def test_an_empty_or_large_value_takes_the_ordinary_way(size):
     async def test(kv):
-        assert (await Daemon(kv).with_key(bytes(size))).offers() == (size == VALUE_BYTES_MAX)
+        assert (await Daemon(kv).with_key(bytes(size))).offers() == (size == SMALL_BYTES)
 
     run(test)
 
@@ -113,6 +119,30 @@ def test_a_reader_keeps_its_value_until_it_begins_again(events, read_request, ex
         await daemon.fs.release(HANDLE)
         daemon.crash()
         assert not daemon.fs.handles
+
+    run(test)
+
+
+def test_a_successor_finds_a_value_that_the_ledger_has_only_as_a_checksum():
+    async def test(kv):
+        daemon = await Daemon(kv).with_key(value := b"large" * 1000)
+        daemon.open()
+        assert b"large" not in bytes(daemon.memory)
+        daemon.crash()
+        assert await daemon.fs.file(HANDLE).read(0, 9999) == value
+
+    run(test)
+
+
+@pytest.mark.parametrize("events", ["end", "crash", "end crash", "crash crash"])
+def test_the_lookups_that_the_tap_has_answered_count_once(events):
+    async def test(kv):
+        daemon = await Daemon(kv).with_key()
+        assert daemon.offers()
+        daemon.fs.answers.table[0].lookups = 3
+        for event in events.split():
+            daemon.crash() if event == "crash" else daemon.fs.end_burst(0)
+        assert daemon.fs.inodes.known[daemon.inode] == 4
 
     run(test)
 
@@ -135,7 +165,7 @@ def test_an_open_that_the_kernel_may_have_allowed_by_an_old_mode_is_sent_back(ro
         fs = daemon.fs
         fs.coherence.alone = False
         await daemon.with_key()
-        assert fs.quick_opens.offer(0, daemon.inode, os.O_RDONLY, 1, 7)
+        assert daemon.offers(User(7, 7))
         fs.end_burst(0)
         if row:
             kv.store.observe(fs.observe)
@@ -144,7 +174,7 @@ def test_an_open_that_the_kernel_may_have_allowed_by_an_old_mode_is_sent_back(ro
             fs.paths.hand_over()
             fs.paths.take_over()
         assert daemon.offers()
-        assert not fs.quick_opens.offer(0, daemon.inode, os.O_RDONLY, 1, 7)
+        assert not daemon.offers(User(7, 7))
         with pytest.raises(errors.Stale):
             await fs.open(daemon.inode, os.O_RDONLY, User(7, 7))
 

@@ -1,9 +1,13 @@
-"""A crash between a prepared reply and its report (`fuse/prepared_reads.py`)."""
+"""A crash while only the tap knows of an open file (`fuse/bursts.py`)."""
 
+import errno
+import json
 import os
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+
+import pytest
 
 from tests.support.mount.mounting import ROOT, Mount
 from tests.support.sizes import long_only
@@ -11,25 +15,28 @@ from tests.support.waiting import wait_for
 
 
 @long_only
-def test_a_successor_knows_of_a_read_that_the_tap_has_answered(unforked):
+def test_a_successor_inherits_a_secret_that_the_tap_has_opened(unforked):
     with closing(Mount()) as mount, ExitStack() as stack:
         mount.environment["PYTHONPATH"] = f"{Path(__file__).with_name('crashing')}:{ROOT}"
-        mount.start().aspen("kv", "put", "key", (old := b"old" * 2000).decode())  # too large for a quick open
-        (fault := mount.base / "fault").write_text("whole_read before")
+        said = mount.start().aspen("secrets", "init", "--shares=1", "--threshold=1", "--json")
+        (path := mount.mountpoint / "secrets/secret/app").write_bytes(b"old")
+        (fault := mount.base / "fault").write_text("quick_open before")
         opened = []
 
         def has_crashed():
             stack.close()
-            opened.append(os.open(mount.mountpoint / "kv/key", os.O_RDONLY))
+            opened.append(os.open(path, os.O_RDONLY))
             stack.callback(os.close, opened[-1])
-            assert os.read(opened[-1], 9999) == old
             os.statvfs(mount.mountpoint)
             return not fault.exists()
 
         assert wait_for(has_crashed, 60)
         mount.await_successor()
-        mount.aspen("kv", "put", "key", "newer")
-        assert os.pread(opened[-1], 99, 0) == b"newer"
+        with pytest.raises(OSError, match=os.strerror(errno.ENOKEY)):
+            os.pread(opened[-1], 99, 0)
+        (mount.mountpoint / "secrets/sys/unseal").write_text(json.loads(said)["keys"][0])
+        path.write_bytes(b"newer")
+        assert (os.pread(opened[-1], 99, 0), path.read_bytes()) == (b"old", b"newer")
 
 
 @long_only

@@ -1,0 +1,72 @@
+"""Lets `tap.c` answer the requests of readers, each of which costs several times as much in Python.
+
+A whole value bypasses the page cache, so cat(1) sends an OPEN, a GETATTR, a READ of the value, a READ at its
+end and a RELEASE, and for a secret a LOOKUP of each name before them. The tap serves all these from its table
+of answers, and calls this module for those that the table lacks (`vfs/answers.py`).
+
+The table lasts for one *burst*, in which the loop runs nothing else. A burst ends at any request that needs
+Python, at most 0.6 ms after the loop has got other work, and within 5 ms in any case. The tap then reports
+what it has opened.
+"""
+
+import ctypes
+import logging
+
+from aspenfs.fuse import loop, tap
+from aspenfs.fuse.waiting import LOOKUP, abandoned
+from aspenfs.vfs.answers import NO_ANSWER
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import INO_BITS
+from aspenfs.vfs.tree import NumberedCaller
+
+log = logging.getLogger(__name__)
+
+
+class Bursts:
+    """`is_plain` means that no mount option changes the attributes or their timeouts. The tap would get an
+    undefined result from a hook that raises.
+    """
+
+    def __init__(self, filesystem: FileSystem, *, is_plain: bool) -> None:
+        self._fs, self._answers = filesystem, filesystem.answers
+        self._answers.gives_attr = is_plain
+
+    def start(self) -> None:
+        """Connects the tap to this file system."""
+        hooks, inodes = tap.hooks, self._fs.inodes
+        hooks.memory = ctypes.addressof(ctypes.c_char.from_buffer(self._answers.memory))
+        numbers = {inodes.numbers[id(tree)] >> INO_BITS for tree in inodes.trees if tree.has_quick_lookups}
+        hooks.looked_up_trees = sum(1 << bit for bit in {0, *(number % 64 for number in numbers)})
+        hooks.idle_ns, hooks.report = tap.IdleNs(_idle_ns), tap.Report(self._end)
+        hooks.audit, hooks.decide = tap.Audit(self._audit), tap.Decide(self._decide)
+
+    def _decide(
+        self, opcode: int, inode: int, flags: int, name: bytes, thread: int, uid: int, gid: int
+    ) -> int:
+        if abandoned:
+            return NO_ANSWER
+        caller = NumberedCaller(uid, gid, thread, 0, 0)
+        try:
+            if opcode == LOOKUP:
+                return self._answers.look_up(inode, name, caller)
+            tap.hooks.first_handle = self._fs.next_handle
+            return self._answers.open(inode, flags, caller)
+        except Exception:
+            log.exception("unexpected error in the table of answers")
+            return NO_ANSWER
+
+    def _audit(self, place: int) -> bool:
+        try:
+            return self._answers.audit(place)
+        except Exception:
+            log.exception("unexpected error in the audit of a quick open")
+            return False
+
+    def _end(self, opened_count: int, open_count: int) -> None:
+        self._fs.next_handle += opened_count
+        self._fs.end_burst(open_count)
+
+
+def _idle_ns() -> int:
+    hook = loop.active()
+    return -1 if hook is None or hook.session is None else hook.session.idle_ns()
