@@ -42,7 +42,6 @@ _PATIENCE_S = 60.0  # limit on catching up without any progress
 _UNREACHED_S = 30.0  # limit on waiting for the leader to connect after admission
 _CONNECT_S = 5.0  # for the last connections, before a voter is reported as unreachable
 _LOOK_S = 0.2
-_TEXT_MAX = 10_000  # bytes of standard input: more than any ticket has, with the text around it
 # After one of these errors, a retry may succeed.
 _TRANSIENT = (errors.PeerUnreachable, errors.NoQuorum, errors.NotLeader, errors.Overloaded, errors.Busy)
 
@@ -193,13 +192,13 @@ def _from_stdin() -> JoinTicket:
     """
     source = b""
     while True:
-        line = sys.stdin.buffer.readline(_TEXT_MAX)
+        line = sys.stdin.buffer.readline(tickets.TEXT_BYTES_MAX)
         source += line
         text = source.replace(b"\0", b"").decode("ascii", "replace")  # a ticket is ASCII, also in UTF-16
         try:
             return tickets.decode(text)
         except TicketMalformed:
-            if not line or len(source) > _TEXT_MAX or (sys.stdin.isatty() and not line.strip()):
+            if not line or len(source) > tickets.TEXT_BYTES_MAX or (sys.stdin.isatty() and not line.strip()):
                 raise
 
 

@@ -27,7 +27,6 @@ from aspenfs.host import descendants, identity, user_files
 
 _STOPPING: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _PASSED_ON: Final = _STOPPING | {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
-_TICKET_BYTES_MAX: Final = 10_000
 
 
 @click.command(
@@ -137,7 +136,7 @@ def _prepare(
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING)
         click.echo(f"aspen: the cluster {create} is created", err=True)
     elif ticket_file is not None:
-        ticket = tickets.decode(user_files.read_text(ticket_file, _TICKET_BYTES_MAX))
+        ticket = tickets.decode(user_files.read_text(ticket_file, tickets.TEXT_BYTES_MAX))
         if ticket.sets_up:
             raise Failure(
                 f"{ticket_file}: a ticket of --setup is for `aspen join`, which sets a whole host up",

@@ -42,6 +42,7 @@ from aspenfs.state_machine.types import (
 PREFIX: Final = b"c/ticket/"
 PREFIX_END: Final = prefix_end(PREFIX)
 TEXT_PREFIX: Final = "aspen1-"
+TEXT_BYTES_MAX: Final = 10_000  # more than any ticket has, with the text around it
 SECRET_BYTES: Final = 20  # 160 bits: guessing is hopeless even at the speed of the hash
 
 _NS_PER_S = 1_000_000_000
