@@ -24,8 +24,8 @@ def main() -> int:
     if len(sys.argv) not in (3, 4) or not sys.argv[2].isdecimal():
         sys.exit("sshd starts this program: see `aspen forge sshd --help`")
     variables = (b"SSH_CONNECTION", b"GIT_PROTOCOL", b"SSH_ORIGINAL_COMMAND")
+    is_lookup = len(sys.argv) == 4
     try:
-        is_lookup = len(sys.argv) == 4
         key = os.fsencode(sys.argv[3]) if is_lookup else _verified_key()
         fields = [_VERSION, b"lookup" if is_lookup else b"session", key]
         hello = b"\0".join(fields + [os.environb.get(name, b"") for name in variables])
@@ -33,9 +33,20 @@ def main() -> int:
         connection.sendall(len(hello).to_bytes(4) + hello)
         if not is_lookup:
             _thread.start_new_thread(_send_input, (connection,))
-        return _write_output(connection)
+        code = _write_output(connection)
     except OSError as error:
-        sys.exit(f"aspenfs: the daemon of this host does not answer ({error.strerror}): try another host")
+        code, cause = 1, f"the daemon of this host does not answer ({error.strerror})"
+        print(f"aspenfs: {cause}: try another host", file=sys.stderr, flush=True)
+    if code and os.environ.get("SSH_ORIGINAL_COMMAND", "").startswith("pijul "):
+        _await_end_of_input()
+    return code
+
+
+def _await_end_of_input() -> None:
+    """Delays the exit. Pijul overlooks a status that arrives while it sends, and would report success."""
+    os.closerange(1, 3)  # ends the wait of a client that expects an answer
+    while os.read(0, _PIECE_BYTES):
+        pass
 
 
 def _verified_key() -> bytes:
