@@ -33,10 +33,11 @@ DELETED: Final = b"v/d"
 
 # The rows that snapshots have. Not among them: secrets, topics, hooks, members; sessions, locks, quotas and
 # the trash of files/; and a repository's garbage collection, mirrors, former names, and the uploads and
-# locks of Git LFS. No row g/G exists before level 5, so releases that lack it here keep the same rows.
+# locks of Git LFS. No row g/G exists before level 5, and no g/D or g/J before level 6, so releases that lack
+# them here keep the same rows.
 _KEYSPACES: Final = frozenset((keys.KEYS, b"d/"))
 _KINDS: Final = frozenset(
-    [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbkLQTIG"]
+    [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbkLQTIGDJ"]
 )
 _REFERENCES: Final = b"f/b"
 _DIGEST_BYTES: Final = 32
@@ -87,7 +88,9 @@ def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
     kind, value = key[:3], record.value
     if kind == b"f/e" and value[:1] == b"\1":
         return (value[9:],)
-    if kind == b"g/q":
+    if kind == b"g/D" and value[:1] == b"\1":
+        value, start = value[: 2 + value[1] * _DIGEST_BYTES], 2
+    elif kind == b"g/q":
         start = 8
     elif kind == b"g/Q":
         start = 0

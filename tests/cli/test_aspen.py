@@ -19,6 +19,7 @@ WITHOUT_JSON = {
     "aspen account key": "remove",
     "aspen account token": "revoke",
     "aspen chunks": "abandon login logout release relocate",
+    "aspen forge channel": "delete",
     "aspen forge": "delete rename sshd",
     "aspen hook": "pause put remove replay resume",
     "aspen hook ticket": "revoke",

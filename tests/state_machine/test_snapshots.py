@@ -261,7 +261,7 @@ def test_nothing_is_kept_below_the_level_of_snapshots():
 
 
 def test_only_the_rows_of_files_keys_and_repositories_are_kept():
-    subject, letters = Subject(), b"abcdefghijklmnopqrstuvwxyzCGIKLMQRTU"
+    subject, letters = Subject(), b"abcdefghijklmnopqrstuvwxyzCDGIJKLMQRTU"
     keys = [b"%c/%c" % (space, kind) for space in letters if space not in b"v" for kind in letters]
     keys.remove(journal.HEAD)
     subject.do(*(put(key, b"") for key in keys), put(b"v/c", b""))
@@ -269,7 +269,14 @@ def test_only_the_rows_of_files_keys_and_repositories_are_kept():
     subject.do(*map(delete, keys), put(b"v/c", b"changed"))
     kept = {snapshots.split_kept_key(key)[0] for key, _ in subject.rows(b"v/k")}
     repositories = {*forge.PLAIN, forge.NAME, forge.SETTINGS, forge.CHANGES, forge.COUNTS}
-    repositories |= {forge.PACK, forge.LOOSE, forge.PART, forge.LFS_OBJECT, forge.LFS_PART}
+    repositories |= {
+        forge.PACK,
+        forge.LOOSE,
+        forge.PART,
+        forge.LFS_OBJECT,
+        forge.LFS_PART,
+        forge.PIJUL_CHANGE,
+    }
     of_keys = {key for key in keys if key.startswith((b"k/", b"d/"))}
     assert kept == {b"f/i", b"f/d", b"f/x", b"f/e"} | of_keys | repositories
 

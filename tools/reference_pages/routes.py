@@ -59,6 +59,7 @@ def blocks() -> Iterator[str]:
         ("method", "path", "purpose"),
         ((verbs, f"`/forge/{{repo}}.git/{path}`", text) for verbs, path, text in _GIT),
     )
+    yield "[Pijul](../pijul.md) sends GET and POST to `/forge/{repo}/.pijul`."
     yield "## Web interface"
     pages = names(page.decode() for page in FORGE_PAGES if page)
     rows = [(names(paths.split()), text) for paths, text in _SITE.items()]

@@ -31,6 +31,7 @@ COMMANDS: Final = {
     "list": (__name__, "list_", "List repositories."),
     "show": (__name__, "show", "What a repository has, and who may do what."),
     "set": (__name__, "set_", "Change description, default branch, readers, writers, rules."),
+    "channel": ("aspenfs.features.forge.pijul.cli", "channel", "List and change the channels of Pijul."),
     "token": (
         "aspenfs.features.forge.cli.token",
         "token",
@@ -135,17 +136,20 @@ def given_options(**values: Any) -> dict[str, Any]:
 
 @click.command("create")
 @click.argument("name")
+@click.option("--pijul", is_flag=True, help="Make it for Pijul instead of git, with the channel main.")
 @setting_options
 @if_missing("there is a repository")
 @json_option
 @click.pass_obj
-def create(settings: GlobalOptions, /, name: str, as_json: bool, **given: Any) -> None:
+def create(settings: GlobalOptions, /, name: str, pijul: bool, as_json: bool, **given: Any) -> None:
     """Make the empty repository NAME, such as demo or team/demo."""
-    made = request(settings, "forge.create", name=name, **given_options(**given))
+    made = request(
+        settings, "forge.create", name=name, **given_options(kind="pijul" if pijul else None, **given)
+    )
     if as_json:
         print_json(made)
     else:
-        click.echo(clone_address(settings, made["name"]))
+        click.echo(clone_address(settings, made["name"], made.get("kind")))
 
 
 @click.command("list")
@@ -162,7 +166,7 @@ def list_(settings: GlobalOptions, folder: str, as_json: bool) -> None:
         [
             one["name"],
             str(one["branches"]),
-            str(one["tags"]),
+            "(Pijul)" if one.get("kind") == "pijul" else str(one["tags"]),
             format_size(one["bytes"]),
             escape_bytes(one["description"].encode()),
         ]
@@ -186,7 +190,7 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
 
 def _print(settings: GlobalOptions, found: Mapping[str, Any]) -> None:
     lines = {
-        "path": clone_address(settings, found["name"]),
+        "path": clone_address(settings, found["name"], found.get("kind")),
         "description": found["description"] or "-",
         "default branch": found["branch"],
         "refs": f"{found['branches']} branches, {found['tags']} tags",
@@ -200,6 +204,11 @@ def _print(settings: GlobalOptions, found: Mapping[str, Any]) -> None:
         "last gc": local_time(found["collected_ns"]) if found["collected_ns"] else "never",
         **mirror_lines(found["mirror"]),
     }
+    if found.get("kind") == "pijul":
+        for label in ("default branch", "refs", "fsck", "unreachable", "last gc"):
+            del lines[label]
+        lines["size"] = f"{format_size(found['bytes'])} in {found['changes']} changes of Pijul"
+        lines["channels"] = str(found["branches"])
     for number, rule in enumerate(found["rules"], 1):
         lines[f"rule {number}"] = _rule(rule)
     print_lines(lines)
@@ -292,8 +301,9 @@ def set_(
 @click.pass_obj
 def rename(settings: GlobalOptions, name: str, new_name: str) -> None:
     """Call the repository NAME NEW_NAME. Its URLs work until NAME is taken again; its path does not."""
+    kind = request(settings, "forge.show", name=name).get("kind")
     request(settings, "forge.rename", name=name, new_name=new_name)
-    click.echo(clone_address(settings, new_name))
+    click.echo(clone_address(settings, new_name, kind))
 
 
 @click.command("delete")
@@ -361,6 +371,6 @@ def fsck(settings: GlobalOptions, name: str | None, as_json: bool) -> None:
             broken.append(one)
     if broken:
         advice = "a malformed or missing object was pushed like that; for damage on a disk, run `aspen check`"
-        raise Failure(f"git fsck has found errors in {', '.join(broken)}", advice=advice)
+        raise Failure(f"fsck has found errors in {', '.join(broken)}", advice=advice)
     if not as_json:
         click.echo("clean")

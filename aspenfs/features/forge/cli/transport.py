@@ -55,7 +55,7 @@ def follow(settings: GlobalOptions, method: str, wait_s: float, params: dict[str
         return ControlResponse(client.follow(method, items.append, **params), items)
 
 
-def clone_address(settings: GlobalOptions, name: str) -> str:
+def clone_address(settings: GlobalOptions, name: str, kind: str | None = None) -> str:
     """Returns the URL of a repository at the user's login, or else its path in this host's mount."""
     with failures():
         login = login_in_use(settings)
@@ -65,4 +65,4 @@ def clone_address(settings: GlobalOptions, name: str) -> str:
         top = request(settings, "status")["mountpoint"]
     else:
         top = request(settings, "forge.mountpoint")
-    return os.path.join(top, "forge", name.removesuffix(".git") + ".git")
+    return os.path.join(top, "forge", name.removesuffix(".git") + ("" if kind == "pijul" else ".git"))

@@ -31,6 +31,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ItemComment,
     TrackerItem,
 )
+from aspenfs.features.forge.pijul import records
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, Record, delete, max_, merge, patch, prefix_end, put
 
@@ -78,7 +79,8 @@ class ForgeRowCheck:
                     yield from ((where, fault) for fault in self._repository(identity, settings.name))
             except _UNREADABLE as error:
                 yield where, (f"a row cannot be read: {error}", None)
-        for kind in (*rows.PLAIN, rows.PACK, rows.LOOSE, rows.LFS_OBJECT, rows.LFS_PART, rows.LFS_LOCK):
+        lfs = rows.LFS_OBJECT, rows.LFS_PART, rows.LFS_LOCK
+        for kind in (*rows.PLAIN, rows.PACK, rows.LOOSE, *lfs, rows.PIJUL_CHANGE):
             for identity in sorted({key[: rows.ID_BYTES] for key, _ in self._below(kind)} - known.keys()):
                 yield (
                     f"repository {identity.hex()}",
@@ -104,6 +106,7 @@ class ForgeRowCheck:
             except errors.InvalidArgument as error:
                 yield f"{printable_ref(ref)}: {error}", None
         yield from self._lfs(identity)
+        yield from self._channels(identity)
         wanted: set[bytes] = set()
         listed, last = Counter[int](), 0
         for item in (read_item(value) for _, value in self._below(rows.ITEM + identity)):
@@ -116,6 +119,12 @@ class ForgeRowCheck:
             mend = put(key, b"") if key in wanted else delete(key)
             yield f"an index is wrong about number {int.from_bytes(key[-4:])}", [mend]
         yield from self._counts(rows.COUNTS + identity, listed, last)
+
+    def _channels(self, identity: bytes) -> Iterator[Fault]:
+        changes = {name: records.read_change(row) for name, row in self._below(rows.PIJUL_CHANGE + identity)}
+        for title, value in self._below(rows.CHANNEL + identity):
+            for fault in records.faults(records.read_channel(value), changes.get):
+                yield f"channel {printable_ref(title)}: {fault}", None
 
     def _lfs(self, identity: bytes) -> Iterator[Fault]:
         parts = Counter(key[:UPLOAD_ID_BYTES] for key, _ in self._below(rows.LFS_PART + identity))

@@ -34,6 +34,7 @@ DESCRIPTION_CHARS_MAX: Final = 500
 KEEP_UNREACHABLE_S_MAX: Final = 100 * 365 * 24 * 3600
 SETTINGS_BYTES_MAX: Final = 64 * KIB  # the row is read for every request
 FSCK_LEVELS: Final = ("hashes", "objects", "strict")
+GIT, PIJUL = KINDS = ("git", "pijul")
 ROLES: Final = ("readers", "contributors", "writers", "reporters", "admins")
 _PUSHERS: Final = ("admins", "writers", "contributors")
 _READ, _UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
@@ -87,6 +88,7 @@ class RepositorySettings:
     is_branch_chosen: bool = False  # a user has named the default branch, so no push replaces it
     branch_adopted_ns: int = 0  # when a pushed branch became the default one
     named_ns: int = 0  # the time at which the names of people were meant, for `FormerNames`
+    kind: str = GIT
 
     def with_people(
         self, change: Callable[[str], str], more: Callable[[Sequence[str]], Sequence[str]] = lambda _: ()
@@ -168,6 +170,12 @@ class RepositorySettings:
         if self.deleted:
             raise errors.Stale(f"{self.name} was deleted")
 
+    def check_kind(self, kind: str) -> None:
+        """Raises NotSupported unless the repository is of this kind."""
+        if self.kind != kind:
+            is_, wanted = ("git" if one == GIT else "Pijul" for one in (self.kind, kind))
+            raise errors.NotSupported(f"{self.name} is a {is_} repository, and this works only with {wanted}")
+
     def check_admin(self, who: Principal, action: str) -> None:
         if not self.may_administer(who):
             raise errors.NotPermitted(f"{self.name}: {who.name} may not {action}: that takes an admin")
@@ -190,6 +198,8 @@ def pack_settings(settings: RepositorySettings) -> bytes:
     )
     if not settings.named_ns:
         del values["named_ns"]
+    if settings.kind == GIT:
+        del values["kind"]
     value: bytes = msgpack.packb(values)
     return value
 
@@ -237,6 +247,7 @@ def change_settings(settings: RepositorySettings, wanted: Mapping[str, Any]) -> 
     """Returns the settings with the wanted fields. A name that stays in its list keeps its owner."""
     changes = _read_fields("", {name: wanted[name] for name in wanted if name not in RULE_EDITS}, _SETTINGS)
     if wanted.keys() & RULE_EDITS:
+        settings.check_kind(GIT)
         changes["rules"] = edit_rules(changes.get("rules", settings.rules), wanted)
     for role in changes.keys() & ROLES:
         changes[role] = _with_owners(changes[role], getattr(settings, role))
@@ -246,6 +257,8 @@ def change_settings(settings: RepositorySettings, wanted: Mapping[str, Any]) -> 
             replace(rule, who=_with_owners(rule.who, ruling), reviewers=_with_owners(rule.reviewers, ruling))
             for rule in changes["rules"]
         )
+    if changes.get("rules") or changes.keys() & {"fsck", "keep_unreachable_s"}:
+        settings.check_kind(GIT)
     found = replace(settings, **changes)
     if len(pack_settings(found)) > SETTINGS_BYTES_MAX:
         raise errors.InvalidArgument(f"the policy exceeds {SETTINGS_BYTES_MAX // KIB} KiB: name groups in it")

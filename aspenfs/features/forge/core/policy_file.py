@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.policy import ROLES, SETTINGS_BYTES_MAX, RepositorySettings
+from aspenfs.features.forge.core.policy import GIT, ROLES, SETTINGS_BYTES_MAX, RepositorySettings
 
 FILE_BYTES_MAX: Final = 4 * SETTINGS_BYTES_MAX
 FIELDS: Final = (*ROLES, "rules")
@@ -31,7 +31,7 @@ def render(settings: RepositorySettings) -> str:
     for rule in settings.rules:
         lines += ["", "[[rules]]"]
         lines += [f"{name} = {_value(value)}" for name, value in asdict(rule).items() if value]
-    return "\n".join(lines if settings.rules else [*lines, _EXAMPLE]) + "\n"
+    return "\n".join(lines if settings.rules or settings.kind != GIT else [*lines, _EXAMPLE]) + "\n"
 
 
 def described(settings: RepositorySettings) -> dict[str, Any]:

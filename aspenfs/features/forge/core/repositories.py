@@ -14,6 +14,8 @@ from aspenfs.features.forge.core import policy_file, rows
 from aspenfs.features.forge.core.name_rights import NameRights
 from aspenfs.features.forge.core.names import HEADS, check_ref, check_repository
 from aspenfs.features.forge.core.policy import (
+    GIT,
+    KINDS,
     RepositorySettings,
     change_settings,
     pack_settings,
@@ -27,7 +29,8 @@ from aspenfs.features.forge.core.repository import HistoryProver, Repository
 from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
 from aspenfs.features.forge.core.tracker.waiting import WaitingIndex
 from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
-from aspenfs.features.forge.core.validation import check_line
+from aspenfs.features.forge.core.validation import check_choice, check_line
+from aspenfs.features.forge.pijul.records import CHANNEL_ID_BYTES, MAIN, Channel
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import levels
@@ -167,6 +170,11 @@ class Forge:
                     return repository
         return self.find(name)
 
+    def has_head(self, name: str) -> bool:
+        """Whether the named repository has HEAD, as exactly those of git do. It does not open it."""
+        record = self.store.get(rows.NAME + name.encode())
+        return record is not None and self.store.get(rows.REF + record.value + b"HEAD") is not None
+
     def names(self, folder: str = "", limit: int = 0, after: str = "") -> list[str]:
         """Returns the sorted names of the repositories below a folder: all, or up to `limit` after one."""
         start = rows.NAME + (f"{folder}/".encode() if folder else b"")
@@ -191,7 +199,7 @@ class Forge:
     # --- changing ---
 
     async def create(self, name: str, who: Principal, **settings: Any) -> Repository:
-        """Creates an empty repository. `settings` are as in `change`; `branch` names the default branch.
+        """Creates an empty repository. `settings` are as in `change`, and may have its `kind`.
 
         Raises AlreadyExists if the name is taken, and UpgradeNeeded if a member's release is too old for the
         forge.
@@ -206,17 +214,25 @@ class Forge:
             admins=(who.name,),
             created_ns=self.clock.time_ns(),
             named_ns=self.former_names.latest_ns,
+            kind=check_choice("kind", settings.pop("kind", GIT), KINDS),
         )
+        if is_chosen:
+            first.check_kind(GIT)
         wanted = change_settings(replace(first, is_branch_chosen=is_chosen), settings)
-        await self.store.require_level(LEVEL)
+        await self.store.require_level(LEVEL if wanted.kind == GIT else levels.PIJUL)
         identity = self.new_id()
-        await self.publish(
-            identity, wanted, absent(rows.SETTINGS + identity), [put(rows.REF + identity + b"HEAD", head)]
-        )
+        if wanted.kind == GIT:
+            row = put(rows.REF + identity + b"HEAD", head)
+        else:
+            row = put(rows.CHANNEL + identity + MAIN.encode(), Channel(self.new_channel_id()).pack())
+        await self.publish(identity, wanted, absent(rows.SETTINGS + identity), [row])
         return self.by_id(identity)
 
     def new_id(self) -> bytes:
         return self._entropy.random_bytes(rows.ID_BYTES)
+
+    def new_channel_id(self) -> bytes:
+        return self._entropy.random_bytes(CHANNEL_ID_BYTES)
 
     async def publish(
         self, identity: bytes, settings: RepositorySettings, same: Compare, also: Sequence[Operation]
@@ -370,6 +386,7 @@ class Forge:
             for key, _ in self.store.range(start, prefix_end(start), keys_only=True):
                 await repository.git_objects.remove(kind, key[len(start) :])
         await repository.git_objects.remove_parts_without_pack(2**63)
+        await repository.git_objects.remove_rows(rows.PIJUL_CHANGE)
         await repository.lfs.remove_all()
         for kind in (rows.LFS_LOCK, *rows.PLAIN):
             start = kind + identity

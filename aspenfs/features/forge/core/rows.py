@@ -27,6 +27,9 @@ LFS_OBJECT: Final = KEYSPACE + b"L"  # id, oid -> LfsObject
 LFS_PART: Final = KEYSPACE + b"Q"  # id, upload, number -> digests
 LFS_UPLOAD: Final = KEYSPACE + b"U"  # id, upload -> time, while its parts belong to no object
 LFS_LOCK: Final = KEYSPACE + b"K"  # id, hash of a path -> LfsLock
+# Pijul: docs/dev/design/forge.md. Its CHANGES has the number of stored changes, and their bytes.
+PIJUL_CHANGE: Final = KEYSPACE + b"D"  # id, hash -> Change
+CHANNEL: Final = KEYSPACE + b"J"  # id, name -> Channel
 # Issues and patches: docs/dev/design/forge.md.
 COUNTS: Final = KEYSPACE + b"t"  # id -> the last number given, and how many items each listing has
 ITEM: Final = KEYSPACE + b"i"  # id, number -> an issue or patch
@@ -41,7 +44,7 @@ CHECKS: Final = KEYSPACE + b"k"  # id, commit -> results of checks
 IMPORT: Final = KEYSPACE + b"I"  # id, ... -> what was last imported: `tracker/importer.py`
 _TRACKER: Final = (LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, IMPORT, THREAD, CHECKS)
 # The rows of a repository, many of each kind, that name no chunks.
-PLAIN: Final = (REF, REFLOG, GIT_CONFIG, *_TRACKER)
+PLAIN: Final = (REF, REFLOG, GIT_CONFIG, CHANNEL, *_TRACKER)
 ID_BYTES: Final = 8
 TIME_BYTES: Final = 8
 DIGEST_BYTES: Final = 32
@@ -111,6 +114,8 @@ def chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
     kind = key[:3]
     if kind == LFS_PART:
         return split_digests(record.value)
+    if kind == PIJUL_CHANGE and record.value[:1] == bytes([FORMAT]):
+        return split_digests(record.value[2 : 2 + record.value[1] * DIGEST_BYTES])
     if kind == PART:
         return split_digests(record.value[TIME_BYTES:])
     if kind in (PACK, LOOSE) and record.value[:1] == bytes([FORMAT]) and not record.value[1] & INLINE:

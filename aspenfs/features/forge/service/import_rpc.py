@@ -10,6 +10,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.features.forge.core.names import HEADS
+from aspenfs.features.forge.core.policy import GIT
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.tracker.importer import Importer, SourceEntry, SourceItem
 from aspenfs.features.forge.service.context import ForgeService
@@ -106,9 +107,9 @@ def import_commands(service: ForgeService) -> Mapping[str, Command]:
     async def handle(method: _Method, call: Call) -> dict[str, Any]:
         forge = service.forge
         await forge.store.barrier()
-        importer = Importer(
-            forge.find(call.params["name"]), service.people.who(call.uid), forge.clock.time_ns()
-        )
+        repository = forge.find(call.params["name"])
+        repository.settings.check_kind(GIT)
+        importer = Importer(repository, service.people.who(call.uid), forge.clock.time_ns())
         result = await method(importer, call)
         await forge.store.committed(forge.store.revision)
         return result | {"notes": importer.notes, "changed": importer.changed}

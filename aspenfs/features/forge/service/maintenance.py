@@ -11,6 +11,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
+from aspenfs.features.forge.core.policy import GIT
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import mirrors
@@ -80,6 +81,8 @@ async def maintain_busy_repositories(forge: Forge, host: GitHost) -> None:
 
 
 async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None:
+    if repository.settings.kind != GIT:
+        return
     now_ns = forge.clock.time_ns()
     await remove_leftovers(repository, now_ns)
     if abs(now_ns - repository.collection.read()[0].began_ns) < RETRY_NS:

@@ -109,7 +109,7 @@ async def _delete(requester: Requester, given: JSON) -> None:
 
 METHODS: Final = audited_methods(
     {
-        "forge.create": SelfServiceMethod(_create, f"name {_SETTINGS}"),
+        "forge.create": SelfServiceMethod(_create, f"name kind {_SETTINGS}"),
         "forge.list": SelfServiceMethod(_list, "folder"),
         "forge.show": SelfServiceMethod(_show, "name"),
         "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS} protect unprotect"),

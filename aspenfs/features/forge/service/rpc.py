@@ -24,10 +24,12 @@ from aspenfs.access.core.joint_requests import joint_requests, with_system_rows
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.control.command import Call, Command
-from aspenfs.features.forge.core import remotes
+from aspenfs.features.forge.core import remotes, rows
 from aspenfs.features.forge.core.named_token import NamedToken
+from aspenfs.features.forge.core.policy import GIT, PIJUL
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.pijul.channels import PijulRepository
 from aspenfs.features.forge.service import lfs, mirrors
 from aspenfs.features.forge.service.connectivity import describe_broken_refs
 from aspenfs.features.forge.service.context import ForgeService
@@ -96,6 +98,7 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
 
     async def gc(call: Call) -> Mapping[str, Any]:
         repository = await found(call)
+        repository.settings.check_kind(GIT)
         if not repository.settings.may_administer(who(call.uid)):
             raise errors.NotPermitted(f"{call.params['name']}: not an admin")
         keep_s = duration_s(call.params, "keep_s", repository.settings.keep_unreachable_s)
@@ -115,6 +118,9 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
 
     async def fsck(call: Call) -> Mapping[str, Any]:
         repository = await found(call)
+        if repository.settings.kind == PIJUL:
+            faults = await PijulRepository(repository).faults()
+            return {"clean": not faults, "said": "\n".join(faults)[:FSCK_CHARS_MAX]}
         strict = ["--strict"] * (repository.settings.fsck == "strict")
         async with service.host.packing, copies.of(repository, cached=False) as path:
             code, said = await run_git(path, "fsck", "--full", "--no-dangling", "--no-progress", *strict)
@@ -192,6 +198,7 @@ async def _set_mirror(service: ForgeService, call: Call) -> Repository:
         if not address or params.get("push"):
             raise
         repository = await forge.create(name, user)
+    repository.settings.check_kind(GIT)
     if not repository.settings.may_administer(user):
         raise errors.NotPermitted(f"{name}: not an admin")
     mirror = mirrors.find(repository)
@@ -231,7 +238,7 @@ def describe_repository(service: ForgeService, repository: Repository) -> Mappin
     head = refs.get(b"HEAD") or b""
     packs = [pack for pack in repository.packs.values() if not pack.retired_ns]
     mirror = mirrors.find(repository)
-    return {
+    described = {
         **{name: value for name, value in settings.items() if name != "deleted"},
         "branch": head.removeprefix(SYMBOLIC + b"refs/heads/").decode(errors="replace"),
         "branches": sum(1 for _ in refs.below(b"refs/heads/")),
@@ -244,3 +251,14 @@ def describe_repository(service: ForgeService, repository: Repository) -> Mappin
         "collected_ns": repository.collection.read()[0].collected_ns,
         "mirror": mirror and {**asdict(mirror), "host": _host(service, mirror)},
     }
+    if repository.settings.kind == PIJUL:
+        totals, titles = (
+            repository.store.get(rows.CHANGES + repository.id),
+            PijulRepository(repository).channel_names(),
+        )
+        described |= {
+            "branches": len(titles),
+            "changes": rows.counter(totals),
+            "bytes": rows.counter(totals, 1),
+        }
+    return described

@@ -4,10 +4,11 @@ from collections.abc import Mapping
 from typing import Final
 
 from aspenfs.control.command import Call, Command
+from aspenfs.features.forge.pijul import methods as channel_methods
 from aspenfs.features.forge.service import accounts, management
 from aspenfs.features.forge.service.context import ForgeService
 
-METHODS: Final = {**accounts.METHODS, **management.METHODS}
+METHODS: Final = {**accounts.METHODS, **management.METHODS, **channel_methods.METHODS}
 
 
 def with_self_service(service: ForgeService, commands: Mapping[str, Command]) -> Mapping[str, Command]:

@@ -21,6 +21,7 @@ from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.git_runner import GitRunner
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.names import HEADS, TAGS, printable_ref
+from aspenfs.features.forge.core.policy import GIT
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.repository import Repository
@@ -69,6 +70,11 @@ class _Request:
 
     @cached_property
     def repository(self) -> Repository:
+        self.of_any_kind.settings.check_kind(GIT)
+        return self.of_any_kind
+
+    @cached_property
+    def of_any_kind(self) -> Repository:
         if not self.is_privileged:
             return self.requester.find(self.get("name", ""))
         found = self.forge.find(self.get("name", ""))
@@ -78,7 +84,7 @@ class _Request:
 
     @property
     def author(self) -> Principal:
-        return self.requester.author(self.repository)
+        return self.requester.author(self.of_any_kind)
 
     @property
     def tracker(self) -> Tracker:
@@ -302,7 +308,7 @@ async def _checks(request: _Request) -> list[dict[str, Any]]:
 
 
 async def _policy(request: _Request) -> dict[str, Any]:
-    settings = request.repository.settings
+    settings = request.of_any_kind.settings
     if (text := request.optional("text", str)) is not None:
         expected = request.optional("expected", str)
         settings = await request.forge.set_policy(settings.name, request.author, text, expected)

@@ -1,4 +1,4 @@
-"""Shows the repositories of a backup as the files of bare repositories."""
+"""Shows the repositories of a backup as the files of bare repositories, or as Pijul's changes and logs."""
 
 import stat
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,10 +9,15 @@ from aspenfs.chunks.core.extents import Extent, slice_extent
 from aspenfs.features.forge.core import rows as forge_rows
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import SUFFIX
+from aspenfs.features.forge.core.policy import PIJUL
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.pijul.channels import PijulRepository
+from aspenfs.features.forge.pijul.records import read_change
+from aspenfs.features.forge.pijul.tree import file_name, log_line
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.state_machine.types import prefix_end
 from aspenfs.stored.reader import BackupState, Entry, inline_extent
 
 _GIT_CONFIG: Final = b"[core]\n\trepositoryformatversion = 0\n\tbare = true\n"
@@ -31,7 +36,10 @@ class BareRepositories:
         for name in sorted({path[len(below) :].partition("/")[0] for path in self._forge.names(folder)}):
             if self._forge.names(below + name, 1):
                 yield self._directory(name.encode(), partial(self._repositories, below + name))
-            else:  # no policy guards the copy, so only its owner may read it
+            # No policy guards a copy, so only its owner may read it.
+            elif self._forge.find(below + name).settings.kind == PIJUL:
+                yield self._directory(name.encode(), partial(self._pijul, below + name), 0o700)
+            else:
                 yield self._directory((name + SUFFIX).encode(), partial(self._bare, below + name), 0o700)
 
     def _bare(self, name: str) -> Iterator[Entry]:
@@ -42,6 +50,20 @@ class BareRepositories:
         texts |= {ref: refs.known[ref] + b"\n" for ref in {b"HEAD", *refs.symbolic}}
         files: dict[bytes, list[Extent]] = {path: [inline_extent(text)] for path, text in texts.items()}
         return self._nested({b"objects/": [], b"refs/": [], **files, **dict(_git_objects(repository))})
+
+    def _pijul(self, name: str) -> Iterator[Entry]:
+        """Returns the entries that the mount has for a Pijul repository."""
+        repository = self._forge.find(name)
+        pijul, start, files = PijulRepository(repository), forge_rows.PIJUL_CHANGE + repository.id, {}
+        for key, record in repository.store.range(start, prefix_end(start)):
+            change = read_change(record.value)
+            files[b"changes/" + file_name(key[len(start) :])] = _chunk_extents(change.digests, 0, change.size)
+        for title in pijul.channel_names():
+            channel = pijul.channel(title)
+            log = b"".join(log_line(one, pijul.change(one)) for one in list(channel.log)[::-1])
+            files[f"channels/{title}/log".encode()] = [inline_extent(log)] if log else []
+            files[f"channels/{title}/state".encode()] = [inline_extent(f"{channel.state}\n".encode())]
+        return self._nested(files)
 
     def _nested(self, files: Mapping[bytes, list[Extent]]) -> Iterator[Entry]:
         """Yields the top entries of `files`, which maps paths to extents. A directory may end in a slash."""

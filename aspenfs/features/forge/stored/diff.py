@@ -4,8 +4,10 @@ from collections.abc import AsyncIterator
 
 from aspenfs.features.forge.core import policy_file, rows
 from aspenfs.features.forge.core.names import PATCHES
-from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
+from aspenfs.features.forge.core.policy import PIJUL, RepositorySettings, read_settings
 from aspenfs.features.forge.core.tracker.issue_store import read_item
+from aspenfs.features.forge.pijul.records import read_channel
+from aspenfs.features.forge.pijul.tree import CHANNELS
 from aspenfs.features.forge.stored.subjects import (
     DESCRIPTION,
     ITEM_FOLDERS,
@@ -42,7 +44,7 @@ async def diff(job: Diff) -> None:
         wanted = [one for either in (new_name, name) if (one := subject_of(either, job.names)) is not None]
         if wanted and new_name != name:
             await report.note(RENAMED, path_of(new_name), old_path=path_of(name))
-        if wanted and (is_copy or old_id in touched or _has_first_counts(job, new_id)):
+        if wanted and (is_copy or old_id in touched or new.kind == PIJUL or _has_first_counts(job, new_id)):
             async for action, subject, shown in _changes(job, old_id, new_id, old, new):
                 if is_within(subject, wanted[0]):
                     await report.note(action, path_of(name if action == REMOVED else new_name, shown))
@@ -71,7 +73,7 @@ async def _changes(
         yield MODIFIED, POLICY, POLICY
     if old.description != new.description:
         yield MODIFIED, DESCRIPTION, DESCRIPTION
-    for kind in (rows.REF, rows.ACTIVITY):
+    for kind in (rows.REF, rows.CHANNEL, rows.ACTIVITY):
         both = rows_below(job.old, kind + old_id, job.report), rows_below(job.new, kind + new_id, job.report)
         async for key, one, other in paired(*both):
             if one is not None and other is not None and one.value == other.value:
@@ -80,6 +82,13 @@ async def _changes(
             if kind == rows.REF:
                 if not key.startswith(PATCHES):
                     yield action, key, key
+            elif kind == rows.CHANNEL:
+                if (
+                    one is None
+                    or other is None
+                    or read_channel(one.value).log != read_channel(other.value).log
+                ):
+                    yield action, b"%b/%b" % (CHANNELS, key), b"%b/%b/" % (CHANNELS, key)
             elif row := job.new.get(rows.ITEM + new_id + key) or job.old.get(rows.ITEM + old_id + key):
                 item = read_item(row.value)
                 folder = ITEM_FOLDERS[item.kind]

@@ -17,6 +17,7 @@ from aspenfs.limits import TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.state_machine.snapshots import NAMED
 from aspenfs.state_machine.types import (
     EQUAL,
+    Compare,
     Operation,
     Record,
     absent,
@@ -28,6 +29,11 @@ from aspenfs.stored.job import Restore, rows_below
 
 _PAGE_ROWS: Final = 32  # a value may have 1 MiB
 _ROW_BYTES: Final = 32  # of an operation, besides key and value
+
+
+def keeps_chunks(job: Restore) -> Compare:
+    """Returns a compare that the snapshot still exists, and so keeps its chunks."""
+    return compare_create_revision(NAMED + job.snapshot.name.encode(), EQUAL, job.snapshot.revision)
 
 
 class RepositoryCopy:
@@ -54,7 +60,7 @@ class RepositoryCopy:
             await self._add(rows.LFS_OBJECT, oid, row._replace(value=large.pack()))
             await self._copy(rows.LFS_PART, large.upload)
             job.report.bytes += large.size
-        for kind in (rows.CHANGES, *rows.PLAIN):
+        for kind in (rows.PIJUL_CHANGE, rows.CHANGES, *rows.PLAIN):
             if kind not in (rows.EVENT, rows.COMMENT):
                 await self._copy(kind)
         async for number, _ in rows_below(job.old, rows.ITEM + old_id, job.report, _PAGE_ROWS):
@@ -98,11 +104,12 @@ class RepositoryCopy:
         self._batch_bytes += size
 
     async def _commit(self) -> None:
-        forge, snapshot, key = self._forge, self._job.snapshot, rows.SETTINGS + self._id
+        forge, key = self._forge, rows.SETTINGS + self._id
         nameless = pack_settings(RepositorySettings("", created_ns=forge.clock.time_ns(), deleted=True))
-        keeps_chunks = compare_create_revision(NAMED + snapshot.name.encode(), EQUAL, snapshot.revision)
         operations, named = [put(key, nameless), *self._batch], rows.refcount_changes(self._digests, 1)
-        if not (await forge.chunks.txn([self._unchanged, keeps_chunks], operations, named)).succeeded:
+        if not (
+            await forge.chunks.txn([self._unchanged, keeps_chunks(self._job)], operations, named)
+        ).succeeded:
             self._job.old.check()
             raise errors.Stale("the copy has stood still for too long, and was removed: restore it again")
         self._unchanged = compare_value(key, EQUAL, nameless)

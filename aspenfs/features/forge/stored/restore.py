@@ -13,6 +13,7 @@
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
+from os.path import basename, dirname
 from pathlib import Path
 from typing import Final
 
@@ -22,18 +23,22 @@ from aspenfs import errors
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.branch_protection import rules_of
 from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, SUFFIX, TAGS, check_ref, check_repository
+from aspenfs.features.forge.core.policy import GIT, PIJUL
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.refs.connectivity import check_complete
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.pijul.channels import PijulRepository
+from aspenfs.features.forge.pijul.records import Channel
+from aspenfs.features.forge.pijul.tree import CHANNELS
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import ScratchRepository
 from aspenfs.features.forge.stored.reader import KIND, old_forge
-from aspenfs.features.forge.stored.repository_copy import RepositoryCopy
+from aspenfs.features.forge.stored.repository_copy import RepositoryCopy, keeps_chunks
 from aspenfs.features.forge.stored.subjects import (
     DESCRIPTION,
     HEAD,
@@ -132,8 +137,11 @@ class RepositoriesRestore:
                 reason = "another repository has this name now: rename or delete that, or use --to"
                 await self._report.note(SKIPPED, path, reason=reason)
             else:
-                for subject in (REFS, HEAD):  # a new branch may become the default one
-                    await self._restore_refs(old, subject, live, subject)
+                if live.settings.kind == PIJUL:
+                    await self._restore_channels(old, CHANNELS, live, CHANNELS)
+                else:
+                    for subject in (REFS, HEAD):  # a new branch may become the default one
+                        await self._restore_refs(old, subject, live, subject)
                 await self._restore_setting(old, live, DESCRIPTION, job.overwrites)
                 await self._restore_setting(old, live, POLICY, False)
 
@@ -159,7 +167,10 @@ class RepositoriesRestore:
     async def _restore_part(self, old: Repository, subject: bytes, now: Mapping[bytes, bytes]) -> None:
         job, source = self._job, shown(KIND, self._job.names)
         top, is_ref = shown(KIND, [old.settings.name.encode()]), is_within(subject, REFS)
-        if not is_ref and subject not in (HEAD, POLICY, DESCRIPTION):
+        is_channel = is_within(subject, CHANNELS)
+        if subject not in (POLICY, DESCRIPTION):
+            old.settings.check_kind(PIJUL if is_channel else GIT)
+        if not is_ref and not is_channel and subject not in (HEAD, POLICY, DESCRIPTION):
             raise errors.InvalidArgument(
                 f"issues and patches are never rolled back: read {source} in .snapshots, or restore {top} "
                 f"with --to {top}-old"
@@ -173,14 +184,54 @@ class RepositoriesRestore:
                 "name a path in another repository with --to"
             )
         live, to = self._forge.by_id(now[found[0][0]]), found[0][1]
-        if to != subject and not (is_ref and is_within(to, REFS)):
+        if (
+            to != subject
+            and not (is_ref and is_within(to, REFS))
+            and not (is_channel and dirname(to) == dirname(subject) == CHANNELS)
+        ):
             raise errors.InvalidArgument(
                 f"{source} cannot become {shown(KIND, job.to)}: name one of its kind"
             )
         if subject in (POLICY, DESCRIPTION):
             await self._restore_setting(old, live, subject, job.overwrites)
+        elif is_channel:
+            await self._restore_channels(old, subject, live, to)
         else:
+            live.settings.check_kind(GIT)
             await self._restore_refs(old, subject, live, to)
+
+    async def _restore_channels(self, old: Repository, subject: bytes, live: Repository, to: bytes) -> None:
+        """Restores one channel of Pijul, or all. Each gets a new id, so that clients list it anew."""
+        job, source, target = self._job, PijulRepository(old), PijulRepository(live)
+        if subject == CHANNELS:
+            titles = {
+                one: one
+                for one in (*(target.channel_names() if job.deletes else ()), *source.channel_names())
+            }
+        else:
+            titles = {os.fsdecode(basename(to)): os.fsdecode(basename(subject))}
+            if source.find_channel(*titles.values()) is None:
+                raise self._not_found()
+
+        async def store(title: str, channel: Channel | None, is_new: bool) -> None:
+            if channel:
+                async for name, change in source.walk(channel.log):
+                    if target.find_change(name) is None:
+                        await target.adopt(name, change, keeps_chunks(job))
+                    await self._report.pause()
+                channel = channel._replace(id=self._forge.new_channel_id())
+            await target.set_channel(title, channel, self._who, is_new=is_new)
+
+        for title, former in titles.items():
+            wanted, present = source.find_channel(former), target.find_channel(title)
+            path = path_of(live.settings.name.encode(), b"%b/%b/" % (CHANNELS, os.fsencode(title)))
+            if wanted and present and wanted.log == present.log:
+                await self._report.note(UNCHANGED, path)
+            elif wanted and present and not job.overwrites:
+                await self._report.note(SKIPPED, path, reason=DIFFERS)
+            else:
+                action = DELETED if wanted is None else OVERWRITTEN if present else RESTORED
+                await self._change(action, path, partial(store, title, wanted, present is None))
 
     async def _restore_setting(
         self, old: Repository, live: Repository, subject: bytes, overwrites: bool

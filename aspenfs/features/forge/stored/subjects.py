@@ -1,7 +1,8 @@
 """Maps the paths of forge/ to what diff and restore work on.
 
 A *subject* is a part of one repository: a ref or a folder of refs by its full name, HEAD, `POLICY`,
-`DESCRIPTION`, or `issues` and `patches` with or without `/NUMBER`. The empty subject is the whole repository.
+`DESCRIPTION`, `issues` and `patches` with or without `/NUMBER`, or Pijul's `channels` with or without
+`/NAME`. The empty subject is the whole repository.
 """
 
 from collections.abc import Sequence
@@ -10,6 +11,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.names import SUFFIX
+from aspenfs.features.forge.pijul.tree import CHANNELS
 from aspenfs.features.forge.stored.reader import KIND
 from aspenfs.stored.job import PagedRows, Report, rows_below, shown
 
@@ -44,6 +46,8 @@ def subject_of(repository: bytes, names: Sequence[bytes]) -> bytes | None:
         return b"/".join((REF_FOLDERS[rest[0]], *rest[1:]))
     elif rest[0] in ITEM_FOLDERS.values():
         return b"/".join((rest[0], *(name.partition(b"-")[0] for name in rest[1:2])))
+    elif rest[0] == CHANNELS:
+        return b"/".join(rest[:2])
     elif rest in ([HEAD], [POLICY]):
         return rest[0]
     raise errors.InvalidArgument(

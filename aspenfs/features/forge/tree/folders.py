@@ -14,9 +14,10 @@ from aspenfs import errors
 from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import SUFFIX, check_repository
-from aspenfs.features.forge.core.repositories import RENAMES_MAX, Forge
+from aspenfs.features.forge.core.policy import GIT
+from aspenfs.features.forge.core.repositories import NAMES_A_STEP, RENAMES_MAX, Forge
+from aspenfs.features.forge.pijul.tree import browse_root, notice_for_git
 from aspenfs.features.forge.tree.bare.files import GitDirectory
-from aspenfs.features.forge.tree.browse.root import BrowseRoot
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import LASTING, ForgeNode, directory_attr, logging_refusal
 from aspenfs.features.forge.tree.principals import PrincipalResolver
@@ -71,8 +72,10 @@ class RepositoryFolder(ForgeNode):
             raise errors.NotFound(name)
         path = self.below + name
         if name.endswith(SUFFIX):
-            return GitDirectory(self._area(path), path.removesuffix(SUFFIX))
-        return self._folder(path) or BrowseRoot(self._area(path))
+            area = self._area(path)
+            is_git = area.repository.settings.kind == GIT
+            return GitDirectory(area, path.removesuffix(SUFFIX)) if is_git else notice_for_git(area)
+        return self._folder(path) or browse_root(self._area(path))
 
     def _folder(self, path: str) -> "RepositoryFolder | None":
         return (
@@ -86,9 +89,11 @@ class RepositoryFolder(ForgeNode):
         if (version := self._forge.names_version) == self._listed[0]:
             return self._listed[1]
         found: set[str] = set()
-        for name in await self._forge.all_names(self.path):
+        for count, name in enumerate(await self._forge.all_names(self.path), 1):
+            if not count % NAMES_A_STEP:
+                await self._forge.chunks.yield_to_loop()
             first, _, rest = name.removeprefix(self.below).partition("/")
-            found.update((first,) if rest else (first, first + SUFFIX))
+            found.update((first,) if rest or not self._forge.has_head(name) else (first, first + SUFFIX))
         self._listed = version, [name.encode() for name in sorted(found)]
         return self._listed[1]
 

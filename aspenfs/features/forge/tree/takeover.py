@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.pijul.tree import browse_root
 from aspenfs.features.forge.tree.bare.files import (
     BareDirectory,
     BareNode,
@@ -29,7 +30,6 @@ from aspenfs.features.forge.tree.browse.base import BrowseNode, BrowseSymlink
 from aspenfs.features.forge.tree.browse.editable_directory import EditorDraftFile
 from aspenfs.features.forge.tree.browse.field_file import OpenFieldFile
 from aspenfs.features.forge.tree.browse.issues import ItemListDirectory
-from aspenfs.features.forge.tree.browse.root import BrowseRoot
 from aspenfs.features.forge.tree.folders import RepositoryFolder
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
@@ -141,7 +141,7 @@ def _from_description(area: MountedRepository, kind: str, details: list[Any]) ->
 
 async def _follow(area: MountedRepository, route: bytes, caller: Caller | None) -> ForgeNode:
     """Looks up a `ForgeNode.route`. It checks no access: each call on the node does."""
-    node: ForgeNode = BrowseRoot(area)
+    node: ForgeNode = browse_root(area)
     for name in route.split(b"/")[1:]:
         above, node = node, await node.find(name, caller)
         if isinstance(above, ItemListDirectory) and isinstance(node, BrowseSymlink):  # it has another title

@@ -13,6 +13,7 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.objects.pack_format import name_of
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.repositories import ABANDONED_NS
+from aspenfs.features.forge.pijul.records import Change
 from aspenfs.features.forge.stored.restore import RepositoriesRestore
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.state_machine import snapshots
@@ -72,7 +73,7 @@ def test_snapshots_have_each_kind_of_row_that_is_part_of_a_repository() -> None:
     passing = {rows.COLLECTION, rows.REDIRECT, rows.GIVEN_UP, rows.LFS_UPLOAD, rows.LFS_LOCK}
     assert KINDS - kept == passing | {rows.MIRROR}  # a mirror's address may have a password
     copied = {rows.NAME, rows.SETTINGS, rows.CHANGES, rows.COUNTS, rows.PACK, rows.LOOSE, rows.PART}
-    assert kept == copied | {*rows.PLAIN, rows.LFS_OBJECT, rows.LFS_PART}
+    assert kept == copied | {*rows.PLAIN, rows.LFS_OBJECT, rows.LFS_PART, rows.PIJUL_CHANGE}
 
 
 def test_the_engine_and_the_forge_find_the_same_chunks_in_a_row() -> None:
@@ -82,13 +83,13 @@ def test_the_engine_and_the_forge_find_the_same_chunks_in_a_row() -> None:
         rows.StorageRecord(1, 2, 3, 4, inline=b"".join(digests)).pack(),
         bytes(rows.TIME_BYTES) + b"".join(digests),
     ]
-    naming = []
+    naming, change = [], Change(1, "message", "", "", (), (), digests=digests).pack()
     for kind in sorted(KINDS):
-        for row in (internal(1, value) for value in values):
+        for row in (internal(1, value) for value in ([change] if kind == rows.PIJUL_CHANGE else values)):
             found = tuple(snapshots.chunks_of(kind + b"id", row))
             assert found == tuple(rows.chunks_of(kind + b"id", row))
             naming += [kind] * (found == digests)
-    assert set(naming) == {rows.PACK, rows.LOOSE, rows.PART}
+    assert set(naming) == {rows.PACK, rows.LOOSE, rows.PART, rows.PIJUL_CHANGE}
 
 
 @in_trio

@@ -10,6 +10,7 @@ import zipfile
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from subprocess import PIPE, STDOUT, Popen
 from types import SimpleNamespace
 
 import pytest
@@ -30,6 +31,7 @@ from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
 from tests.support.forge.gits import commit, git, new_key, run
 from tests.support.forge.packs import pack_of
+from tests.support.forge.pijul import ADD, EDIT, ROOT
 from tests.support.forge.teams import ADMIN, MAIN, in_team
 from tests.support.mount.releases import COMPAT, RECENT
 from tests.support.secrets.cores import Secrets
@@ -305,3 +307,41 @@ async def test_a_begun_fetch_outlasts_a_rename_and_ends_with_its_key(team, tmp_p
         await rechecks.recheck(core)
         await rest(fetch)
         assert not core.sessions
+
+
+PIJUL = "pijul protocol --version 3 --repository /p"
+
+
+def applying(*samples):
+    return b"".join(f"apply main {one.hash} {len(one.data)}\n".encode() + one.data for one in samples)
+
+
+@in_team
+async def test_pijul_pushes_and_fetches_in_one_session_until_a_refusal(team, tmp_path):
+    await team.forge.create("p", ADMIN, kind="pijul", writers=["ann"])
+    async with serving(team, tmp_path) as host:
+        lines = f"state main\nchangelist main 1\npartial {ADD.hash}\narchive main\n".encode()
+        said = await host.ask(PIJUL, stdin=b"pushsig main a b\n" + applying(ROOT, ADD) + lines)
+        file = (len(ADD.data).to_bytes(8) + ADD.data).decode(errors="replace")
+        answers = f"1 {ADD.state} ", f"1.{ADD.hash}.{ADD.state}\n\n", file, "clone all of it"
+        assert all(answer in said for answer in answers), said
+        assert "a line may have" in await host.ask(PIJUL, stdin=b"x" * 20_000)
+        assert "record it in parts" in await host.ask(
+            PIJUL, stdin=f"apply main {ADD.hash} {10**9}\n".encode()
+        )
+        assert "is a Pijul repository" in await host.ask("git-upload-pack p")
+        assert "is a git repository" in await host.ask(PIJUL.replace("/p", "r"))
+        await team.forge.change("p", ADMIN, writers=[])
+        assert "neither a writer" in await host.ask(PIJUL, stdin=applying(EDIT))
+
+
+@in_team
+async def test_the_relay_exits_only_when_a_refused_pijul_has_sent_everything(team, tmp_path):
+    def push():
+        with Popen([tmp_path / "ssh", PIJUL], stdin=PIPE, stdout=PIPE, stderr=STDOUT) as relay:
+            assert b"no repository" in relay.stdout.read()
+            relay.stdin.write(bytes(1 << 20))
+        return relay.returncode
+
+    async with serving(team, tmp_path):
+        assert await trio.to_thread.run_sync(push) == 1

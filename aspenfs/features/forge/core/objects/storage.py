@@ -199,6 +199,11 @@ class GitObjectStore:
         await self._drop(kind + self._id + name)
         await self._drop_parts(name, first)
 
+    async def remove_rows(self, kind: bytes) -> None:
+        """Removes all rows of a kind from a deleted repository, and their references to chunks."""
+        async for key, _ in self.walk(kind + self._id, prefix_end(kind + self._id)):
+            await self._drop(key)
+
     async def _drop_parts(self, name: bytes, first: Compare) -> None:
         start, zero = rows.PART + self._id + name, part_key(self._id, name, 0)
         for key, _ in self._store.range(start, prefix_end(start), keys_only=True):

@@ -20,7 +20,7 @@ from aspenfs.features.forge.core.branch_protection import (
     unmet_requirements,
 )
 from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, printable_ref
-from aspenfs.features.forge.core.policy import RefRule, change_settings, pack_settings
+from aspenfs.features.forge.core.policy import GIT, RefRule, change_settings, pack_settings
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import default_branch, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_between, is_ancestor
@@ -104,6 +104,7 @@ async def change_refs(
     for an invalid name or an incomplete history, AlreadyExists if a name conflicts with another ref, and
     TxnTooLarge if the update does not fit one transaction.
     """
+    repository.settings.check_kind(GIT)
     after = _values_after(changes)
     proposals = {
         one.name: PatchPush(repository, one, who, options, source=source)

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from aspenfs.features.forge.core.history import Commit, GitHistory
 from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, REF_BYTES_MAX, TAGS
-from aspenfs.features.forge.core.policy import ROLES
+from aspenfs.features.forge.core.policy import GIT, ROLES
 from aspenfs.features.forge.core.ports import ANONYMOUS
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
@@ -96,6 +96,7 @@ class RepositoryVisit:
         shared = {
             "ssh_url": f"{ssh.clone_prefix}{settings.name}.git" if ssh and ssh.clone_prefix else "",
             "repository": settings.name,
+            "is_git": settings.kind == GIT,
             "description": settings.description,
             "badges": badges(self.repository),
             "base": self.base,
@@ -121,6 +122,8 @@ def badges(repository: Repository) -> dict[str, str]:
         }
     else:
         found = {"Private": "Only people with a role in it may read it."}
+    if settings.kind != GIT:
+        found["Pijul"] = "Use it with pijul, not with git."
     if mirror and not mirror.push:
         found["Mirror"] = "Its branches and tags follow another repository: push there."
     return found

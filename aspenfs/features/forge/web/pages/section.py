@@ -15,7 +15,9 @@ from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
 from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
+from aspenfs.features.forge.core.policy import PIJUL
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
+from aspenfs.features.forge.pijul import page as pijul_page
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
 from aspenfs.features.forge.web.pages import (
@@ -96,6 +98,12 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     repository = visitor.find(name)
     if repository.settings.name != name:
         return _to_new_name(visit, repository.settings.name, below)
+    if repository.settings.kind == PIJUL and page != b"settings":
+        if page not in (b"", b"log"):
+            raise errors.NotFound(
+                f"{name} is a Pijul repository, which has only a log here: clone it for its files"
+            )
+        handler = pijul_page.log
     return await handler(RepositoryVisit(visit, visitor, repository, rest))
 
 

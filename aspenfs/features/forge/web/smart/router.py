@@ -1,4 +1,4 @@
-"""The routes below /forge/<repo>.git/. They authenticate, find the repository, and map errors to statuses."""
+"""The routes of git and Pijul below /forge/. They authenticate, find the repository, and map errors."""
 
 import json
 from collections.abc import Awaitable, Callable
@@ -10,6 +10,7 @@ from starlette.routing import BaseRoute, Match, Route
 from aspenfs import errors
 from aspenfs.access.web.envelope import status_of
 from aspenfs.features.forge.core.names import check_repository
+from aspenfs.features.forge.core.policy import GIT, PIJUL
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
@@ -33,6 +34,8 @@ _STATUS: Final = (
 
 
 def routes(service: ForgeService) -> list[BaseRoute]:
+    from aspenfs.features.forge.pijul.remote import HttpRemote  # which imports this package
+
     servers: dict[str, upload_pack.UploadPackServer | receive_pack.ReceivePackServer] = {
         upload_pack.SERVICE: upload_pack.UploadPackServer(service.host.git),
         receive_pack.SERVICE: receive_pack.ReceivePackServer(service),
@@ -48,7 +51,9 @@ def routes(service: ForgeService) -> list[BaseRoute]:
             exchange.headers.append((b"aspen-lfs", b"1"))
         await server.advertise(exchange, visitor, repository)
 
+    pijul = _Endpoint(service, HttpRemote().answer, kind=PIJUL)
     return [
+        _Route(f"{_BASE}/.pijul", pijul, methods=["GET", "POST"]),
         _Route(f"{_BASE}/info/refs", _Endpoint(service, advertise), methods=["GET"]),
         *(
             _Route(
@@ -75,9 +80,11 @@ class _Route(Route):
 class _Endpoint:
     """An ASGI application that calls its handler for clients that may read the repository."""
 
-    def __init__(self, service: ForgeService, handler: Handler, *, checks_itself: bool = False) -> None:
+    def __init__(
+        self, service: ForgeService, handler: Handler, *, checks_itself: bool = False, kind: str = GIT
+    ) -> None:
         self._checks_itself = checks_itself  # so that no recheck cancels its commit
-        self._service, self._handler = service, handler
+        self._service, self._handler, self._kind = service, handler, kind
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         exchange = HttpExchange(scope, receive, send)
@@ -88,6 +95,7 @@ class _Endpoint:
                 raise errors.NotPermitted("web pages may not send this request: leave the header Origin out")
             visitor = await authentication.visitor(self._service, request)
             repository = visitor.find(check_repository(request.path_params["name"]))
+            repository.settings.check_kind(self._kind)
             lasting = visitor.lasting(repository, pushes=scope["method"] == "PUT")
             async with nullcontext() if self._checks_itself else lasting:
                 await self._handler(exchange, visitor, repository)

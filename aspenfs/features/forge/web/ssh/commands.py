@@ -15,6 +15,8 @@ from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.core.names import check_repository
+from aspenfs.features.forge.core.policy import GIT, PIJUL
+from aspenfs.features.forge.pijul import remote
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web.smart.exchange import reason
 from aspenfs.features.forge.web.smart.receive_pack import renamed_note
@@ -37,6 +39,7 @@ class SshCommand(NamedTuple):
     run: Callable[..., Awaitable[None]]
     words: int = 0
     checks_itself: bool = False  # so that no recheck cancels its commit
+    kind: str = GIT
 
 
 class SshCommands:
@@ -48,6 +51,7 @@ class SshCommands:
             "git-upload-archive": SshCommand(git.archive),
             "git-lfs-transfer": SshCommand(lfs_transfer.transfer, 1),
             "git-lfs-authenticate": SshCommand(lfs_transfer.authenticate, 1),
+            "pijul": SshCommand(remote.converse, kind=PIJUL),
         }
         self._sessions, self._sessions_max = Counter[str](), descriptors.connections_max(SESSIONS_MAX)
 
@@ -99,15 +103,17 @@ class SshCommands:
         command, name, more = self._parse(session.command)
         with self._counted(visitor.who.name):
             repository = visitor.find(name)
-            if repository.settings.name != name:
+            repository.settings.check_kind(command.kind)
+            if repository.settings.name != name and command.kind == GIT:  # Pijul fails on any message
                 await session.say(f"aspenfs: {renamed_note(repository)}")
             async with nullcontext() if command.checks_itself else visitor.lasting(repository):
                 await command.run(session, visitor, repository, *more)
 
     def _parse(self, text: str) -> tuple[SshCommand, str, list[str]]:
         """Returns the command, the name of the repository, and the other words. No shell ever sees them."""
+        text = remote.COMMAND.sub("pijul ", text[:COMMAND_CHARS_MAX])
         with suppress(ValueError, KeyError):
-            verb, path, *more = shlex.split(re.sub("^git ", "git-", text[:COMMAND_CHARS_MAX]))
+            verb, path, *more = shlex.split(re.sub("^git ", "git-", text))
             if len(more) == (command := self._commands[verb]).words:
                 return command, check_repository(path.removeprefix("~/").strip("/")), more
         raise errors.NotSupported(f"this account has no shell; it runs only {', '.join(self._commands)}")

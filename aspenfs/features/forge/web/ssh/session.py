@@ -96,6 +96,15 @@ class SshSession:
         del self._buffer[:size]
         return data
 
+    async def read_line(self, bytes_max: int) -> bytes:
+        """Returns the next line with its newline, or what is left at the end. Raises TooLarge."""
+        while not (size := self._buffer.find(b"\n", 0, bytes_max) + 1):
+            if (known := len(self._buffer)) >= bytes_max:
+                raise errors.TooLarge(f"a line may have {bytes_max} bytes")
+            if len(await self.peek(known + 1)) == known:
+                return await self.read(known)
+        return await self.read(size)
+
     async def read_some(self) -> bytes:
         """Returns the bytes that have arrived, waiting for at least one; b"" at the end."""
         return await (self.read(len(self._buffer)) if self._buffer else self._receive())

@@ -1,0 +1,168 @@
+"""Verifies the file of a change, in bounded memory, and reads its header. The hunks are not parsed.
+
+A file begins with seven u64: the format, the size of the first section, the offset and size of the second and
+of the third, and the file's length. A section consists of zstd frames; its size counts after decompression.
+
+    first   in bincode: the header, the hunks, and at the end the hash of the third. Its hash is the name
+    second  JSON that no hash covers, such as a signature
+    third   the new bytes of files
+"""
+
+import json
+import struct
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from aspenfs import errors
+from aspenfs.features.forge.core.validation import CONTROLS, TITLE_CHARS_MAX
+from aspenfs.features.forge.pijul.records import Change, read_name, spell
+from aspenfs.limits import CHUNK_BYTES_MAX, KIB, MIB
+
+FILE_BYTES_MAX: Final = 60 * CHUNK_BYTES_MAX  # one transaction counts its chunks, and those that it replaces
+DECOMPRESSED_BYTES_MAX: Final = 1024 * MIB  # a client holds a whole change in memory
+HEADER_BYTES_MAX: Final = 512 * KIB  # texts, dependencies and metadata; their row fits a transaction
+_WINDOW_LOG_MAX: Final = 24  # 16 MiB for one decompression
+_INPUT_BYTES: Final = 16 * KIB  # in one step; the rest of it is copied after each frame
+_OUTPUT_BYTES: Final = 256 * KIB
+_TABLE: Final = struct.Struct("<7Q")
+_FORMAT, _OLD_FORMAT = 6, 4
+_NO_HASH, _BLAKE3 = bytes(4), b"\1\0\0\0"
+
+Read = Callable[[int, int], Awaitable[bytes]]  # takes an offset and a size
+Pause = Callable[[], Awaitable[None]]
+
+
+def check_size(size: int) -> None:
+    if size > FILE_BYTES_MAX:
+        raise errors.TooLarge(f"a change may have {FILE_BYTES_MAX // MIB} MiB: record it in parts")
+
+
+async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
+    """Returns what a file of `size` bytes says. Raises InvalidArgument unless it is the whole change `name`,
+    and TooLarge.
+    """
+    if size < _TABLE.size:
+        raise _damaged("it is cut short")
+    version, first_size, second, second_size, third, third_size, total = _TABLE.unpack(
+        await read(0, _TABLE.size)
+    )
+    if version not in (_FORMAT, _OLD_FORMAT):
+        raise _damaged(f"it has format {version}, and only {_OLD_FORMAT} and {_FORMAT} are known")
+    if not _TABLE.size <= second <= third <= total == size:
+        raise _damaged("its sections do not match its length")
+    if first_size + second_size + third_size > DECOMPRESSED_BYTES_MAX:
+        limit = f"{DECOMPRESSED_BYTES_MAX // MIB} MiB after decompression"
+        raise errors.TooLarge(f"a change may have {limit}: record it in parts")
+    hashed = await _section(read, _TABLE.size, second, first_size, pause)
+    if hashed.digest != name:
+        raise _damaged(f"its hash is not {spell(name)}")
+    await _section(read, second, third, second_size, pause)
+    if not hashed.tail.endswith(_BLAKE3 + (await _section(read, third, total, third_size, pause)).digest):
+        raise _damaged("its contents do not match their hash")
+    return _Header(hashed.head).change(version, size)
+
+
+def _damaged(cause: str) -> errors.InvalidArgument:
+    return errors.InvalidArgument(f"not a valid change: {cause}")
+
+
+class _Section(NamedTuple):
+    digest: bytes
+    head: bytes
+    tail: bytes
+
+
+async def _section(read: Read, start: int, end: int, size: int, pause: Pause) -> _Section:
+    """Decompresses a section, and stops as soon as it exceeds `size`."""
+    if sys.version_info >= (3, 14):
+        from compression import zstd
+    else:
+        from backports import zstd
+
+    options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
+    digest, head, tail, frame = blake3(), bytearray(), b"", None
+    for offset in range(start, end, _INPUT_BYTES):
+        packed = await read(offset, min(_INPUT_BYTES, end - offset))
+        while packed or (frame is not None and not frame.needs_input):
+            frame = frame or zstd.ZstdDecompressor(options=options)
+            try:
+                piece = frame.decompress(packed, _OUTPUT_BYTES)
+            except zstd.ZstdError as error:
+                raise _damaged(str(error)) from None
+            if (left := size - len(piece)) < 0:
+                raise _damaged("a section is longer than it states")
+            digest.update(piece)
+            head += piece[: HEADER_BYTES_MAX - len(head)]
+            tail = (tail + piece)[-len(_BLAKE3) - digest.digest_size :]
+            packed, frame = (frame.unused_data, None) if frame.eof else (b"", frame)
+            if left // _OUTPUT_BYTES != size // _OUTPUT_BYTES:
+                await pause()
+            size = left
+        await pause()
+    if size or frame is not None:
+        raise _damaged("a section is cut short")
+    return _Section(digest.digest(), bytes(head), tail)
+
+
+class _Header:
+    """Reads the start of the first section. In bincode a u64 precedes each text and list."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._at = data, 0
+
+    def change(self, version: int, size: int) -> Change:
+        if self._number() != version:
+            raise _damaged("it states two formats")
+        message, _, time = self._text(), self._optional_text(), self._text()
+        authors = [self._author(version) for _ in range(self._number())]
+        dependencies, _, metadata = self._names(), self._names(), self._text()
+        texts = _line(message), _line(", ".join(authors)), _line(time)
+        return Change(size, *texts, dependencies, _replaced_by(metadata))
+
+    def _take(self, size: int) -> bytes:
+        self._at += size
+        if self._at <= len(self._data):
+            return self._data[self._at - size : self._at]
+        if len(self._data) < HEADER_BYTES_MAX:
+            raise _damaged("its header is cut short")
+        raise errors.TooLarge(f"a change's texts and dependencies may have {HEADER_BYTES_MAX // KIB} KiB")
+
+    def _number(self) -> int:
+        return int.from_bytes(self._take(8), "little")
+
+    def _text(self) -> str:
+        return self._take(self._number()).decode(errors="replace")
+
+    def _optional_text(self) -> str:
+        return self._text() if self._take(1)[0] else ""
+
+    def _author(self, version: int) -> str:
+        if version == _OLD_FORMAT:
+            name, _, _ = self._text(), self._optional_text(), self._optional_text()
+            return name
+        fields = {self._text(): self._text() for _ in range(self._number())}
+        return fields.get("name") or fields.get("key", "")
+
+    def _names(self) -> tuple[bytes, ...]:
+        names = []
+        for _ in range(self._number()):
+            if (kind := self._take(len(_BLAKE3))) == _BLAKE3:
+                names.append(self._take(blake3.digest_size))
+            elif kind != _NO_HASH:
+                raise _damaged("it names a change by another hash than BLAKE3")
+        return tuple(names)
+
+
+def _line(text: str) -> str:
+    return CONTROLS.sub(" ", text.strip().partition("\n")[0][:TITLE_CHARS_MAX])
+
+
+def _replaced_by(metadata: str) -> tuple[bytes, ...]:
+    """Returns what an amended or squashed change replaces. Any program may put other data there."""
+    try:
+        return tuple(filter(None, map(read_name, json.loads(metadata)["replaces"])))
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return ()

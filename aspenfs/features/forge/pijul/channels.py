@@ -1,0 +1,240 @@
+"""The rules of a Pijul repository: pushing a change, taking one off a channel, making and deleting channels.
+
+A channel is one row, so each of these is one transaction, on condition that this row and the settings are
+unchanged. A change stays stored until its repository is deleted, so a client can fetch what it has listed.
+"""
+
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from functools import partial
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.audit import recorded_push
+from aspenfs.features.forge.core.policy import PIJUL
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
+from aspenfs.features.forge.pijul import change_file, records
+from aspenfs.features.forge.pijul.records import Change, Channel, spell
+from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.state_machine.types import Compare, add, delete, merge, prefix_end, put
+
+CHANNELS_MAX: Final = 200  # `aspen forge show` reads all of them
+CHANGES_MAX: Final = 25_000  # on a channel, with those that they replace: its row must fit a transaction
+_CHANGES_A_STEP: Final = 128  # some milliseconds
+
+
+class PijulRepository:
+    """A view of a repository without state of its own. Raises NotSupported for one of git."""
+
+    def __init__(self, repository: Repository) -> None:
+        repository.settings.check_kind(PIJUL)
+        self.repository, self._store, self._chunks = repository, repository.store, repository.chunks
+        self._channels, self._changes = rows.CHANNEL + repository.id, rows.PIJUL_CHANGE + repository.id
+
+    # --- reading ---
+
+    def channel_names(self) -> list[str]:
+        found = self._store.range(self._channels, prefix_end(self._channels), keys_only=True)
+        return [key.removeprefix(self._channels).decode() for key, _ in found]
+
+    def find_channel(self, name: str) -> Channel | None:
+        record = self._store.get(self._channel_key(name)) if records.CHANNEL_NAME.fullmatch(name) else None
+        return None if record is None else records.read_channel(record.value)
+
+    def channel(self, name: str) -> Channel:
+        """Raises NotFound."""
+        if (found := self.find_channel(name)) is None:
+            advice = f"`aspen forge channel create {self.repository.settings.name} NAME` makes one"
+            raise errors.NotFound(f"there is no channel {name[:100]!r}: {advice}")
+        return found
+
+    def _channel_key(self, name: str) -> bytes:
+        return self._channels + name.encode()
+
+    def find_change(self, name: bytes) -> Change | None:
+        record = self._store.get(self._changes + name)
+        return None if record is None else records.read_change(record.value)
+
+    def change(self, name: bytes) -> Change:
+        """Raises NotFound."""
+        if (found := self.find_change(name)) is None:
+            raise errors.NotFound(f"there is no change {spell(name)}")
+        return found
+
+    async def change_names(self) -> list[bytes]:
+        """Returns the names of all stored changes, also of those that are on no channel."""
+        found = self.repository.git_objects.walk(self._changes, prefix_end(self._changes))
+        return [key.removeprefix(self._changes) async for key, _ in found]
+
+    async def walk(self, names: Collection[bytes]) -> AsyncIterator[tuple[bytes, Change]]:
+        """Yields each name with its change, and lets other tasks run."""
+        for count, name in enumerate(names, 1):
+            yield name, self.change(name)
+            if not count % _CHANGES_A_STEP:
+                await self._chunks.yield_to_loop()
+
+    async def read(self, digests: Sequence[bytes], offset: int, size: int) -> bytes:
+        """Returns a range of a change's file, which must lie within the file."""
+        end, pieces = offset + size, []
+        while offset < end:
+            number, start = divmod(offset, CHUNK_BYTES_MAX)
+            length = min(end - offset, CHUNK_BYTES_MAX - start)
+            pieces.append(await self._chunks.read(digests[number], start, length))
+            offset += length
+        return b"".join(pieces)
+
+    async def _verify(self, name: bytes, digests: Sequence[bytes], size: int) -> Change:
+        return await change_file.verify(name, partial(self.read, digests), size, self._chunks.yield_to_loop)
+
+    async def faults(self) -> list[str]:
+        """Verifies every change and channel, and returns a sentence for each fault."""
+        found = []
+        async for name, change in self.walk(await self.change_names()):
+            try:
+                await self._verify(name, change.digests, change.size)
+            except (errors.InvalidArgument, errors.TooLarge, errors.StorageError) as error:
+                found.append(f"change {spell(name)}: {error}")
+        for title in self.channel_names():
+            if channel := self.find_channel(title):
+                found += [f"channel {title}: {one}" for one in records.faults(channel, self.find_change)]
+            await self._chunks.yield_to_loop()
+        return found
+
+    # --- changing; each method raises NotPermitted unless the user is a writer ---
+
+    def _conditions(self, who: Principal, title: str) -> list[Compare]:
+        """Returns the compares for a change of a channel. Read the channel before the next await."""
+        settings = self.repository.settings
+        if not settings.may_write(who):
+            raise errors.NotPermitted(f"{settings.name}: {who.name} may not write")
+        if not records.CHANNEL_NAME.fullmatch(title):
+            raise errors.InvalidArgument(
+                f"not the name of a channel: {title[:100]!r}: letters, digits, . _ + -"
+            )
+        return [self.repository.still_exists(), unchanged(self._store, self._channel_key(title))]
+
+    async def push(
+        self,
+        title: str,
+        name: bytes,
+        receive: Callable[[int], Awaitable[bytes]],
+        who: Principal,
+        now_ns: int,
+        confirm: Callable[[], Awaitable[Principal]],
+    ) -> None:
+        """Adds a change to a channel, unless that has it or a replacement of it, and waits for the commit.
+
+        `receive` returns so many bytes of its file, or fewer at the end. `confirm` identifies the user anew.
+        Raises like `change_file.verify`, and Conflict if the change does not fit the channel.
+        """
+        digests, size, moved = list[bytes](), 0, RefChange(title.encode(), None, spell(name).encode())
+        with recorded_push(self.repository.settings.name, who, [moved], act="pijul.push"):
+            self._conditions(who, title)
+            try:
+                while piece := await receive(CHUNK_BYTES_MAX):
+                    change_file.check_size(size := size + len(piece))
+                    digests.append(self._chunks.put(piece))
+                change = await self._verify(name, digests, size)
+                change = change._replace(pusher=who.name, pushed_ns=now_ns, digests=tuple(digests))
+                retry = retry_of(f"the channel {title}")
+                while retry.attempt():
+                    if await self._add(title, name, change, await confirm()):
+                        break
+            finally:
+                self._chunks.release(digests)
+            await self._store.committed(self._store.revision)
+
+    async def _add(self, title: str, name: bytes, change: Change, who: Principal) -> bool:
+        txn, channel = TxnBuilder(self._conditions(who, title)), self.channel(title)
+        if name in channel.log or name in channel.replaced:
+            return True
+        leaving = channel.log.keys() & change.replaces
+        if missing := [one for one in change.dependencies if one not in channel.log or one in leaving]:
+            raise errors.Conflict(f"{spell(name)} depends on {spell(missing[0])}, which {title} lacks")
+        if others := [one for one in await self._with_dependents(channel, leaving) if one not in leaving]:
+            raise errors.Conflict(f"{spell(others[0])} on {title} depends on what {spell(name)} replaces")
+        log = {one: position for one, position in channel.log.items() if one not in leaving}
+        log[name], replaced = channel.next_position, channel.replaced.union(change.replaces)
+        if len(log) + len(replaced) > CHANGES_MAX:
+            raise errors.TooLarge(f"a channel may have {CHANGES_MAX} changes, with those that they replace")
+        after = Channel(channel.id, channel.next_position + 1, log, replaced)
+        txn.operations.append(put(self._channel_key(title), after.pack()))
+        return await self._commit_with(txn, name, change)
+
+    async def _commit_with(self, txn: TxnBuilder, name: bytes, change: Change) -> bool:
+        """Runs a transaction that also stores a change.
+
+        Files of one name can differ where no hash covers them. The stored one stays while a channel has it.
+        Then a push replaces it, so that a file which breaks clones does not spoil its name.
+        """
+        key, former, named = self._changes + name, self.find_change(name), Counter[bytes]()
+        if former is None or (former.digests != change.digests and not self._is_on_a_channel(name)):
+            named.update(change.digests)
+            named.subtract(former.digests if former else ())
+            growth = add(0, int(former is None)), add(8, change.size - (former.size if former else 0))
+            txn.compares.append(unchanged(self._store, key))
+            txn.operations += [put(key, change.pack()), merge(rows.CHANGES + self.repository.id, *growth)]
+        return (await self._chunks.txn(txn.compares, txn.operations, named)).succeeded
+
+    def _is_on_a_channel(self, name: bytes) -> bool:
+        return any(name in self.channel(title).log for title in self.channel_names())
+
+    async def _with_dependents(self, channel: Channel, names: Collection[bytes]) -> list[bytes]:
+        """Returns changes of a channel together with all that depend on them, in the order of its log."""
+        found, first = dict[bytes, None](), min((channel.log[one] for one in names), default=2**32)
+        async for name, change in self.walk([one for one, at in channel.log.items() if at >= first]):
+            if name in names or not found.keys().isdisjoint(change.dependencies):
+                found[name] = None
+        return list(found)
+
+    async def unrecord(self, title: str, start: str, who: Principal) -> list[bytes]:
+        """Takes the change whose name begins with `start` off a channel, with all that depend on it, and
+        returns their names. What they have replaced can be pushed again.
+        """
+        retry = retry_of(f"the channel {title}")
+        while retry.attempt():
+            compares, channel = self._conditions(who, title), self.channel(title)
+            matches = [name async for name, _ in self.walk(channel.log) if spell(name).startswith(start)]
+            if len(matches) != 1:
+                error = errors.InvalidArgument if matches else errors.NotFound
+                raise error(f"{len(matches)} changes on {title} begin with {start!r}: see its log")
+            leaving = await self._with_dependents(channel, matches)
+            log = dict(channel.log)
+            for name in leaving:
+                del log[name]
+            replaced = frozenset([one async for _, change in self.walk(log) for one in change.replaces])
+            row = put(self._channel_key(title), channel._replace(log=log, replaced=replaced).pack())
+            if (await self._store.txn(compares, [row])).succeeded:
+                return leaving
+
+    async def set_channel(
+        self, title: str, channel: Channel | None, who: Principal, *, is_new: bool = False
+    ) -> None:
+        """Stores a channel whose changes are stored, or with None deletes one. Raises AlreadyExists if it
+        `is_new` and exists.
+        """
+        retry = retry_of(f"the channel {title}")
+        while retry.attempt():
+            compares, key, titles = (
+                self._conditions(who, title),
+                self._channel_key(title),
+                self.channel_names(),
+            )
+            if is_new and title in titles:
+                raise errors.AlreadyExists(f"there is a channel {title} already")
+            if is_new and len(titles) >= CHANNELS_MAX:
+                raise errors.TooLarge(f"a repository may have {CHANNELS_MAX} channels: delete some")
+            if (
+                await self._store.txn(compares, [put(key, channel.pack()) if channel else delete(key)])
+            ).succeeded:
+                return
+
+    async def adopt(self, name: bytes, change: Change, keeps_chunks: Compare) -> None:
+        """Stores a change of a snapshot, whose chunks last while `keeps_chunks` holds. Raises Stale."""
+        if not await self._commit_with(
+            TxnBuilder([self.repository.still_exists(), keeps_chunks]), name, change
+        ):
+            raise errors.Stale("the snapshot or the repository has changed meanwhile: restore it again")

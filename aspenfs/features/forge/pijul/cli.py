@@ -1,0 +1,76 @@
+"""`aspen forge channel`: commands for the channels of a Pijul repository."""
+
+import click
+
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import print_json
+from aspenfs.console.repeatable import if_missing
+from aspenfs.console.table import print_table
+from aspenfs.features.forge.cli.client import complete_repository, safe
+from aspenfs.features.forge.cli.transport import request
+
+_repository = click.argument("repo", shell_complete=complete_repository)
+
+
+@click.group()
+def channel() -> None:
+    """Channels of a Pijul repository. Its writers may change them."""
+
+
+@channel.command("list")
+@_repository
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, repo: str, as_json: bool) -> None:
+    """List the channels of REPO, with their states."""
+    found = request(settings, "forge.channel.list", name=repo)
+    if as_json:
+        print_json(found)
+    else:
+        rows = [[one["channel"], str(one["changes"]), one["state"]] for one in found]
+        print_table(["CHANNEL", "CHANGES", "STATE"], rows, empty="no channels")
+
+
+@channel.command()
+@_repository
+@click.argument("name")
+@click.option("--from", "source", metavar="CHANNEL", help="Fork this channel: begin with its changes.")
+@if_missing("there is a channel")
+@json_option
+@click.pass_obj
+def create(settings: GlobalOptions, repo: str, name: str, source: str | None, as_json: bool) -> None:
+    """Make the channel NAME, empty or as a fork."""
+    made = request(settings, "forge.channel.create", name=repo, channel=name, source=source)
+    if as_json:
+        print_json(made)
+
+
+@channel.command()
+@_repository
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.pass_obj
+def delete(settings: GlobalOptions, repo: str, name: str, yes: bool) -> None:
+    """Delete the channel NAME. The files of its changes stay."""
+    if not yes:
+        click.confirm(f"Delete the channel {name} of {repo}?", abort=True)
+    request(settings, "forge.channel.delete", name=repo, channel=name)
+
+
+@channel.command()
+@_repository
+@click.argument("name")
+@click.argument("change")
+@json_option
+@click.pass_obj
+def unrecord(settings: GlobalOptions, repo: str, name: str, change: str, as_json: bool) -> None:
+    """Take CHANGE and all that depend on it off the channel NAME, and list them.
+
+    CHANGE is a hash or its beginning. The files of the changes stay, and a push can bring them back.
+    """
+    found = request(settings, "forge.channel.unrecord", name=repo, channel=name, change=change)
+    if as_json:
+        print_json(found)
+    else:
+        for one in found:
+            click.echo(safe(f"{one['change']}  {one['message']}"))

@@ -1,0 +1,31 @@
+"""The page of a Pijul repository: its channels, and the state and log of one of them."""
+
+from aspenfs.features.forge.pijul.channels import PijulRepository
+from aspenfs.features.forge.pijul.records import MAIN, spell
+from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
+from aspenfs.features.site.api import WebPage
+
+
+async def log(place: RepositoryVisit) -> WebPage:
+    pijul, page = PijulRepository(place.repository), place.visit.page_number
+    titles = pijul.channel_names()
+    title = place.rest.decode(errors="replace") or (MAIN if MAIN in titles else min(titles, default=""))
+    channel = pijul.channel(title) if title else None
+    names = list(channel.log)[::-1] if channel else []
+    changes = [
+        {
+            "hash": spell(name),
+            "message": one.message,
+            "author": one.author,
+            "time": one.time,
+            "pusher": one.pusher,
+        }
+        async for name, one in pijul.walk(names[(page - 1) * ROWS : page * ROWS])
+    ]
+    values = {
+        "channels": titles,
+        "channel": title,
+        "state": channel.state if channel else "",
+        "changes": changes,
+    }
+    return place.page("pijul.html", "log", page=page, has_more=len(names) > page * ROWS, **values)
