@@ -172,7 +172,7 @@ def run(arguments: argparse.Namespace) -> int:
             config.write_text(SERVER.format(number=number, port=port, home=home))
             wrapped = environment | {"LD_PRELOAD": str(NSS_WRAPPER)}
             stack.enter_context(running([str(SSHD), "-De", "-f", str(config)], wrapped, log))
-            assert wait_for(lambda port=port: _listens(port), 30), log.read_text()
+            assert wait_for(lambda port=port: listens(port), 30), log.read_text()
         for script, expected in STEPS:
             if script == KILL:
                 cluster[1].kill()
@@ -209,7 +209,7 @@ def _start(cluster: Cluster, home: Path) -> dict[str, str]:
     return environment
 
 
-def _listens(port: int) -> bool:
+def listens(port: int) -> bool:
     with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
         return True
     return False

@@ -64,6 +64,7 @@ STRESS_RUNS: Final = [
     "forge --seeds 5",
     "git-commands",
     "git-ssh",
+    "pijul",
     "ssh",
     "gitea-import",
     "vault-import",

@@ -39,7 +39,8 @@ class Server:
 
     def init_secrets(self) -> str:
         """The key that unseals them."""
-        return str(self.write("sys/init", secret_shares=1, secret_threshold=1)["data"]["keys"][0])
+        self.unseal_key = str(self.write("sys/init", secret_shares=1, secret_threshold=1)["data"]["keys"][0])
+        return self.unseal_key
 
     def token(self, name: str, policy: str = EVERYTHING, **more: Any) -> str:
         """Without a name: as root makes one for somebody else."""
