@@ -126,6 +126,10 @@ def test_the_mount_and_the_page_show_the_log_also_across_a_restart(scene):
     assert status == 200
     assert all(text in page for text in (AMENDED.state, "Add &lt;b&gt;", "pushed by ann", "/-/log/dev"))
     assert "Large" in scene.ask("team/app/-/log/dev", scene.ann)[1]
+    admin = scene.token("ann", 'path "forge/*" { capabilities = ["read", "update", "sudo"] }')
+    scene.call("forge.set", name="team/app", admins=["ann"])
+    settings = scene.ask("team/app/-/settings", admin)[1]
+    assert ("Save access" in settings, "Default branch" in settings) == (True, False)
     assert "clone it" in scene.ask("team/app/-/tree/main", scene.ann)[1]
 
 

@@ -156,12 +156,17 @@ class PijulRepository:
             raise errors.Conflict(f"{spell(name)} depends on {spell(missing[0])}, which {title} lacks")
         if others := [one for one in await self._with_dependents(channel, leaving) if one not in leaving]:
             raise errors.Conflict(f"{spell(others[0])} on {title} depends on what {spell(name)} replaces")
-        log = {one: position for one, position in channel.log.items() if one not in leaving}
-        log[name], replaced = channel.next_position, channel.replaced.union(change.replaces)
-        if len(log) + len(replaced) > CHANGES_MAX:
+        key, replaced = self._channel_key(title), channel.replaced.union(change.replaces)
+        if len(channel.log) - len(leaving) + len(replaced) >= CHANGES_MAX:
             raise errors.TooLarge(f"a channel may have {CHANGES_MAX} changes, with those that they replace")
-        after = Channel(channel.id, channel.next_position + 1, log, replaced)
-        txn.operations.append(put(self._channel_key(title), after.pack()))
+        if change.replaces:
+            log = {one: position for one, position in channel.log.items() if one not in leaving}
+            after = Channel(
+                channel.id, channel.next_position + 1, log | {name: channel.next_position}, replaced
+            )
+            txn.operations.append(put(key, after.pack()))
+        else:
+            txn.operations.append(merge(key, *channel.appending(name)))
         return await self._commit_with(txn, name, change)
 
     async def _commit_with(self, txn: TxnBuilder, name: bytes, change: Change) -> bool:

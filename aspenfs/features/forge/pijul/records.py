@@ -13,6 +13,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.state_machine.types import Edit, append, patch
 
 MAIN: Final = "main"
 CHANNEL_ID_BYTES: Final = 16
@@ -82,6 +83,11 @@ class Channel(NamedTuple):
         entries = [_ENTRY.pack(_REPLACED, name) for name in sorted(self.replaced)]
         entries += [_ENTRY.pack(position, name) for name, position in self.log.items()]
         return _HEAD.pack(rows.FORMAT, self.id, self.next_position) + b"".join(entries)
+
+    def appending(self, name: bytes) -> tuple[Edit, Edit]:
+        """Returns the edits that add a change to the row. They keep the whole list out of Raft's log."""
+        head = _HEAD.pack(rows.FORMAT, self.id, self.next_position + 1)
+        return patch(0, head), append(_ENTRY.pack(self.next_position, name))
 
     def products(self) -> Iterator[tuple[int, bytes, int]]:
         """Yields each position and name, with the product of the names so far."""

@@ -11,7 +11,6 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.pijul import change_file, channels
 from aspenfs.features.forge.pijul.channels import PijulRepository
 from aspenfs.features.forge.pijul.records import Channel
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import delete, prefix_end, put
 from tests.support.forge.pijul import ADD, AGAIN, AMENDED, EDIT, OTHER, RECORDED, ROOT, SQUASHED, made_up
 from tests.support.forge.teams import ADMIN, ANN, CONTRIBUTOR, READER, in_team
@@ -47,7 +46,6 @@ def all_rows(team):
 @in_team
 async def test_each_state_is_that_of_the_stock_client(team):
     pijul = await created(team)
-    assert team.store.level >= levels.PIJUL
     for sample in RECORDED:
         await push(pijul, sample)
         assert pijul.channel("main").state == sample.state
@@ -78,6 +76,18 @@ async def test_a_refused_push_changes_nothing(team, monkeypatch):
         with pytest.raises(errors.AspenError, match=cause):
             await push(pijul, *arguments)
     assert all_rows(team) == before
+
+
+@in_team
+async def test_no_repository_is_made_while_a_member_would_misread_it(team, monkeypatch):
+    async def require_level(level):
+        if level > 5:  # of release 0.4.0
+            raise errors.UpgradeNeeded("n2 is too old")
+
+    monkeypatch.setattr(team.store, "require_level", require_level)
+    with pytest.raises(errors.UpgradeNeeded):
+        await created(team)
+    assert team.forge.names() == ["r"]
 
 
 @in_team
