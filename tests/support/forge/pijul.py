@@ -55,8 +55,15 @@ def first_section(message="made up", needs=(), replaces=(), contents=b"", versio
     )
 
 
+def seekable(data: bytes) -> bytes:
+    frame = zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: 1})
+    return frame + struct.pack(
+        "<4I4sIBI", 0x184D2A5E, 21, len(frame), len(data), frame[-4:], 1, 0x80, 0x8F92EAB1
+    )
+
+
 def packed(first: bytes, unhashed=b"", contents=b"", version=6) -> Sample:
-    one, two, three = map(zstd.compress, (first, unhashed, contents))
+    one, two, three = map(seekable, (first, unhashed, contents))
     second, third = 56 + len(one), 56 + len(one) + len(two)
     table = version, len(first), second, len(unhashed), third, len(contents), third + len(three)
     return Sample(spell(blake3(first).digest()), struct.pack("<7Q", *table) + one + two + three)

@@ -1,7 +1,8 @@
 """Verifies the file of a change, in bounded memory, and reads its header. The hunks are not parsed.
 
 A file begins with seven u64: the format, the size of the first section, the offset and size of the second and
-of the third, and the file's length. A section consists of zstd frames; its size counts after decompression.
+of the third, and the file's length. A section is in zstd's seekable format: frames, then a table of them.
+Its size counts after decompression.
 
     first   in bincode: the header, the hunks, and at the end the hash of the third. Its hash is the name
     second  JSON that no hash covers, such as a signature
@@ -11,7 +12,8 @@ of the third, and the file's length. A section consists of zstd frames; its size
 import json
 import struct
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from blake3 import blake3
@@ -28,6 +30,8 @@ _WINDOW_LOG_MAX: Final = 24  # 16 MiB for one decompression
 _INPUT_BYTES: Final = 16 * KIB  # in one step; the rest of it is copied after each frame
 _OUTPUT_BYTES: Final = 256 * KIB
 _TABLE: Final = struct.Struct("<7Q")
+_SEEK_HEAD, _SEEK_ENTRY, _SEEK_FOOT = map(struct.Struct, ("<II", "<II4s", "<IBI"))
+_SKIPPABLE, _HAS_CHECKSUMS, _SEEKABLE = 0x184D2A5E, 0x80, 0x8F92EAB1
 _FORMAT, _OLD_FORMAT = 6, 4
 _NO_HASH, _BLAKE3 = bytes(4), b"\1\0\0\0"
 
@@ -76,35 +80,82 @@ class _Section(NamedTuple):
 
 
 async def _section(read: Read, start: int, end: int, size: int, pause: Pause) -> _Section:
-    """Decompresses a section, and stops as soon as it exceeds `size`."""
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
-
-    options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
-    digest, head, tail, frame = blake3(), bytearray(), b"", None
-    for offset in range(start, end, _INPUT_BYTES):
-        packed = await read(offset, min(_INPUT_BYTES, end - offset))
-        while packed or (frame is not None and not frame.needs_input):
-            frame = frame or zstd.ZstdDecompressor(options=options)
-            try:
-                piece = frame.decompress(packed, _OUTPUT_BYTES)
-            except zstd.ZstdError as error:
-                raise _damaged(str(error)) from None
+    """Decompresses a section, and stops as soon as it exceeds `size`. No hash covers its seek table, by which
+    clients read it, so that is compared with the frames.
+    """
+    table_start, table_end = await _seek_entries(read, start, end)
+    digest, head, tail, frames, at = blake3(), bytearray(), b"", _Frames(), table_start
+    for offset in range(start, frames_end := table_start - _SEEK_HEAD.size, _INPUT_BYTES):
+        for piece in frames.decompress(await read(offset, min(_INPUT_BYTES, frames_end - offset))):
             if (left := size - len(piece)) < 0:
                 raise _damaged("a section is longer than it states")
             digest.update(piece)
             head += piece[: HEADER_BYTES_MAX - len(head)]
             tail = (tail + piece)[-len(_BLAKE3) - digest.digest_size :]
-            packed, frame = (frame.unused_data, None) if frame.eof else (b"", frame)
             if left // _OUTPUT_BYTES != size // _OUTPUT_BYTES:
                 await pause()
             size = left
+        entries = frames.take_entries()
+        if entries != await read(at, min(len(entries), table_end - at)):
+            raise _damaged("a seek table does not match its frames")
+        at += len(entries)
         await pause()
-    if size or frame is not None:
+    if size or at != table_end or frames.is_within_one:
         raise _damaged("a section is cut short")
     return _Section(digest.digest(), bytes(head), tail)
+
+
+async def _seek_entries(read: Read, start: int, end: int) -> tuple[int, int]:
+    """Returns where the entries of a section's seek table begin and end."""
+    if (table_end := end - _SEEK_FOOT.size) > start:
+        count, *foot = _SEEK_FOOT.unpack(await read(table_end, _SEEK_FOOT.size))
+        table_start = table_end - count * _SEEK_ENTRY.size
+        if foot == [_HAS_CHECKSUMS, _SEEKABLE] and (at := table_start - _SEEK_HEAD.size) >= start:
+            head = await read(at, _SEEK_HEAD.size)
+            if head == _SEEK_HEAD.pack(_SKIPPABLE, end - table_start):
+                return table_start, table_end
+    raise _damaged("a section has no seek table")
+
+
+class _Frames:
+    """Decompresses a series of zstd frames, and computes their entries of a seek table."""
+
+    def __init__(self) -> None:
+        if sys.version_info >= (3, 14):
+            from compression import zstd
+        else:
+            from backports import zstd
+
+        window: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
+        self._begin, self._error = partial(zstd.ZstdDecompressor, options=window), zstd.ZstdError
+        # An entry has the checksum with which a frame can end, so a compressor computes it.
+        option = zstd.CompressionParameter
+        self._summer = zstd.ZstdCompressor(options={option.checksum_flag: 1, option.compression_level: -100})
+        self._frame, self._entries = self._begin(), bytearray()
+        self._packed_size = self._size = 0
+
+    def decompress(self, packed: bytes) -> Iterator[bytes]:
+        while packed or not self._frame.needs_input:
+            try:
+                piece = self._frame.decompress(packed, _OUTPUT_BYTES)
+            except self._error as error:
+                raise _damaged(str(error)) from None
+            yield piece
+            self._summer.compress(piece)
+            rest = self._frame.unused_data
+            self._packed_size += len(packed) - len(rest)
+            self._size, packed = self._size + len(piece), rest
+            if self._frame.eof:
+                self._entries += _SEEK_ENTRY.pack(self._packed_size, self._size, self._summer.flush()[-4:])
+                self._frame, self._packed_size, self._size = self._begin(), 0, 0
+
+    @property
+    def is_within_one(self) -> bool:
+        return bool(self._packed_size)
+
+    def take_entries(self) -> bytearray:
+        entries, self._entries = self._entries, bytearray()
+        return entries
 
 
 class _Header:

@@ -72,7 +72,7 @@ def test_a_damaged_file_is_refused_unless_all_that_is_hashed_is_intact(seed):
                 refused += 1
             with suppress(errors.InvalidArgument):  # a damaged header with the right hash
                 await verified(packed(damaged(dice, first_section(needs=[ADD], replaces=[EDIT]))))
-        assert refused > 900
+        assert refused > 980
 
     trio.run(main)
 
@@ -83,6 +83,8 @@ def test_a_damaged_file_is_refused_unless_all_that_is_hashed_is_intact(seed):
         (ADD._replace(hash=EDIT.hash), "its hash is not"),
         (packed(first_section(contents=b"one"), contents=b"two"), "contents do not match"),
         (ADD._replace(data=ADD.data[:-1]), "do not match its length"),
+        (ADD._replace(data=ADD.data[:-1] + b"x"), "has no seek table"),
+        (ADD._replace(data=ADD.data[:-13] + b"sum?" + ADD.data[-9:]), "does not match its frames"),
         (with_table(ADD, 0, 7), "format 7"),
         (with_table(ADD, 5, change_file.DECOMPRESSED_BYTES_MAX), "after decompression"),
         (with_table(made_up(contents=bytes(4 << 20)), 5, 10), "longer than it states"),
