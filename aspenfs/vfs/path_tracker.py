@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.host.local_user import LocalUser
@@ -52,6 +52,7 @@ class _Call(Record):
     refused_at: int | None = None  # if it is repeated: the number of the last change before its refusal
     renewed: dict[Name, int] = field(default_factory=dict)  # what it has looked up since; 0: absent
     absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
+    walked: frozenset[int | Name] = frozenset()  # those names and inodes, also if they are cached again
     # After a refusal for permissions: what the request acted on. The repeated call mostly ends with EACCES in
     # the kernel, so the next request may belong to another one.
     target: frozenset[int | bytes] = frozenset()
@@ -80,6 +81,10 @@ class _Call(Record):
         """
         return bool(self.renewed or self.is_second or (self.request and name not in self.request))
 
+    def may_end_with(self, request: frozenset[int | Name]) -> bool:
+        """Whether a request can be the last of the repeated walk, which looks up what it acts on."""
+        return not (self.walked and request.isdisjoint(self.walked | self.request))
+
     def repeats(self, names: Sequence[Name] = (), outdated: Sequence[Entry] = ()) -> bool:
         """Whether a request for `names` repeats the refused one, and has not used these outdated names."""
         if self.refused_at is None or not (self.absent is None or self.absent in names):
@@ -99,6 +104,7 @@ class PathTracker:
         self._ageing, self._changed = coherence.ageing, coherence.inodes
         self.calls: dict[int, _Call] = {}
         self._refused: dict[int, int] = inodes.table(REFUSED)  # the threads of repeated calls
+        self._renewed: dict[int, Any] = inodes.table("paths.renewed")  # by thread; see `_note_walked`
         self._unknown = Entry((0, b""), 0)  # stands for all names that a crashed daemon has given
         self._all_permissions_until = 0
         self.permission_notices = 0  # on a client: the changes of permissions that its member has reported
@@ -126,7 +132,7 @@ class PathTracker:
             return timeouts
         is_revalidated = is_directory and names.directories.get(inode) == name
         entry = names.given(name, inode, is_directory=is_directory)
-        is_cached = names.may_cache(name, inode)
+        is_cached = self._may_cache(name, inode, thread)
         if stat.S_ISLNK(mode):  # the kernel caches its target, so no request would show that a walk used it
             is_cached = False
             if thread:
@@ -141,6 +147,7 @@ class PathTracker:
                 is_cached, call.renewed_at[inode] = False, self._ageing.changes
             elif is_cached:
                 call.renewed.pop(name, None)
+            self._note_walked(call, name, inode)
         if not is_cached and entry.wanted_until <= self._ageing.now:
             timeouts = timeouts._replace(entry_timeout_s=0.0)
         if timeouts.entry_timeout_s:
@@ -152,13 +159,25 @@ class PathTracker:
             entry.expires_ns = now_ns + int(timeouts.entry_timeout_s * 1e9)
         return timeouts
 
+    def _note_walked(self, call: _Call, *steps: int | Name) -> None:
+        call.walked = call.walked.union(steps)
+        self._renewed[call.thread] = call.renewed, call.absent, (*call.walked,)
+
     def will_check(self, name: Name, inode: int, mode: int, thread: int) -> bool:
         """Whether `given` would record an entry as cached, so that the calls which come through it are
         checked. Any other entry must be current.
         """
         if stat.S_ISLNK(mode) or self._coherence.gives_no_timeouts:
             return False
-        return not self._was_refused(thread) and self._names.may_cache(name, inode)
+        return not self._was_refused(thread) and self._may_cache(name, inode, thread)
+
+    def _may_cache(self, name: Name, inode: int, thread: int) -> bool:
+        """A name that a repeated call has looked up gets no timeout from other threads either. That call may
+        have ended in the kernel, and its thread's next one would pass through the name.
+        """
+        if self._renewed and any(name in one[0] for other, one in self._renewed.items() if other != thread):
+            return False
+        return self._names.may_cache(name, inode)
 
     def keep_inherited(self, name: Name) -> None:
         """Keeps checking a name that a kernel, which cannot expire it, has from the time as a single node."""
@@ -184,6 +203,7 @@ class PathTracker:
     def _end(self, call: _Call) -> None:
         del self.calls[call.thread]
         self._refused.pop(call.thread, None)
+        self._renewed.pop(call.thread, None)
 
     def note_refused(self, caller: Caller, *, is_certain: bool = True) -> _Call:
         """Records that a request gets ESTALE, so that its thread's next ones count as the repeated call.
@@ -192,6 +212,7 @@ class PathTracker:
         call = _Call(caller.pid, refused_at=self._ageing.changes if is_certain else 0, is_certain=is_certain)
         if caller.pid:
             self._refused[caller.pid] = self._ageing.now
+            self._renewed.pop(caller.pid, None)
             self._keep(call)
         return call
 
@@ -263,12 +284,13 @@ class PathTracker:
             return await operation()
         if not caller.pid:
             self._coherence.note_hidden_caller()
+        request = frozenset[int | Name](filter(None, (inode, *names)))
         if (call := self.calls.pop(caller.pid, None)) is not None:
             self._ageing.drop(call)
-            if call.target and call.target.isdisjoint(self._target(inode, names)):
+            has_other_target = call.target and call.target.isdisjoint(self._target(inode, names))
+            if has_other_target or not call.may_end_with(request):
                 call.refused_at = None
         symlinks = call.symlinks if call else ()
-        request = frozenset[int | Name](filter(None, (inode, *names)))
         # A repeated walk looks up all that it uses, which is nothing above a working directory.
         is_walked = call and call.request & request and call.renewed and call.repeats(names)
         moved = [entry for entry in map(self._names.get, names) if entry and entry.inode] if moves else []
@@ -303,8 +325,9 @@ class PathTracker:
                         self._refused[caller.pid] = self._ageing.now
                 raise
             finally:
-                if caller.pid in self._refused and caller.pid not in self.calls:
-                    del self._refused[caller.pid]
+                if call is not None and caller.pid not in self.calls:
+                    self._refused.pop(caller.pid, None)
+                    self._renewed.pop(caller.pid, None)
 
     # --- names ---
 
@@ -385,8 +408,11 @@ class PathTracker:
             self.note_refused(caller)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
         # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
-        if call is not None and call.refused_at is not None and (call.is_certain or call.renewed):
-            call.renew(name, 0)
+        if call is not None and call.refused_at is not None:
+            if call.is_certain or call.renewed:
+                call.renew(name, 0)
+            if self.calls.get(caller.pid) is call:
+                self._note_walked(call, name)
 
     async def check_renamed(self, name: Name, inode: int, attr: Attr, caller: Caller) -> bool:
         """Checks a LOOKUP that has found an inode. Raises Stale if its call keeps the file's outdated name
@@ -692,15 +718,19 @@ class PathTracker:
         """
         names, left, locate = self._names, self._inodes.table("paths"), self._inodes.locate
         self._ageing.changes, numbers, calls = left.pop("calls", (0, {}, {}))
-        requests = left.pop("requests", {})
+        requests, walks = left.pop("requests", {}), dict(self._renewed)
         if "names" not in left:
-            calls = dict.fromkeys(self._refused, ((), 0))
+            calls = {thread: ((), 0, *walks.get(thread, ())[:2]) for thread in self._refused}
         if (left.pop("follows crash", False) or "names" not in left) and not self._coherence.is_uncached:
             names.outdate(self._unknown, 0)
         for thread in self._refused.keys() - calls.keys() | {0}:  # release 0.4.0 has recorded hidden callers
             self._refused.pop(thread, None)
+        self._renewed.clear()
         for thread in calls.keys() - {0}:
-            self._keep(_Call(thread, *calls[thread])).request = frozenset(requests.get(thread, ()))
+            call = self._keep(_Call(thread, *calls[thread]))
+            call.request = frozenset(requests.get(thread, ()))
+            if thread in walks:
+                self._note_walked(call, *walks[thread][2])
         self._inodes.table("paths.left").clear()  # of release 0.4.0
         self.all_permissions_changed()
         for name, (inode, is_long) in left.pop("names", {}).items():

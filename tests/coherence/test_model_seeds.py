@@ -38,6 +38,9 @@ FOUND = {
     927238411: "the successor of a lone member checks the names that its clients have changed",
     146447978: "a second crash does not let a hidden caller's rename pass whose refusal was waiting",
     1346: "the invalidation that a hold has kept back does not overtake the next call's attributes",
+    970546676: "a name that a repeated call has looked up is not cached for another thread",
+    970546787: "after a crash a call that has ended in the kernel does not let the next one pass",
+    970547013: "a call that has ended in the kernel does not let the next one be denied by a former file",
 }
 
 
