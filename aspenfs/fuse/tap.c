@@ -359,6 +359,8 @@ static ssize_t read_request(int fd, void *request, size_t size)
 
 enum { GAVE_ATTR = 1, GAVE_VALUE = 2, GAVE_END = 4, QUICK_OPENS = 8, ANSWERS = 64, OPEN_NOFLUSH = 1 << 5 };
 enum { READER_NS = 600000 }; /* that a reader gets for its next requests, even if the loop has work */
+enum { FOLLOWING_NS = 1000000 }; /* from the end of a burst to one that `follows_another` */
+enum { UNPOLLED_NS = 100000 };   /* for which the loop's work may go unnoticed */
 
 /* Python fills the first half, and keeps `reply` and `value` until the burst ends. */
 struct answer {
@@ -401,7 +403,8 @@ struct hooks {
 
 struct burst {
     int fd, loop_fd, answer_count, opened_count, open_count, is_walking;
-    int64_t end_ns;
+    int follows_another; /* else it ends with its reader, which saves a timer and a trip through the loop */
+    int64_t end_ns, polled_ns;
 };
 
 int tap_send(int fd, uint64_t unique, int error, void *payload, uint32_t size);
@@ -541,7 +544,8 @@ static int answer(struct burst *burst, const struct fuse_in_header *header)
 static int wait_in_burst(struct burst *burst)
 {
     int64_t now_ns = clock_ns(CLOCK_MONOTONIC);
-    if (burst->answer_count == ANSWERS)
+    int is_expected = burst->open_count || burst->is_walking;
+    if (!is_expected && !burst->follows_another)
         return 0;
     if (!burst->end_ns) {
         int64_t idle_ns = tap_hooks.idle_ns();
@@ -550,10 +554,11 @@ static int wait_in_burst(struct burst *burst)
         burst->end_ns = now_ns + idle_ns;
         burst->loop_fd = tap_hooks.loop_fd;
     }
-    int64_t left_ns = burst->end_ns - now_ns + (burst->open_count || burst->is_walking ? READER_NS : 0);
+    int64_t left_ns = burst->end_ns - now_ns + (is_expected ? READER_NS : 0);
     if (left_ns <= 0)
         return 0;
     struct pollfd polled[] = {{burst->fd, POLLIN, 0}, {burst->loop_fd, POLLIN, 0}};
+    burst->polled_ns = now_ns;
     void *python = PyGILState_Check() ? PyEval_SaveThread() : NULL;
     ppoll(polled, 2, &(struct timespec){0, left_ns}, NULL);
     if (python)
@@ -565,19 +570,34 @@ static int wait_in_burst(struct burst *burst)
     return wait_in_burst(burst);
 }
 
+/* A caller that shares this CPU has sent its next request already, which saves the poll. */
+static ssize_t read_in_burst(struct burst *burst, struct fuse_in_header *request, size_t size)
+{
+    if (burst->answer_count == ANSWERS)
+        return interrupted();
+    if (clock_ns(CLOCK_MONOTONIC) < burst->polled_ns + UNPOLLED_NS) {
+        ssize_t got = read_request(burst->fd, request, size);
+        if (got >= 0 || errno != EAGAIN)
+            return got;
+    }
+    return wait_in_burst(burst) ? read_request(burst->fd, request, size) : interrupted();
+}
+
 /* Answers requests until the loop has work, or one needs Python. Returns that request like read(2). */
 static ssize_t read_past_burst(int fd, struct fuse_in_header *request, size_t size)
 {
-    struct burst burst = {.fd = fd};
+    static int64_t ended_ns;
+    struct burst burst = {.fd = fd, .follows_another = clock_ns(CLOCK_MONOTONIC) - ended_ns < FOLLOWING_NS};
     ssize_t got;
     for (int has_begun = 0;; has_begun = 1) {
-        got = has_begun && !wait_in_burst(&burst) ? interrupted() : read_request(fd, request, size);
+        got = has_begun ? read_in_burst(&burst, request, size) : read_request(fd, request, size);
         if (got < (ssize_t)sizeof *request || !answer(&burst, request))
             break;
     }
     if (burst.answer_count) {
         int error = errno;
         tap_hooks.report(burst.opened_count, burst.open_count);
+        ended_ns = clock_ns(CLOCK_MONOTONIC);
         if (shared)
             shared->read_at = ledger->end; /* those records are not the work of this request */
         errno = error;

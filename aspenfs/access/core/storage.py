@@ -10,6 +10,7 @@ The nonce can be constant because each row key encrypts one plaintext only (`sea
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from cryptography.exceptions import InvalidTag
@@ -75,8 +76,10 @@ class EngineStorage(Protocol):
     async def get_many(self, paths: Sequence[str]) -> list[StorageEntry | None]:
         """Reads several rows with one request to the key process, which is faster than repeated `get`."""
 
-    def get_now(self, path: str) -> bytes | None:
-        """Returns a row's value; None if it is absent, or if `get` would have to wait for its key."""
+    def decrypter(self, path: str) -> Callable[[], bytes] | None:
+        """Returns a function that decrypts a row which was just read, or None if its key is not at hand. The
+        function has that key, so it must be dropped at a seal.
+        """
 
     def stat(self, path: str) -> StorageStat | None:
         """Returns a row's revision and size without decrypting or waiting; None if it is absent. Useful to
@@ -152,12 +155,14 @@ class SealedStorage:
             for path, record in zip(paths, records, strict=True)
         ]
 
-    def get_now(self, path: str) -> bytes | None:
+    def decrypter(self, path: str) -> Callable[[], bytes] | None:
         self._check_open()
         record = self._store.get(self._key(path))
         if record is None or (key := self._keys.known_key(derivation_of(record.value))) is None:
             return None
-        return self._open(path, record, key)
+        return partial(
+            AESGCM(key).decrypt, _NONCE, record.value[HEADER_BYTES:], self._associated(path, record.value)
+        )
 
     def stat(self, path: str) -> StorageStat | None:
         self._check_open()

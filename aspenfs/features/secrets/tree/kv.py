@@ -35,6 +35,7 @@ from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, Written
 from aspenfs.host import exact_json
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.values.shared import SMALL_BYTES
 
 _DELETED_MAX: Final = 1_000  # secrets below a directory that rmdir(2) hides; each lookup of it checks them
 FIELDS_END: Final = ".d"  # a.d/user is the field `user` of the secret `a`
@@ -277,7 +278,10 @@ class KvSecretsView(EngineView, WrittenView):
             await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, path)
         elif not writes:
             value, number = await self.read(who, secret)
-            return VersionFile(value.content, number, await self._repetition(who, secret, number))
+            is_small = len(value.content) <= SMALL_BYTES
+            return VersionFile(
+                value.content, number, await self._repetition(who, secret, number) if is_small else None
+            )
         else:
             value, stamp = await self._read_stamped(who, secret)
             if not flags & os.O_TRUNC:
@@ -293,7 +297,8 @@ class KvSecretsView(EngineView, WrittenView):
         if version is None or version.deletion_ns:
             return None
         access = who.record(SecretsOperation.READ, self._data(secret)).access._replace(version=number)
-        return Repetition(access, partial(self._versions.content_now, secret, number))
+        decrypt = self._versions.decrypter(secret, number)
+        return decrypt and Repetition(access, decrypt)
 
     def _writing(self, who: Authorizer, secret: str, *versions: Any) -> Writing:
         identity = who.identity

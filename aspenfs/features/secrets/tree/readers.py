@@ -29,7 +29,7 @@ class Repetition(NamedTuple):
     """What another open of a file needs: its audit record, and a function that decrypts its content."""
 
     access: AuditRecord
-    content: Callable[[], bytes | None]
+    content: Callable[[], bytes]
 
 
 class VersionFile(FrozenFile):

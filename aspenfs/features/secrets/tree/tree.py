@@ -11,8 +11,8 @@ the calling user again. While this node is sealed, everything except sys/ fails 
 
 So each call looks up every part of its path. The tree keeps those attributes until a row of the secrets
 changes, or the host's groups must be looked up again. For as long it keeps the decision that a user may read
-a secret, by which the tap serves the next opens (`vfs/answers.py`). It never keeps a value or a refusal, and
-each of these gets its audit record.
+a secret, by which the tap serves the next opens (`vfs/answers.py`). It never keeps a refusal or a decrypted
+value, and each of these gets its audit record.
 
 For the daemon's successor, the ledger gets each inode's path and user, and never a value (`readers.py`).
 
@@ -491,12 +491,11 @@ class SecretsTree(Tree):
 
     def quick_reader(self, ino: int, flags: int, caller: Caller) -> QuickReader | None:
         core, uid, gid, pid = self.core, caller.uid, caller.gid, caller.pid
-        if (known := self._reads.get((core.period(), self._inodes.item(ino).path, uid, gid))) is None:
+        known = self._reads.get((core.period(), self._inodes.item(ino).path, uid, gid))
+        if known is None or not core.seal.is_open:
             return None
         (access, decrypt), digest = known
-        if (content := decrypt()) is None:
-            return None
-        record = ReaderRecord(uid, gid, pid, access.version, digest)
+        content, record = decrypt(), ReaderRecord(uid, gid, pid, access.version, digest)
         access = access._replace(uid=uid, gid=gid, pid=pid, revision=core.store.revision)
         return QuickReader(
             partial(Reader, content, record), record, content, audit=partial(self._audit, access)

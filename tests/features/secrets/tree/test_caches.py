@@ -1,7 +1,6 @@
 """Warm caches of attributes, routes, identities and rows delay no change, and skip no audit record."""
 
 import stat
-from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -28,9 +27,7 @@ async def warm(root):
 
 
 def is_quick(user, ino):
-    with suppress(errors.Sealed):
-        return user.tree.quick_reader(ino, 0, user) is not None
-    return False
+    return user.tree.quick_reader(ino, 0, user) is not None
 
 
 async def assert_refused(user, ino, error=(errors.NotFound, errors.AccessDenied)):

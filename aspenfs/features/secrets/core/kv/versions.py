@@ -144,10 +144,10 @@ class VersionStore:
             return SecretVersion(number, version, metadata, None)
         return SecretVersion(number, version, metadata, SecretValue(entry.value[0], entry.value[1:]))
 
-    def content_now(self, path: str, number: int) -> bytes | None:
-        """Returns the file of a version that is known to be readable, if that needs no waiting."""
-        row = self.storage.get_now(value_row(path, number))
-        return row and row[1:]
+    def decrypter(self, path: str, number: int) -> Callable[[], bytes] | None:
+        """Returns a function that decrypts the file of a version; see `EngineStorage.decrypter`."""
+        decrypt = self.storage.decrypter(value_row(path, number))
+        return decrypt and (lambda: decrypt()[1:])
 
     async def write_fields(
         self, path: str, data: JSON, cas: int | None = None, *, keeps_history: bool = True
