@@ -19,6 +19,20 @@ from tests.support.coherence.hosts import Hosts, run, together
 IDLE_S = (limits.GRANT_IDLE_MS + limits.GRANT_RENEW_MS) / 1000
 
 
+def test_only_what_a_nowsync_host_holds_keeps_an_open_from_the_tap() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        held, inner = await a.create(d, b"held"), await a.mkdir(b"inner", d)
+        await a.publish()
+        own = await b.create(layout.ROOT, b"own")
+        await b.publish()
+        assert b.tree.may_change_ahead(held, list)
+        assert not b.tree.may_change_ahead(own, lambda: [(layout.ROOT, b"own", own)])
+        assert b.tree.may_change_ahead(own, lambda: [(inner, b"link", own), (d, b"inner", inner)])
+
+    run(test)
+
+
 def test_work_in_a_held_directory_does_not_wait_for_the_log() -> None:
     async def test(hosts: Hosts) -> None:
         a, b, d = await workers(hosts)

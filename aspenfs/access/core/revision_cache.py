@@ -7,7 +7,7 @@ that depends on the time must not be kept, or must have its period in the key.
 
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Event
@@ -15,32 +15,61 @@ from aspenfs.state_machine.types import Event
 Key = TypeVar("Key", bound=Hashable)
 Value = TypeVar("Value")
 KEPT_MAX: Final = 1_000
-_KEYSPACE: Final = b"s/"
 
 
 class Rows(Protocol):
-    """The rows from which a cache is computed: a whole `Store`, or `SecretRows`."""
+    """The rows from which a cache is computed: a whole `Store`, `FollowedRows`, or one of `RowParts`."""
 
     @property
     def revision(self) -> int:
         """A revision since which none of the rows has changed."""
 
 
-class SecretRows:
-    """Follows the rows of the secrets, or only those whose keys `concerns` accepts."""
+class FollowedRows:
+    """Follows the rows below `prefixes`, or only those of them whose keys `concerns` accepts."""
 
-    def __init__(self, store: Store, concerns: Callable[[bytes], bool] = lambda key: True) -> None:
-        self._store, self._concerns, self.revision = store, concerns, store.revision
-        store.observe(self._observe, (_KEYSPACE,))
+    def __init__(self, store: Store, *prefixes: bytes, concerns: Callable[[bytes], bool] = bool) -> None:
+        self._store, self._prefixes, self._concerns, self.revision = store, prefixes, concerns, store.revision
+        store.observe(self._observe, {prefix[:2] for prefix in prefixes})
         _ALL.add(self)
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
-        if any(key.startswith(_KEYSPACE) and self._concerns(key) for key, _, _ in events):
+        if any(key.startswith(self._prefixes) and self._concerns(key) for key, _, _ in events):
             self.revision = revision
 
     def clear(self) -> None:
         """Records that any row may have changed by now."""
         self.revision = self._store.revision
+
+
+class _Part:
+    revision: int
+
+
+class RowParts:
+    """Follows many parts of a keyspace apart. The first `prefix_bytes` of a key name its part."""
+
+    def __init__(self, store: Store, keyspace: bytes, prefix_bytes: int) -> None:
+        self._store, self._prefix_bytes = store, prefix_bytes
+        self._parts = WeakValueDictionary[bytes, _Part]()
+        store.observe(self._observe, (keyspace,))
+        _ALL.add(self)
+
+    def below(self, prefix: bytes) -> Rows:
+        assert len(prefix) == self._prefix_bytes
+        if (part := self._parts.get(prefix)) is None:
+            part = self._parts[prefix] = _Part()
+            part.revision = self._store.revision
+        return part
+
+    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        for prefix in {key[: self._prefix_bytes] for key, _, _ in events}:
+            if (part := self._parts.get(prefix)) is not None:
+                part.revision = revision
+
+    def clear(self) -> None:
+        for part in self._parts.values():
+            part.revision = self._store.revision
 
 
 class RevisionCache(Generic[Key, Value]):
@@ -70,7 +99,7 @@ class RevisionCache(Generic[Key, Value]):
         self._known.clear()
 
 
-_ALL: Final = WeakSet[RevisionCache[Any, Any] | SecretRows]()
+_ALL: Final = WeakSet[RevisionCache[Any, Any] | FollowedRows | RowParts]()
 
 
 def clear_revision_caches() -> None:

@@ -39,9 +39,10 @@ from aspenfs.access.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.access.core.revision_cache import RevisionCache, SecretRows
+from aspenfs.access.core.revision_cache import FollowedRows, RevisionCache, RowParts
 from aspenfs.access.core.seal.cluster_unseal import ClusterUnseal
 from aspenfs.access.core.seal.state import KeyHolderClient, Seal
+from aspenfs.access.core.storage import ENTRIES, MOUNT_BYTES
 from aspenfs.access.core.system.engine import SystemEngine
 from aspenfs.access.core.system.status import ALONE, NodeDescription, SystemStatus
 from aspenfs.access.core.target import RequestTarget
@@ -50,6 +51,7 @@ from aspenfs.access.core.unsealed import UnsealedCore
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.store import Store
 
+_KEYSPACE: Final = ENTRIES[:2]
 _SEALED: Final = {route.path: route for route in routes.SEALED}
 _BY_SHARES: Final = frozenset(route.path for route in routes.KEY_SHARE_ROUTES)
 _NO_SEGMENTS: Final = frozenset({"", ".", ".."})
@@ -109,8 +111,9 @@ class AccessCore:
         if self.members is not None:
             self.members.on_unsealed.append(self._record_forwarded_unseal)
         self.status = SystemStatus(self.seal, clock, node)
-        self.rows = SecretRows(store)
-        self.rules = rules = SecretRows(store, self._is_rule)
+        self.rows = FollowedRows(store, _KEYSPACE)
+        self._mount_rows = RowParts(store, _KEYSPACE, len(ENTRIES) + MOUNT_BYTES)
+        self.rules = rules = FollowedRows(store, _KEYSPACE, concerns=self._is_rule)
         self._authorizers: RevisionCache[tuple[CallerCredentials, int], Authorizer] = RevisionCache(rules)
         self._users: RevisionCache[tuple[int, int, int], CallerIdentity] = RevisionCache(rules)
         self._targets: RevisionCache[tuple[str, SecretsOperation], RequestTarget] = RevisionCache(rules)
@@ -161,6 +164,7 @@ class AccessCore:
                 self.engine_types,
                 self.node,
                 lambda path, since_ns: self.present_path(path, since_ns),
+                self._mount_rows,
             )
             self._opened = realm, opened
         return self._opened[1]

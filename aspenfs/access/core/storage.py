@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from aspenfs import errors, limits
 from aspenfs.access.core.listing import names_below
-from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.revision_cache import RevisionCache, RowParts
 from aspenfs.access.core.seal.keyring import SALT_BYTES, Derivation, RowKeys
 from aspenfs.seams import Entropy
 from aspenfs.state_machine import slots
@@ -113,16 +113,27 @@ class SealedStorage:
     """The `EngineStorage` that encrypts values into the replicated store.
 
     `mount` is the storage id (8 bytes, never reused). `realm` identifies these secrets (16 random bytes,
-    chosen at init and kept by a restored backup).
+    chosen at init and kept by a restored backup). With `parts`, only a change of this mount's rows empties
+    the cache of `stat`.
     """
 
     _has_large_rows = False  # `stat` then loads no values, which is slower for small ones
 
-    def __init__(self, store: Store, keys: RowKeys, entropy: Entropy, realm: bytes, mount: bytes) -> None:
+    def __init__(
+        self,
+        store: Store,
+        keys: RowKeys,
+        entropy: Entropy,
+        realm: bytes,
+        mount: bytes,
+        parts: RowParts | None = None,
+    ) -> None:
         self._store, self._keys, self._entropy = store, keys, entropy
         self._prefix = ENTRIES + mount
         self._bound = b"aspenfs secrets row 1\0" + realm + mount
-        self._stats: RevisionCache[str, tuple[StorageStat | None]] = RevisionCache(store)
+        self._stats: RevisionCache[str, tuple[StorageStat | None]] = RevisionCache(
+            parts.below(self._prefix) if parts else store
+        )
 
     def _key(self, path: str) -> bytes:
         encoded = path.encode()

@@ -27,6 +27,7 @@ from aspenfs.access.core.logins.users import UnixUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable, Tuning
 from aspenfs.access.core.policies.policy_store import PolicyStore, PresentPath
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsEngine, SecretsOperation, SecretsRequest
+from aspenfs.access.core.revision_cache import RowParts
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.access.core.storage import SealedStorage
 from aspenfs.access.core.system.status import ALONE, NodeDescription
@@ -55,9 +56,16 @@ class _MountStorage(SealedStorage):
     """
 
     def __init__(
-        self, store: Store, seal: Seal, entropy: Entropy, realm: bytes, mount: EngineMount, mounts: MountTable
+        self,
+        store: Store,
+        seal: Seal,
+        entropy: Entropy,
+        realm: bytes,
+        mount: EngineMount,
+        mounts: MountTable,
+        parts: RowParts | None,
     ) -> None:
-        super().__init__(store, seal, entropy, realm, bytes.fromhex(mount.storage))
+        super().__init__(store, seal, entropy, realm, bytes.fromhex(mount.storage), parts)
         self._mount, self._mounts = mount, mounts
 
     async def commit(
@@ -88,9 +96,10 @@ class UnsealedCore:
         engine_types: Mapping[str, EngineType] | None = None,
         node: NodeDescription = ALONE,
         present_path: PresentPath = lambda path, _: path,
+        parts: RowParts | None = None,
     ) -> None:
         self._login_work, self.engine_types = login_work, engine_types or {}
-        self._store, self._seal, self._realm = store, seal, realm
+        self._store, self._seal, self._realm, self._parts = store, seal, realm, parts
         self._clock, self._entropy, self._work, self._fetch = clock, entropy, work, fetch
         system = self.storage_of(SYSTEM)
         self.policies = PolicyStore(
@@ -144,7 +153,7 @@ class UnsealedCore:
         }
 
     def storage(self, name: bytes) -> SealedStorage:
-        return SealedStorage(self._store, self._seal, self._entropy, self._realm, name)
+        return SealedStorage(self._store, self._seal, self._entropy, self._realm, name, self._parts)
 
     def storage_of(self, mount: EngineMount) -> SealedStorage:
         return self.storage(bytes.fromhex(mount.storage))
@@ -153,7 +162,9 @@ class UnsealedCore:
         if mount.storage in self._fixed:
             return self._fixed[mount.storage]
         tuned = partial(self._tuning_of, mount.storage)
-        storage = _MountStorage(self._store, self._seal, self._entropy, self._realm, mount, self.mounts)
+        storage = _MountStorage(
+            self._store, self._seal, self._entropy, self._realm, mount, self.mounts, self._parts
+        )
         if mount.type in METHODS:
             current = partial(self._current, mount)
             return METHODS[mount.type].make(

@@ -16,8 +16,8 @@ IDENTITY: Final = EngineMount("identity", "identity", "0000000000000006", "ident
 UNIX: Final = "unix_00000000"  # the accessor of auth/unix
 TOKEN: Final = "token_00000000"  # the accessor of auth/token
 CHANGED: Final = "changed"
-_PREFIX: Final = ENTRIES + bytes.fromhex(IDENTITY.storage)
-_CHANGED_KEY: Final = _PREFIX + CHANGED.encode()
+ROWS: Final = ENTRIES + bytes.fromhex(IDENTITY.storage)
+_CHANGED_KEY: Final = ROWS + CHANGED.encode()
 
 
 def segment(name: str) -> str:
@@ -50,7 +50,7 @@ class IdentityIndex:
 
     def below(self, *parts: str, limit: int = 0) -> list[str]:
         prefix = "".join(f"{segment(part)}/" for part in parts)
-        found = names_below(self._store, _PREFIX + prefix.encode(), "", limit)
+        found = names_below(self._store, ROWS + prefix.encode(), "", limit)
         return [unquote(name.removesuffix("/")) for name in found]
 
     def one(self, *parts: str) -> str:
@@ -68,7 +68,7 @@ class IdentityIndex:
         return self._store.get(ENTRIES + bytes.fromhex(mount.storage) + name.encode()) is not None
 
     def is_disabled(self, entity: str) -> bool:
-        return self._store.get(_PREFIX + f"disabled/{segment(entity)}".encode()) is not None
+        return self._store.get(ROWS + f"disabled/{segment(entity)}".encode()) is not None
 
     def account_of(self, entity: str) -> str:
         """Returns the user name or uid that is an entity's alias in auth/unix."""

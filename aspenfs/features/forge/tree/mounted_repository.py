@@ -61,8 +61,8 @@ class MountedRepository:
     `fresh` is a barrier: it returns once this node has applied everything that was committed before the call.
 
     One git command makes hundreds of requests. `recent` has the time until which a check of read access, or
-    its audit record, stands for the same ones after it. Any change of the store empties it, so it delays no
-    revocation.
+    its audit record, stands for the same ones after it. Any change of a repository's settings, an identity
+    or a denial empties it, so it delays no revocation.
     """
 
     def __init__(

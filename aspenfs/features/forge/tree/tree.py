@@ -8,7 +8,9 @@ from operator import attrgetter
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.identity import index
+from aspenfs.access.core.policies import denials
+from aspenfs.access.core.revision_cache import FollowedRows, RevisionCache
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.objects.gc_state import has_pruned
 from aspenfs.features.forge.core.repositories import Forge
@@ -64,7 +66,8 @@ class ForgeTree(Tree):
         self._local_records, self._owners = mount.table("forge local files"), mount.table("forge owners")
         self._makers, self._empty_folders = Makers(mount.table("forge makers")), mount.table("forge folders")
         self._index_bases = mount.table("forge index bases")
-        self._permit, self._recent = permit, RevisionCache[Hashable, int](forge.store)
+        rights = FollowedRows(forge.store, rows.SETTINGS, denials.ROWS, index.ROWS)
+        self._permit, self._recent = permit, RevisionCache[Hashable, int](rights)
         workspace_of(forge).record_drafts(mount.table("forge drafts"))
         self._inodes = InodeTable[ForgeNode](self._folder(""), attrgetter("key"))
         self._has_inherited = False

@@ -84,6 +84,21 @@ def test_a_commit_empties_only_the_caches_that_it_affects():
     as_root(main)
 
 
+def test_the_sizes_and_revisions_of_rows_are_kept_until_their_mount_changes():
+    async def main(root):
+        opened = root.api.core.opened()
+        storage, other = opened.storage(b"mount--1"), opened.storage(b"mount--2")
+        await storage.commit({"row": b"one"})
+        known = storage.stat("row")
+        await other.commit({"row": b"other"})
+        await root.api.store.txn([], [put(b"k/other", b"")])
+        assert storage.stat("row") is known
+        await opened.storage(b"mount--1").commit({"row": b"longer"})
+        assert storage.stat("row").size == len(b"longer")
+
+    as_root(main)
+
+
 def test_only_plain_keys_wait_for_other_rows_than_those_of_the_secrets():
     async def main(root):
         tree, (_, ino) = root.tree, await warm(root)
