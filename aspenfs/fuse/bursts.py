@@ -5,8 +5,8 @@ end and a RELEASE, and for a secret a LOOKUP of each name before them. The tap s
 of answers, and calls this module for those that the table lacks (`vfs/answers.py`).
 
 The table lasts for one *burst*, in which the loop runs nothing else. A burst ends at any request that needs
-Python, at most 0.7 ms after the loop has got other work, and within 5 ms in any case. After a pause it ends
-with its first reader. The tap then reports what it has opened.
+Python, 0.7 ms after the loop has got other work or after its first open, and within 6 ms in any case. After a
+pause it ends with its first reader. The tap then reports what it has opened.
 """
 
 import ctypes

@@ -492,6 +492,9 @@ static int open_quickly(struct burst *burst, const struct fuse_in_header *header
     uint64_t handle = tap_hooks.first_handle + burst->opened_count++;
     __atomic_store_n(&one->handle, handle, __ATOMIC_RELEASE); /* last, since a successor trusts the rest */
     burst->open_count++;
+    int64_t now_ns = clock_ns(CLOCK_MONOTONIC);
+    if (burst->opened_count == 1 && burst->end_ns && burst->end_ns < now_ns)
+        burst->end_ns = now_ns; /* with cold caches its walk has used up READER_NS */
     uint32_t caching = found->value_size ? FOPEN_DIRECT_IO : FOPEN_KEEP_CACHE;
     struct fuse_open_out out = {.fh = handle, .open_flags = caching | OPEN_NOFLUSH};
     tap_send(burst->fd, header->unique, 0, &out, sizeof out);
