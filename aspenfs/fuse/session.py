@@ -201,9 +201,13 @@ async def _terminate_on(
         pyfuse3.terminate()
         reads_end_s = trio.current_time() + _LAST_READS_S
         with trio.move_on_after(LAST_REQUESTS_S) as limit:
-            while slots is None or not slots.is_drained(  # noqa: ASYNC110
-                of_reads=trio.current_time() < reads_end_s,
-                reads_left=calls.endless.reads_left + (values.opens_left if values else 0),
+            while (  # noqa: ASYNC110
+                slots is None
+                or (values is not None and values.is_storing())
+                or not slots.is_drained(
+                    of_reads=trio.current_time() < reads_end_s,
+                    reads_left=calls.endless.reads_left + (values.opens_left if values else 0),
+                )
             ):
                 await trio.sleep(LAST_REQUESTS_S if slots is None else _DRAINED_S)
         if limit.cancelled_caught:

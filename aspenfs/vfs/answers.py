@@ -178,6 +178,8 @@ class Answers:
             return True
         if not paths.is_settled(caller.pid) or paths.doubts_permissions(inode, caller.uid):
             return False
+        if self._inodes.names.removed(inode):
+            return False
         if not tree.has_values and paths.covers(tree) and coherence.inodes.is_size_in_doubt(inode):
             return False
         return coherence.mode == STALE or not tree.may_change_ahead(ino, partial(self._steps, inode))

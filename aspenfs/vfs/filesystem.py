@@ -527,7 +527,8 @@ class FileSystem:
         tree, ino = self.inodes.locate(parent)
         check = self.lock_guards.check_for(caller, tree, ino)
         unlink = partial(run_guarded, check, partial(tree.unlink_by, ino, name, caller))
-        await self._changing(caller, unlink, (parent, name), removes=True)
+        with self.names.removing((parent, name)):
+            await self._changing(caller, unlink, (parent, name), removes=True)
         self.names.dropped((parent, name))
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
@@ -564,7 +565,8 @@ class FileSystem:
         )
         checked = partial(self._changing, caller, rename, source, target, moves=True, removes=True)
         back = {target: source} if flags & RENAME_EXCHANGE else {}
-        await self.paths.rename({source: target, **back}, caller, checked)
+        with self.names.removing(target):
+            await self.paths.rename({source: target, **back}, caller, checked)
 
     # --- extended attributes ---
 

@@ -5,7 +5,8 @@ refuses. Names of files are recorded only while other hosts can change them. Ino
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -36,6 +37,7 @@ class Entry(Record):
     contended_until: int = 0  # the tick until which it gets no timeout, because other hosts change it
     change: int = 0  # the number of the change that has made it OUTDATED; 0 if it only may have changed
     bypassers: frozenset[int] = frozenset()  # the threads that have since looked up the directory's new name
+    is_removed: bool = False  # by a call of this kernel, while it was cached
     # Of a directory:
     expires_ns: int = 0  # when the kernel's timeout ends; 0: unknown
     expired_until_ns: int = 0  # when it was last given a timeout after the earlier one had ended
@@ -90,6 +92,13 @@ class KernelNames:
             return False
         return not (self.outdated and any(one.state == OUTDATED for one in self.of(inode)))
 
+    def removed(self, inode: int) -> Sequence[Entry]:
+        """Returns the names of an inode, if this kernel has removed them all. Other hosts see a removal
+        before the kernel has its reply, so a walk that began after their next change may have used one.
+        """
+        entries = self._by_inode.get(inode, ())
+        return entries if entries and all(one.is_removed for one in entries) else ()
+
     def of(self, inode: int) -> Sequence[Entry]:
         return self._by_inode.get(inode, ())
 
@@ -128,6 +137,7 @@ class KernelNames:
             self._by_name[name] = entry
             if inode:
                 self._by_inode.setdefault(inode, []).append(entry)
+        entry.is_removed = False
         if entry.state in (UNCACHED, DORMANT):
             entry.state = UNCACHED
             self._ageing.keep(entry, WALK_TICKS, self._ended)
@@ -178,6 +188,20 @@ class KernelNames:
                 target.expires_ns, source.wanted_until, source.moves = source.expires_ns, 0, source.moves + 1
                 if state in (CACHED, OUTDATED):
                     self.cache(target)
+
+    @contextmanager
+    def removing(self, name: Name) -> Iterator[None]:
+        """Encloses a request that takes a name from its file."""
+        entry = self.get(name)
+        if entry is None or entry.state != CACHED or entry.inode in self.directories:
+            yield
+            return
+        entry.is_removed = True
+        try:
+            yield
+        except BaseException:
+            entry.is_removed = False
+            raise
 
     def forgotten(self, inode: int) -> None:
         if inode in self.directories:

@@ -254,7 +254,9 @@ class PathTracker:
         if not tree.checks_paths or self._coherence.alone:
             return False
         is_current = self.is_settled(caller.pid) and tree.is_current()
-        return not is_current or self.doubts_permissions(inode, caller.uid)
+        return (
+            not is_current or bool(self._names.removed(inode)) or self.doubts_permissions(inode, caller.uid)
+        )
 
     async def call(
         self,
@@ -304,6 +306,8 @@ class PathTracker:
                     outdated = [one for one in outdated if one not in unused]
                 if self.follows_crash:
                     outdated.append(self._unknown)
+                if inode and caller.pid:
+                    outdated += self._names.removed(inode)
                 if checks_permissions and (self._has_new_permissions or (removes and not tree.is_remote)):
                     await self._check_permissions(caller, call, inode, access, names, removes=removes)
                     if tree.is_remote:  # a name that has become outdated meanwhile is not sent as cached
@@ -366,9 +370,9 @@ class PathTracker:
         return outdated
 
     def _former_paths(self, call: _Call, reached: list[int]) -> set[Entry]:
-        """Returns the names that only lead to directories which a call has looked up elsewhere."""
+        """Returns the names that only lead to inodes which a call has looked up elsewhere."""
         names = self._names
-        walked = {name for name, inode in call.renewed.items() if names.directories.get(inode) == name}
+        walked = {name for name, inode in call.renewed.items() if names.directories.get(inode, name) == name}
         return set(names.above(reached)).difference(names.above(reached, walked=walked))
 
     async def with_cached_path(

@@ -41,6 +41,9 @@ FOUND = {
     970546676: "a name that a repeated call has looked up is not cached for another thread",
     970546787: "after a crash a call that has ended in the kernel does not let the next one pass",
     970547013: "a call that has ended in the kernel does not let the next one be denied by a former file",
+    75892814: "a repeated walk is not refused for the former path of a moved file",
+    75893823: "a handover waits for the secret that an unlock is storing",
+    75894095: "an open beside a local rename over the key sees what another host has written since",
 }
 
 

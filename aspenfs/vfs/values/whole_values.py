@@ -430,6 +430,10 @@ class WholeValues:
         handles = (one for view in self.views.values() for one in view.handles)
         return bool(self._readers_opening) or any(one.claims and not one.writes for one in handles)
 
+    def is_storing(self) -> bool:
+        """Whether a draft may be on its way. A lock's request stores one, and is left to the successor."""
+        return any(one.is_busy for one in self.writers)
+
     def record_reader(self, fh: int, reader: Reader, flags: int, thread: int, uid: int) -> None:
         """Records a reader for `reopen`, if the previous daemon has had no object for it."""
         self._records[fh] = flags, thread, uid, None, reader.describe(is_key=True, in_full=True), None
