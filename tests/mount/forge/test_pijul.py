@@ -40,6 +40,10 @@ class Scene(Server):
     def push(self, sample, more="", token=None):
         return self.ask(f"team/app/.pijul?apply={sample.hash}{more}", token or self.ann, sample.data)
 
+    def audited(self):
+        found = self.mount.aspen("audit", "search", "forge/team/app", "--json")
+        return [one for one in map(json.loads, found.splitlines()) if "act" in one]
+
     def state(self, title="main"):
         return (self.top / "channels" / title / "state").read_text().strip()
 
@@ -95,7 +99,8 @@ def test_only_readers_read_and_only_writers_write(scene):
         with acting_as(STRANGER), pytest.raises(PermissionError):
             (scene.top / path).read_bytes()
     assert scene.state() == OTHER.state
-    assert b"pijul.push" in scene.mount.aspen("audit", "search", "forge/team/app", "--json")
+    pushes = {(one["act"], one["result"]) for one in scene.audited() if one["act"].endswith(".push")}
+    assert pushes == {("pijul.push", "ok"), ("pijul.push", "NotPermitted")}
 
 
 def test_a_push_without_a_channel_never_reaches_main_in_place_of_another(scene):
@@ -157,6 +162,10 @@ def test_a_snapshot_and_a_backup_bring_channels_and_repositories_back(scene, tmp
     aspen("snapshot", "create", "s")
     assert aspen("forge", "channel", "unrecord", "team/app", "main", ADD.hash[:6]).count(b"\n") == 2
     aspen("forge", "channel", "delete", "team/app", "dev", "--yes")
+    done = {one["act"]: one.get("details") for one in scene.audited() if one["result"] == "ok"}
+    assert done["forge.create"]["kind"] == "pijul"
+    assert done["forge.channel.create"] == {"name": "team/app", "channel": "dev", "source": "main"}
+    assert done["forge.channel.unrecord"] == {"name": "team/app", "channel": "main", "change": ADD.hash[:6]}
     assert aspen("snapshot", "diff", "s").decode().split()[1::2] == [
         f"forge/team/app/channels/{title}/" for title in ("dev", "main")
     ]

@@ -145,8 +145,9 @@ class Visitor:
 
     def pusher(self, repository: Repository) -> Principal:
         """Returns the principal for a push. Like `changer`, but it needs a role. A refusal is recorded."""
-        with recorded_push(repository.settings.name, self.who, if_failed=True):
-            who, settings = self.changer(repository), repository.settings
+        settings = repository.settings
+        with recorded_push(settings.name, self.who, act=f"{settings.kind}.push", if_failed=True):
+            who = self.changer(repository)
             if not settings.may_push(who):
                 raise errors.NotPermitted(
                     f"{settings.name}: {who.name} is neither a writer nor a contributor: "
