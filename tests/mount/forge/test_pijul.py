@@ -105,11 +105,20 @@ def test_only_readers_read_and_only_writers_write(scene):
 
 def test_a_push_without_a_channel_never_reaches_main_in_place_of_another(scene):
     scene.mount.aspen("forge", "channel", "create", "team/app", "dev", "--from", "main")
-    scene.get("changelist=0&channel=dev")
-    assert "--to-channel dev:dev" in scene.push(LARGE)[1]
-    assert scene.push(LARGE, "&to_channel=dev") == (200, "")
-    scene.get("changelist=0&channel=main")
+
+    def ask(connection, query, body=None):
+        path = f"/forge/team/app/.pijul?{query}"
+        connection.request("POST" if body else "GET", path, body, {"X-Vault-Token": scene.ann})
+        return connection.getresponse().read().decode()
+
+    with closing(scene.connect()) as for_dev, closing(scene.connect()) as for_main:
+        ask(for_dev, "changelist=0&channel=dev")
+        ask(for_main, "changelist=0&channel=main")
+        assert "--to-channel NAME:NAME" in scene.push(LARGE)[1]  # on a third connection
+        assert ask(for_main, f"apply={AMENDED.hash}", AMENDED.data) == ""
+        assert "--to-channel dev:dev" in ask(for_dev, f"apply={LARGE.hash}", LARGE.data)
     assert scene.push(AMENDED) == (200, "")
+    assert scene.push(LARGE, "&to_channel=dev") == (200, "")
     listed = json.loads(scene.mount.aspen("forge", "channel", "list", "team/app", "--json"))
     assert [tuple(one.values()) for one in listed] == [
         ("dev", 5, scene.state("dev")),

@@ -12,6 +12,7 @@ By HTTP each is a field of the query. By SSH each is a line, and only the exit s
 
 import json
 import re
+import weakref
 from base64 import b32encode
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
@@ -30,6 +31,7 @@ from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.limits import KIB
 from aspenfs.lru import Lru
+from aspenfs.web.connection import HttpConnection
 from aspenfs.web.worker import client_of
 
 COMMAND: Final = re.compile(r"^pijul protocol --version 3 --repository ")
@@ -89,8 +91,9 @@ class HttpRemote:
     """The handler of /forge/NAME/.pijul. The client prints only the body of a refused push or list.
 
     Unless its user has written `--to-channel NAME:NAME`, the client lists the channel NAME and then pushes
-    without naming one, which means `main`. So where there are other channels, such a push is accepted only
-    if the last list for the same credentials on this node was that of `main`.
+    without naming one, which means `main`. So such a push is accepted only if the last list on its connection
+    was that of `main`. The client may also push on a new connection. That is accepted if there is no other
+    channel, or if the same credentials have listed none on this node since they last pushed to `main`.
     """
 
     def __init__(self) -> None:
@@ -99,11 +102,11 @@ class HttpRemote:
     async def answer(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
         pijul, query = PijulRepository(repository), exchange.request.query_params
         client, title = (repository.id, visitor.who.name, visitor.who.token), query.get("channel", MAIN)
-        status, body = 200, b""
+        status, body, connection = 200, b"", client_of(exchange.request.scope)
         if exchange.request.scope["method"] == "POST":
             visitor.pusher(repository)
-            client_of(exchange.request.scope).expect_bulk()
-            title = query.get("to_channel") or self._unnamed_channel(pijul, client)
+            connection.expect_bulk()
+            title = query.get("to_channel") or self._unnamed_channel(pijul, client, connection)
             await _push(visitor, pijul, title, query.get("apply", ""), exchange.read)
         elif "archive" in query or query.keys() <= {"channel"}:
             raise errors.NotSupported(_NEEDS_ENGINE)
@@ -128,15 +131,18 @@ class HttpRemote:
             missing = {"channel": title, "url": repository.settings.name}
             status, body = 404, json.dumps({"ChannelNotFound": missing}).encode()
         else:
-            self._listed.keep(client, title)
+            self._listed.keep((client, weakref.ref(connection)), title)
+            if title != MAIN or client not in self._listed:
+                self._listed.keep(client, title)
             body = await _changelist(channel, query["changelist"])
         await exchange.begin("text/plain; charset=utf-8", status)
         await exchange.end(body)
 
-    def _unnamed_channel(self, pijul: PijulRepository, client: Hashable) -> str:
-        if (listed := self._listed.get(client)) == MAIN or pijul.channel_names() == [MAIN]:
-            return MAIN
-        title = listed or "NAME"
+    def _unnamed_channel(self, pijul: PijulRepository, client: Hashable, connection: HttpConnection) -> str:
+        if (title := self._listed.get((client, weakref.ref(connection)))) is None:
+            title = MAIN if self._listed.get(client) == MAIN or pijul.channel_names() == [MAIN] else "NAME"
+        if title == MAIN:
+            return self._listed.keep(client, MAIN)
         raise errors.InvalidArgument(
             f"by HTTPS, name the channel twice: pijul push --to-channel {title}:{title}"
         )
