@@ -189,7 +189,10 @@ def test_a_snapshot_and_a_backup_bring_channels_and_repositories_back(scene, tmp
     assert (old / f"changes/{LARGE.hash}.change").read_bytes() == LARGE.data
     aspen("snapshot", "restore", "s", "forge/team/app")
     aspen("forge", "create", "empty", "--pijul")
-    aspen("snapshot", "restore", "s", "forge/team/app/channels/dev", "--to", "forge/empty/channels/copy")
+    copy = "snapshot", "restore", "s", "forge/team/app/channels/dev", "--to"
+    aspen(*copy, "forge/empty/channels/no name", check=False)
+    assert not os.listdir(scene.top / "../../empty/changes")
+    aspen(*copy, "forge/empty/channels/copy")
     aspen("snapshot", "delete", "s")
     assert (scene.state(), scene.state("../../../empty/channels/copy")) == states
     assert b"in 6 changes" in aspen("forge", "show", "team/app")

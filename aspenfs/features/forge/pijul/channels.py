@@ -218,24 +218,24 @@ class PijulRepository:
     async def set_channel(
         self, title: str, channel: Channel | None, who: Principal, *, is_new: bool = False
     ) -> None:
-        """Stores a channel whose changes are stored, or with None deletes one. Raises AlreadyExists if it
-        `is_new` and exists.
-        """
+        """Stores a channel whose changes are stored, or with None deletes one. Raises like `check_set`."""
         retry = retry_of(f"the channel {title}")
         while retry.attempt():
-            compares, key, titles = (
-                self._conditions(who, title),
-                self._channel_key(title),
-                self.channel_names(),
-            )
-            if is_new and title in titles:
-                raise errors.AlreadyExists(f"there is a channel {title} already")
-            if is_new and len(titles) >= CHANNELS_MAX:
-                raise errors.TooLarge(f"a repository may have {CHANNELS_MAX} channels: delete some")
-            if (
-                await self._store.txn(compares, [put(key, channel.pack()) if channel else delete(key)])
-            ).succeeded:
+            compares, key = self.check_set(title, who, is_new=is_new), self._channel_key(title)
+            row = put(key, channel.pack()) if channel else delete(key)
+            if (await self._store.txn(compares, [row])).succeeded:
                 return
+
+    def check_set(self, title: str, who: Principal, *, is_new: bool) -> list[Compare]:
+        """Returns the compares for `set_channel`. Raises AlreadyExists or TooLarge if a channel that `is_new`
+        exists or has no room.
+        """
+        compares, titles = self._conditions(who, title), self.channel_names()
+        if is_new and title in titles:
+            raise errors.AlreadyExists(f"there is a channel {title} already")
+        if is_new and len(titles) >= CHANNELS_MAX:
+            raise errors.TooLarge(f"a repository may have {CHANNELS_MAX} channels: delete some")
+        return compares
 
     async def adopt(self, name: bytes, change: Change, keeps_chunks: Compare) -> None:
         """Stores a change of a snapshot, whose chunks last while `keeps_chunks` holds. Raises Stale."""

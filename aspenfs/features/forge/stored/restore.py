@@ -215,6 +215,7 @@ class RepositoriesRestore:
 
         async def store(title: str, channel: Channel | None, is_new: bool) -> None:
             if channel:
+                target.check_set(title, self._who, is_new=is_new)  # its readers would keep the changes
                 async for name, change in source.walk(channel.log):
                     if target.find_change(name) is None:
                         await target.adopt(name, change, keeps_chunks(job))
