@@ -111,12 +111,7 @@ class HttpRemote:
         elif "archive" in query or query.keys() <= {"channel"}:
             raise errors.NotSupported(_NEEDS_ENGINE)
         elif "change" in query:
-            change = pijul.change(_name(query["change"]))
-            await exchange.begin("application/octet-stream", 200, (b"content-length", b"%d" % change.size))
-            await send_range(
-                partial(pijul.read, change.digests), range(change.size), _PIECE_BYTES, exchange.write
-            )
-            return await exchange.end()
+            return await _answer_change(exchange, pijul, _name(query["change"]))
         elif "identities" in query:
             body = b'{"id": [], "rev": 0}'
         elif "id" in query:  # the client takes an empty one for a missing channel
@@ -146,6 +141,16 @@ class HttpRemote:
         raise errors.InvalidArgument(
             f"by HTTPS, name the channel twice: pijul push --to-channel {title}:{title}"
         )
+
+
+async def _answer_change(exchange: HttpExchange, pijul: PijulRepository, name: bytes) -> None:
+    """Reads the last piece first: the client repeats a broken answer for ever, but stops at an error."""
+    change = pijul.change(name)
+    read, last = partial(pijul.read, change.digests), max(change.size - _PIECE_BYTES, 0)
+    end = await read(last, change.size - last)
+    await exchange.begin("application/octet-stream", 200, (b"content-length", b"%d" % change.size))
+    await send_range(read, range(last), _PIECE_BYTES, exchange.write)
+    await exchange.end(end)
 
 
 async def converse(session: SshSession, visitor: Visitor, repository: Repository) -> None:
