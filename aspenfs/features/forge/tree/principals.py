@@ -41,6 +41,17 @@ class PrincipalResolver:
         user = self._cached((uid, gid), lambda: self._of_user(uid, gid))
         return user._replace(subject=self._subjects(uid, gid))
 
+    def of_account(self, name: str) -> Principal:
+        """Returns the principal of this host's account with a name, cached like `who`. It has NO_UID if there
+        is no such account.
+        """
+
+        def make() -> Principal:
+            account = find_account(name)
+            return self._of_user(account.uid, None) if account else Principal(NO_UID, frozenset())
+
+        return self._cached(name, make)
+
     def of_entity(self, entity: str, own: str = "") -> Principal:
         """Returns the principal of an entity: that of its account on this host, if it has one.
 

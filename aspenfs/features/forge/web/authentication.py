@@ -9,7 +9,6 @@ a login or a role. Display name and metadata are free text, and are ignored.
 """
 
 import base64
-import pwd
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -335,15 +334,13 @@ async def _holder(service: ForgeService, identity: CallerIdentity) -> Principal:
     # Every token that root creates for others inherits the entity "root".
     if name in ("", "root", ANONYMOUS) or name.startswith("@") or name.isdigit():
         return nobody
-    try:
-        uid = pwd.getpwnam(name).pw_uid
-    except KeyError:
-        uid = None
+    account = service.people.of_account(name)
+    uid = None if account.uid == NO_UID else account.uid
     # A rule that is not named after its account would give one user a second name.
     if uid == 0 or (rule is not None and rule.uid != uid):
         return nobody
     if uid is not None:
-        return service.people.who(uid)
+        return account
     return service.people.of_entity(person.id, name) if person.id else Principal(NO_UID, frozenset((name,)))
 
 

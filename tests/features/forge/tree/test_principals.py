@@ -5,7 +5,8 @@ import pwd
 
 import pytest
 
-from aspenfs.features.forge.tree.principals import PrincipalResolver
+from aspenfs.features.forge.core.ports import NO_UID
+from aspenfs.features.forge.tree.principals import CACHE_NS, PrincipalResolver
 
 
 def test_a_user_has_his_names_and_groups_and_no_others() -> None:
@@ -26,3 +27,15 @@ def test_the_cache_of_users_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     people.who(2)
     assert people.who(0).names is root.names
     assert people.who(1).names is not other.names
+
+
+def test_an_account_is_looked_up_by_name_once_in_a_while() -> None:
+    now_ns = 0
+    people = PrincipalResolver(lambda: now_ns, lambda: "n1")
+    known = people.of_account(pwd.getpwuid(1).pw_name)
+    assert (known.uid, known.names) == (1, people.who(1).names)
+    unknown = people.of_account("no such user")
+    assert (unknown.uid, unknown.names) == (NO_UID, set())
+    assert people.of_account("no such user") is unknown
+    now_ns += CACHE_NS + 1
+    assert people.of_account("no such user") is not unknown
