@@ -44,6 +44,7 @@ FOUND = {
     75892814: "a repeated walk is not refused for the former path of a moved file",
     75893823: "a handover waits for the secret that an unlock is storing",
     75894095: "an open beside a local rename over the key sees what another host has written since",
+    824290156: "another file's sync waits for a secret that is just being stored",
 }
 
 

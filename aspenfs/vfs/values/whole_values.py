@@ -197,8 +197,9 @@ class WholeValues:
         """Stores what is left. Call it while the ledger has the open file, and before its locks are freed.
         Returns whether it has had a turn in `run_late`.
         """
-        is_late = handle.draft_size is not None
+        is_late = False
         if isinstance(handle, WriterHandle):
+            is_late = handle.may_store
             await (self.run_late(handle.finish) if is_late else handle.finish())
         if handle.lock_owner is not None:
             await handle.before_unlock()
@@ -397,7 +398,7 @@ class WholeValues:
         """Whether a command, which does not queue behind the kernel's requests, needs `wait_for_closed`."""
         if self.storing_late:
             return True
-        return any(one.draft_size is not None for one in self.writers) and self.host.has_requests()
+        return any(one.may_store for one in self.writers) and self.host.has_requests()
 
     async def wait_for_closed(self) -> None:
         """Like `wait_for_late`, also for a RELEASE that the daemon has not read yet."""

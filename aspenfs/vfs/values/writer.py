@@ -106,6 +106,11 @@ class WriterHandle(ValueHandle):
         return self.is_written or (self.attributes != SetAttr() and not self._is_killed)
 
     @property
+    def may_store(self) -> bool:
+        """Whether it has a draft, or may be storing one. A secret's has no size meanwhile."""
+        return self.draft_size is not None or self.is_busy
+
+    @property
     def _changes_in_place(self) -> bool:
         """Whether a change that finds no draft begins none."""
         if not self.is_key or self._is_log or self.appends:
@@ -370,7 +375,10 @@ class WriterHandle(ValueHandle):
 
     async def wait_stored(self) -> None:
         count = self._ended_count
-        while self.draft_size is not None and self._ended_count == count:
+        while self.may_store and self._ended_count == count:
+            if self.draft_size is None:
+                await self.view.wait_changed()
+                continue
             if self._is_killed or self.target.is_request or self._error is not None:
                 break
             self._is_awaited = True
@@ -423,8 +431,7 @@ class WriterHandle(ValueHandle):
 
     async def flush(self, thread: int = 0) -> None:
         self.end_truncation()
-        is_due = self.draft_size is not None or self.is_busy
-        closer = self.shared.host.callers.process(thread) if is_due else None
+        closer = self.shared.host.callers.process(thread) if self.may_store else None
         # A search may be waiting for this execve(2), and the caller gets no error of its close(2).
         if closer is None or not closer.is_in_exec:
             async with self:
@@ -514,7 +521,7 @@ class WriterHandle(ValueHandle):
             self._is_killed = True  # as it may have been, before its first byte
             if self._stored_before == self.view.stored_count:  # otherwise it would have yielded
                 self._report(errors.Lost(EMPTY))
-        if self.draft_size is not None or self.is_busy:
+        if self.may_store:
             await self.store_quietly()
         if self._is_killed or self._error is not None:
             self._draft.discard()
