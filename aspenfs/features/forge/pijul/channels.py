@@ -176,16 +176,21 @@ class PijulRepository:
         Then a push replaces it, so that a file which breaks clones does not spoil its name.
         """
         key, former, named = self._changes + name, self.find_change(name), Counter[bytes]()
-        if former is None or (former.digests != change.digests and not self._is_on_a_channel(name)):
+        same = unchanged(self._store, key)
+        if former is None or (former.digests != change.digests and not await self._is_on_a_channel(name)):
             named.update(change.digests)
             named.subtract(former.digests if former else ())
             growth = add(0, int(former is None)), add(8, change.size - (former.size if former else 0))
-            txn.compares.append(unchanged(self._store, key))
+            txn.compares.append(same)
             txn.operations += [put(key, change.pack()), merge(rows.CHANGES + self.repository.id, *growth)]
         return (await self._chunks.txn(txn.compares, txn.operations, named)).succeeded
 
-    def _is_on_a_channel(self, name: bytes) -> bool:
-        return any(name in self.channel(title).log for title in self.channel_names())
+    async def _is_on_a_channel(self, name: bytes) -> bool:
+        for title in self.channel_names():
+            if (channel := self.find_channel(title)) and name in channel.log:
+                return True
+            await self._chunks.yield_to_loop()
+        return False
 
     async def _with_dependents(self, channel: Channel, names: Collection[bytes]) -> list[bytes]:
         """Returns changes of a channel together with all that depend on them, in the order of its log."""

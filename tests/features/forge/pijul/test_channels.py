@@ -11,7 +11,7 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.pijul import change_file, channels
 from aspenfs.features.forge.pijul.channels import PijulRepository
 from aspenfs.features.forge.pijul.records import Channel
-from aspenfs.state_machine.types import delete, prefix_end, put
+from aspenfs.state_machine.types import absent, delete, prefix_end, put
 from tests.support.forge.pijul import ADD, AGAIN, AMENDED, EDIT, OTHER, RECORDED, ROOT, SQUASHED, made_up
 from tests.support.forge.teams import ADMIN, ANN, CONTRIBUTOR, READER, in_team
 
@@ -143,6 +143,20 @@ async def test_a_file_is_replaced_only_while_no_channel_has_it(team):
     await push(pijul, second)
     assert pijul.change(first.name).size == len(second.data)
     assert list(team.forge.chunks.counts.values()) == [0, 1]
+
+
+@in_team
+async def test_other_tasks_run_between_the_channels_that_are_searched_for_a_change(team, monkeypatch):
+    async def delete_a_channel():
+        await pijul.set_channel("b", None, ANN)
+
+    pijul = await created(team, first := made_up(unhashed=b"broken"))
+    await pijul.set_channel("a", Channel(bytes(16)), ANN)
+    await pijul.set_channel("b", pijul.channel("main"), ANN)
+    await pijul.unrecord("main", first.hash, ANN)
+    monkeypatch.setattr(team.forge.chunks, "yield_to_loop", delete_a_channel)
+    await pijul.adopt(first.name, pijul.change(first.name)._replace(digests=()), absent(b"none"))
+    assert pijul.change(first.name).digests == ()
 
 
 @in_team
