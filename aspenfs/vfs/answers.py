@@ -227,23 +227,29 @@ class Answers:
                 self._inodes.remember_replied(answer.inode, answer.lookups)
                 answer.lookups = 0
 
-    def adopt(self) -> Iterator[tuple[int, OpenFile]]:
-        """Yields the inode and an ordinary open file for each entry. The caller must record each at once."""
-        for start, entry in self._take_entries():
-            reader = self._readers[_WORD.unpack_from(self.memory, start + ENTRY_BYTES - _WORD.size)[0]]
-            assert reader is not None
-            file = reader.open()
-            file.handle = entry.handle
-            if isinstance(file, ValueFile):
-                value = Value(reader.content, origin=reader.origin)
-                file = self._values.adopt_reader(
-                    entry.inode, file, value, entry.flags, entry.thread, entry.uid
-                )
-                if reader.attr is not None and entry.given & GAVE_ATTR:
-                    file.view.note_kept(reader.attr)
-                if entry.read_request:
-                    file.note_whole_read(entry.read_request, has_met_end=bool(entry.given & GAVE_END))
-            yield entry.inode, file
+    def adopt(self, keep: Callable[[Tree, int, OpenFile], object]) -> None:
+        """Passes an ordinary open file for each entry to `keep`, with its tree and inode."""
+        entries = self._take_entries()
+        try:
+            for start, entry in entries:
+                keep(self._inodes.locate(entry.inode)[0], entry.inode, self._file_of(start, entry))
+        finally:
+            for _ in entries:  # an entry that outlasted its answer would get the next one, of any user
+                pass
+
+    def _file_of(self, start: int, entry: _Entry) -> OpenFile:
+        reader = self._readers[_WORD.unpack_from(self.memory, start + ENTRY_BYTES - _WORD.size)[0]]
+        assert reader is not None
+        file: OpenFile = reader.open()
+        file.handle = entry.handle
+        if isinstance(file, ValueFile):
+            value = Value(reader.content, origin=reader.origin)
+            file = self._values.adopt_reader(entry.inode, file, value, entry.flags, entry.thread, entry.uid)
+            if reader.attr is not None and entry.given & GAVE_ATTR:
+                file.view.note_kept(reader.attr)
+            if entry.read_request:
+                file.note_whole_read(entry.read_request, has_met_end=bool(entry.given & GAVE_END))
+        return file
 
     def inherit(self) -> None:
         """Turns what a crashed daemon has left into the ledger's records of lookups and open files."""

@@ -698,8 +698,8 @@ class FileSystem:
     def end_burst(self, open_count: int) -> None:
         """Makes ordinary open files of the quick opens that are left, and empties the table of answers."""
         try:
-            for inode, file in self.answers.adopt() if open_count else ():
-                self._keep_handle(self.inodes.locate(inode)[0], inode, file)
+            if open_count:
+                self.answers.adopt(self._keep_handle)
         finally:
             self.answers.clear()
 

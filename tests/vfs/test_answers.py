@@ -123,6 +123,23 @@ def test_a_reader_keeps_its_value_until_it_begins_again(events, read_request, ex
     run(test)
 
 
+def test_a_file_that_could_not_be_adopted_gets_no_answer_of_a_later_burst():
+    """That could be another user's secret."""
+
+    async def test(kv):
+        daemon = await Daemon(kv).with_key()
+        daemon.open()
+        daemon.fs.values.adopt_reader = None  # as by a bug
+        with pytest.raises(TypeError):
+            daemon.fs.end_burst(1)
+        del daemon.fs.values.adopt_reader
+        assert daemon.offers(User(7, 7))
+        daemon.fs.end_burst(1)
+        assert not daemon.fs.handles
+
+    run(test)
+
+
 def test_a_successor_finds_a_value_that_the_ledger_has_only_as_a_checksum():
     async def test(kv):
         daemon = await Daemon(kv).with_key(value := b"large" * 1000)
