@@ -67,6 +67,7 @@ class _Inode(Record):
     is_resized: bool = False  # no open has shown since that the kernel has the size
     walkers: tuple[int, ...] = ()  # threads whose next GETATTR no invalidation has overtaken so far
     permissions: tuple[int, int] = 0, 0  # the number of their last change, and the tick until which it counts
+    is_unasked: bool = False  # no GETATTR has come since that change
     holds: dict[int | str, float] = field(default_factory=dict)  # by holder: the step at which it ends
     due: bool | None = None  # an invalidation is held back; True: of the pages too
     limit: float = math.inf  # the step from which no new GETATTR delays that
@@ -158,7 +159,8 @@ class KernelInodes:
     def permissions_changed(self, inode: int) -> None:
         """Call it before `changed`. The hold is for a call that the former permissions have just denied."""
         self.permissions_until = self._ageing.now + SHORT_TICKS
-        self._mark(inode).permissions = self._ageing.next_change(), self.permissions_until
+        record = self._mark(inode)
+        record.permissions, record.is_unasked = (self._ageing.next_change(), self.permissions_until), True
         self.hold(inode, SETTLING, _BRIEF_STEPS)
 
     def all_changed(self, known: Iterable[int], opened: Iterable[int]) -> None:
@@ -235,7 +237,12 @@ class KernelInodes:
                 self._kernel.invalidate_inode(record.inode, due)
 
     def begin_getattr(self, inode: int) -> int:
-        """Keeps an inode's holds from ending until after `end_getattr`, which takes the result."""
+        """Keeps an inode's holds from ending until after `end_getattr`, which takes the result. The first
+        GETATTR after new permissions gets a hold, since the kernel would go on with the former ones.
+        """
+        if (record := self._records.get(inode)) is not None and record.is_unasked:
+            record.is_unasked = False
+            self.hold(inode, SETTLING, _BRIEF_STEPS)
         self._getattrs.setdefault(inode, []).append(self._step)
         return self._step
 

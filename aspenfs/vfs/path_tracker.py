@@ -85,6 +85,15 @@ class _Call(Record):
         """Whether a request can be the last of the repeated walk, which looks up what it acts on."""
         return not (self.walked and request.isdisjoint(self.walked | self.request))
 
+    def has_missed(self, above: Sequence[Entry], *, unused: set[Entry]) -> bool:
+        """Whether it has found a name absent through which its request has come, as the target of a rename
+        can be. A repeated walk would have ended there.
+        """
+        found = self.renewed.values()
+        return any(
+            self.renewed.get(one.name) == 0 for one in above if not (one in unused or one.inode in found)
+        )
+
     def repeats(self, names: Sequence[Name] = (), outdated: Sequence[Entry] = ()) -> bool:
         """Whether a request for `names` repeats the refused one, and has not used these outdated names."""
         if self.refused_at is None or not (self.absent is None or self.absent in names):
@@ -304,6 +313,8 @@ class PathTracker:
                 if outdated and call and call.renewed:
                     unused = self._former_paths(call, [*reached, *symlinks]).difference(moved)
                     outdated = [one for one in outdated if one not in unused]
+                    if call.has_missed(self._names.above(reached), unused=unused):
+                        call.refused_at = None
                 if self.follows_crash:
                     outdated.append(self._unknown)
                 if inode and caller.pid:

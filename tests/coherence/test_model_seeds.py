@@ -45,6 +45,8 @@ FOUND = {
     75893823: "a handover waits for the secret that an unlock is storing",
     75894095: "an open beside a local rename over the key sees what another host has written since",
     824290156: "another file's sync waits for a secret that is just being stored",
+    509304839: "a later change in a directory does not overtake the attributes that admit a caller",
+    509304880: "a rename does not pass through the outdated name that is also its target",
 }
 
 
