@@ -93,11 +93,13 @@ class KernelNames:
         return not (self.outdated and any(one.state == OUTDATED for one in self.of(inode)))
 
     def removed(self, inode: int) -> Sequence[Entry]:
-        """Returns the names of an inode, if this kernel has removed them all. Other hosts see a removal
-        before the kernel has its reply, so a walk that began after their next change may have used one.
+        """Returns the cached names of an inode, if this kernel has removed them all. Other hosts see a
+        removal before the kernel has its reply, so a walk that began after their next change may have used
+        one.
         """
         entries = self._by_inode.get(inode, ())
-        return entries if entries and all(one.is_removed for one in entries) else ()
+        found = entries and [one for one in entries if one.is_removed]
+        return found if found and all(one.is_removed or one.state != CACHED for one in entries) else ()
 
     def of(self, inode: int) -> Sequence[Entry]:
         return self._by_inode.get(inode, ())

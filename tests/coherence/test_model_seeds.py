@@ -47,6 +47,7 @@ FOUND = {
     824290156: "another file's sync waits for a secret that is just being stored",
     509304839: "a later change in a directory does not overtake the attributes that admit a caller",
     509304880: "a rename does not pass through the outdated name that is also its target",
+    180362036: "an open beside a local rename is checked also if the replaced key has had another name",
 }
 
 
