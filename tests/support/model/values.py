@@ -103,6 +103,8 @@ class Values(Workload):
             except OSError as failure:
                 # After EINVAL, programs use read(2).
                 permitted = [errno.EINVAL] * (way == "sendfile" and self.path == SECRET)
+                if way == "mapping" and process.host.is_disrupted(start_s):  # where read(2) would give EIO
+                    permitted.append(errno.EFAULT)
                 # The kernel repeats a call only once, and a client may need that for its member's restart.
                 is_client = any(one.host is process.host for one in self.cluster.clients)
                 if (
