@@ -310,11 +310,6 @@ class PathTracker:
         while True:
             try:
                 outdated = await self._outdated(reached, symlinks, inode, moved, only_reads=only_reads)
-                if outdated and call and call.renewed:
-                    unused = self._former_paths(call, [*reached, *symlinks]).difference(moved)
-                    outdated = [one for one in outdated if one not in unused]
-                    if call.has_missed(self._names.above(reached), unused=unused):
-                        call.refused_at = None
                 if self.follows_crash:
                     outdated.append(self._unknown)
                 if inode and caller.pid:
@@ -323,6 +318,11 @@ class PathTracker:
                     await self._check_permissions(caller, call, inode, access, names, removes=removes)
                     if tree.is_remote:  # a name that has become outdated meanwhile is not sent as cached
                         outdated += await self._outdated(reached, symlinks, None, moved, only_reads=True)
+                if outdated and call and call.renewed:
+                    unused = self._former_paths(call, [*reached, *symlinks]).difference(moved)
+                    outdated = [one for one in outdated if one not in unused]
+                    if call.has_missed(self._names.above(reached), unused=unused):
+                        call.refused_at = None
                 if outdated and not (is_walked or (call and call.repeats(names, outdated))):
                     raise await self._refusal(caller, repr(outdated[0].name[1]))
                 if not tree.is_remote:

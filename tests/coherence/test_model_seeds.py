@@ -48,6 +48,7 @@ FOUND = {
     509304839: "a later change in a directory does not overtake the attributes that admit a caller",
     509304880: "a rename does not pass through the outdated name that is also its target",
     180362036: "an open beside a local rename is checked also if the replaced key has had another name",
+    96884179: "a client's check of permissions does not bring back the former path of a repeated walk",
 }
 
 
