@@ -438,8 +438,9 @@ class PathTracker:
         former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
         is_repeated = call and call.repeats([name], () if name in call.request else former)
         is_known = self._inodes.knows(inode) or (call and name in call.request)  # or was, until its refusal
-        is_unknown = self.follows_crash and is_known and not names.of(inode)
-        if is_unknown and stat.S_ISREG(attr.mode) and not (call and call.has_begun_anew(name)):
+        is_unknown = self.follows_crash and is_known and stat.S_ISREG(attr.mode)
+        is_unknown = is_unknown and (not names.of(inode) or self._host.callers.is_renaming(caller.pid))
+        if is_unknown and not (call and call.has_begun_anew(name)):
             if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
                 refused = self.note_refused(caller)
                 refused.request, refused.is_second = frozenset([name]), bool(call and name in call.request)

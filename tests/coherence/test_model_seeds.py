@@ -49,6 +49,7 @@ FOUND = {
     509304880: "a rename does not pass through the outdated name that is also its target",
     180362036: "an open beside a local rename is checked also if the replaced key has had another name",
     96884179: "a client's check of permissions does not bring back the former path of a repeated walk",
+    406995210: "after a crash a rename is checked also if its target has been looked up since",
 }
 
 
