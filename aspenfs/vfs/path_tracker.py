@@ -79,7 +79,9 @@ class _Call(Record):
         """Whether a LOOKUP belongs to the repeated walk. A refused revalidation is followed by a plain LOOKUP
         of the same name, and only the refusal of that makes the kernel repeat the call.
         """
-        return bool(self.renewed or self.is_second or (self.request and name not in self.request))
+        if self.renewed or self.is_second:
+            return True
+        return bool(self.walked if name in self.request else self.request)
 
     def may_end_with(self, request: frozenset[int | Name]) -> bool:
         """Whether a request can be the last of the repeated walk, which looks up what it acts on."""

@@ -50,6 +50,7 @@ FOUND = {
     180362036: "an open beside a local rename is checked also if the replaced key has had another name",
     96884179: "a client's check of permissions does not bring back the former path of a repeated walk",
     406995210: "after a crash a rename is checked also if its target has been looked up since",
+    4523109: "after a crash a repeated rename is not refused again when its directories are cached",
 }
 
 
