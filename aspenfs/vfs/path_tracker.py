@@ -26,6 +26,7 @@ from aspenfs.vfs.ledger import REFUSED
 from aspenfs.vfs.permissions import seems_denied
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 from aspenfs.vfs.values.host import ValueHost
+from aspenfs.vfs.values.whole_values import LeftToSuccessorError
 
 Result = TypeVar("Result")
 
@@ -61,7 +62,7 @@ class _Call(Record):
     is_certain: bool = True  # that it is repeated
     has_waited: bool = False  # the invalidations that its locks may have held up have passed
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
-    is_second: bool = False  # that request was the second LOOKUP of its name
+    is_restarted: bool = False  # that request has ended the attempt, which a revalidation does not
     renewed_at: dict[int, int] = field(default_factory=dict)  # by inode: the last change before its LOOKUP
 
     def renew(self, name: Name, inode: int) -> bool:
@@ -79,9 +80,9 @@ class _Call(Record):
         """Whether a LOOKUP belongs to the repeated walk. A refused revalidation is followed by a plain LOOKUP
         of the same name, and only the refusal of that makes the kernel repeat the call.
         """
-        if self.renewed or self.is_second:
-            return True
-        return bool(self.walked if name in self.request else self.request)
+        if self.refused_at is None or self.absent not in (None, name):
+            return False
+        return bool(self.renewed or self.is_restarted or (self.request and name not in self.request))
 
     def may_end_with(self, request: frozenset[int | Name]) -> bool:
         """Whether a request can be the last of the repeated walk, which looks up what it acts on."""
@@ -172,7 +173,15 @@ class PathTracker:
 
     def _note_walked(self, call: _Call, *steps: int | Name) -> None:
         call.walked = call.walked.union(steps)
-        self._renewed[call.thread] = call.renewed, call.absent, (*call.walked,)
+        left = (*call.walked,), (*call.request,), call.is_restarted
+        self._renewed[call.thread] = call.renewed, call.absent, *left
+        if call.refused_at is None:
+            self._refused.pop(call.thread, None)
+
+    def _note_request(self, call: _Call, request: frozenset[int | Name], *, is_restarted: bool) -> None:
+        call.request, call.is_restarted = request, is_restarted
+        if self.calls.get(call.thread) is call:
+            self._note_walked(call)
 
     def will_check(self, name: Name, inode: int, mode: int, thread: int) -> bool:
         """Whether `given` would record an entry as cached, so that the calls which come through it are
@@ -334,12 +343,17 @@ class PathTracker:
                 notices = None  # the changes from before this call are recorded now, also those of names
             except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
                 if caller.pid not in self.calls:
-                    self.note_refused(caller).request = request
+                    self._note_request(self.note_refused(caller), request, is_restarted=True)
                 if inode is not None:
                     self._refused.pop(caller.pid, None)  # a successor must check this request anew
                     await self.expect_open(inode, caller.pid, is_last=True)
                     if caller.pid in self.calls:
                         self._refused[caller.pid] = self._ageing.now
+                raise
+            except BaseException as error:
+                is_left = isinstance(error, LeftToSuccessorError) or not isinstance(error, Exception)
+                if is_left and call is not None:  # a successor gets this request, and must not refuse it
+                    self._keep(call)
                 raise
             finally:
                 if call is not None and caller.pid not in self.calls:
@@ -426,7 +440,7 @@ class PathTracker:
             raise await self._refusal(caller, repr(outdated[0].name[1]))
         # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
         if call is not None and call.refused_at is not None:
-            if call.is_certain or call.renewed:
+            if call.is_certain or call.walked:
                 call.renew(name, 0)
             if self.calls.get(caller.pid) is call:
                 self._note_walked(call, name)
@@ -444,8 +458,8 @@ class PathTracker:
         is_unknown = is_unknown and (not names.of(inode) or self._host.callers.is_renaming(caller.pid))
         if is_unknown and not (call and call.has_begun_anew(name)):
             if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
-                refused = self.note_refused(caller)
-                refused.request, refused.is_second = frozenset([name]), bool(call and name in call.request)
+                is_second = bool(call and name in call.request)
+                self._note_request(self.note_refused(caller), frozenset([name]), is_restarted=is_second)
                 raise await self._refusal(caller, repr(name[1]))
         elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller)
@@ -721,7 +735,7 @@ class PathTracker:
         usual = self._ageing.now + WALK_TICKS
         outdated = self._names.outdated - {self._unknown}
         cached = () if self._coherence.alone else self._names.in_state(CACHED)
-        names = {one.name: (one.inode, one.ends > usual) for one in (*cached, *outdated)}
+        names = {one.name: (one.inode, one.ends > usual) for one in (*outdated, *cached)}
         numbers = {(*one.name, one.inode): one.change for one in outdated}
         calls = {
             one.thread: (one.symlinks, one.refused_at, one.renewed, one.absent) for one in self.calls.values()
@@ -746,13 +760,18 @@ class PathTracker:
         self._renewed.clear()
         for thread in calls.keys() - {0}:
             call = self._keep(_Call(thread, *calls[thread]))
-            call.request = frozenset(requests.get(thread, ()))
-            if thread in walks:
-                self._note_walked(call, *walks[thread][2])
+            walked, request, call.is_restarted = walks.get(thread, ())[2:] or ((), (), False)
+            call.request = frozenset(requests.get(thread, request))
+            self._note_walked(call, *walked)
         self._inodes.table("paths.left").clear()  # of release 0.4.0
         self.all_permissions_changed()
-        for name, (inode, is_long) in left.pop("names", {}).items():
-            (tree, parent), entry = locate(name[0]), names.given(name, inode)
+        kept, directories = left.pop("names", {}), dict(names.directories)
+        replaced = [
+            (step[:2], (step[2], False)) for step in numbers if kept.get(step[:2], (0,))[0] != step[2]
+        ]
+        for name, (inode, is_long) in (*replaced, *kept.items()):
+            entry = names.given(name, inode, is_directory=directories.get(inode) == name)
+            tree, parent = locate(name[0])
             names.cache(entry, LONG_TICKS if is_long else WALK_TICKS)
             with suppress(errors.AspenError):  # a damaged state: every cache is invalidated after its repair
                 if not tree.entry_is(parent, name[1], locate(inode)[1]):

@@ -26,7 +26,7 @@ T = TypeVar("T")
 _QUEUE_PAUSES_MAX: Final = 100  # the kernel's queue is in order, and a busy one may never be empty
 
 
-class _LeftToSuccessorError(errors.AspenError):
+class LeftToSuccessorError(errors.AspenError):
     """A handover has begun while an open for reading was waiting."""
 
 
@@ -159,7 +159,7 @@ class WholeValues:
         while await view.wait_for(is_in_the_way, end_ns):
             value = await newest()
         if not (self.admits_readers or handle.flags & (os.O_TRUNC | os.O_CREAT)):
-            raise _LeftToSuccessorError
+            raise LeftToSuccessorError
         self._add_reader(handle, value, clock.monotonic_ns())
         await view.show(handle, value.content)
 
@@ -421,7 +421,7 @@ class WholeValues:
                 await self.host.tasks.event().wait()
             self._readers_opening += 1
             try:
-                with suppress(_LeftToSuccessorError):
+                with suppress(LeftToSuccessorError):
                     return await opening()
             finally:
                 self._readers_opening -= 1
