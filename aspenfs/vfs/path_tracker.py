@@ -32,6 +32,7 @@ Result = TypeVar("Result")
 
 _SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
 _RENAME_NS: Final = 50_000_000  # for which a directory's entry must be valid before and after its RENAME
+_WALKED_MAX: Final = 128  # in the ledger; a thread with more has most probably gone on to other paths
 _EVERY_BIT: Final = os.R_OK | os.W_OK | os.X_OK
 
 # While a request runs on a remote tree: the cached names through which its call may have come, with the
@@ -53,7 +54,7 @@ class _Call(Record):
     refused_at: int | None = None  # if it is repeated: the number of the last change before its refusal
     renewed: dict[Name, int] = field(default_factory=dict)  # what it has looked up since; 0: absent
     absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
-    walked: frozenset[int | Name] = frozenset()  # those names and inodes, also if they are cached again
+    walked: set[int | Name] = field(default_factory=set)  # those names and inodes, also if cached again
     # After a refusal for permissions: what the request acted on. The repeated call mostly ends with EACCES in
     # the kernel, so the next request may belong to another one.
     target: frozenset[int | bytes] = frozenset()
@@ -172,9 +173,11 @@ class PathTracker:
         return timeouts
 
     def _note_walked(self, call: _Call, *steps: int | Name) -> None:
-        call.walked = call.walked.union(steps)
-        left = (*call.walked,), (*call.request,), call.is_restarted
-        self._renewed[call.thread] = call.renewed, call.absent, *left
+        """Adds names and inodes to a repeated call, and leaves its state to a successor."""
+        call.walked.update(steps)
+        if len(call.walked) <= _WALKED_MAX or call.thread not in self._renewed:
+            left = (*call.walked,), (*call.request,), call.is_restarted
+            self._renewed[call.thread] = call.renewed, call.absent, *left
         if call.refused_at is None:
             self._refused.pop(call.thread, None)
 

@@ -53,6 +53,36 @@ def test_a_repeated_call_that_ended_in_enoent_does_not_admit_the_next_call() -> 
     with_mounts(test)
 
 
+def test_a_repeated_walk_admits_only_a_request_for_what_it_has_looked_up() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        (_, first), (_, second) = await cached_file(a, b), await cached_file(a, b, b"other")
+        for name in (b"d", b"other"):
+            await a.fs.rename(a.files, name, a.files, name + b".old", 0)
+        await a.fs.mkdir(a.files, b"d", 0o700, CALLER)
+        with pytest.raises(errors.Stale):
+            await b.fs.open(first, os.O_RDONLY, CALLER)
+        await b.fs.lookup(b.files, b"d", CALLER)  # and the kernel denies the call
+        with pytest.raises(errors.Stale):
+            await b.fs.open(second, os.O_RDONLY, CALLER)
+
+    with_mounts(test)
+
+
+def test_a_repeated_rename_in_a_working_directory_is_not_refused_again_after_a_crash(monkeypatch) -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        parent, _ = await cached_file(a, b)
+        monkeypatch.setattr(b.fs.callers, "is_renaming", lambda _: True)
+        b.fs.paths.take_over()
+        with pytest.raises(errors.Stale):
+            await b.fs.rename(parent, b"f", parent, b"g", 0, CALLER)
+        b.fs.paths.calls.clear()
+        b.fs.paths.take_over()  # a second crash
+        await b.fs.lookup(parent, b"f", CALLER)
+        await b.fs.rename(parent, b"f", parent, b"g", 0, CALLER)
+
+    with_mounts(test)
+
+
 def test_a_name_that_keeps_changing_is_not_cached_and_so_causes_no_second_refusal() -> None:
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         async def replace() -> None:
