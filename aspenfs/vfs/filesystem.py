@@ -202,7 +202,7 @@ class FileSystem:
             raise
         except errors.Stale:
             if caller is not None and self.paths.covers(tree):
-                self.paths.note_refused(caller)
+                self.paths.note_refused(caller, (parent, name))
             raise
         except errors.Diverged:
             if tree is not self.inodes.root_tree:
@@ -222,7 +222,7 @@ class FileSystem:
         if stat.S_ISDIR(attr.mode) and self.names.invalidate_former((parent, name), inode):
             await self._changed.wait_queued()
             if caller and self.paths.covers(tree):
-                self.paths.suspect_refusal(caller)
+                self.paths.suspect_refusal(caller, (parent, name))
             return await self.lookup(parent, name, caller)  # it may have changed meanwhile
         is_late = (
             caller

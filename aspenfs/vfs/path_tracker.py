@@ -61,6 +61,9 @@ class _Call(Record):
     removed: frozenset[Name] = frozenset()  # by that request; its repetition looks these names up last
     gone: int = 0  # the inode for which `check_gone` has refused the call
     is_certain: bool = True  # that it is repeated
+    refused: frozenset[Name | None] = frozenset(
+        [None]
+    )  # the names of its refused LOOKUPs; None: another request
     has_waited: bool = False  # the invalidations that its locks may have held up have passed
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
     is_restarted: bool = False  # that request has ended the attempt, which a revalidation does not
@@ -88,6 +91,12 @@ class _Call(Record):
     def may_end_with(self, request: frozenset[int | Name]) -> bool:
         """Whether a request can be the last of the repeated walk, which looks up what it acts on."""
         return not (self.walked and request.isdisjoint(self.walked | self.request))
+
+    def may_have_restarted(self, names: Sequence[Name]) -> bool:
+        """Whether a call with two paths may have walked both again. After ESTALE for a name on the way, the
+        kernel repeats only that path, and the call keeps its own repetition.
+        """
+        return not self.refused.isdisjoint((None, *names))
 
     def has_missed(self, above: Sequence[Entry], *, unused: set[Entry]) -> bool:
         """Whether it has found a name absent through which its request has come, as the target of a rename
@@ -228,11 +237,15 @@ class PathTracker:
         self._refused.pop(call.thread, None)
         self._renewed.pop(call.thread, None)
 
-    def note_refused(self, caller: Caller, *, is_certain: bool = True) -> _Call:
+    def note_refused(self, caller: Caller, name: Name | None = None, *, is_certain: bool = True) -> _Call:
         """Records that a request gets ESTALE, so that its thread's next ones count as the repeated call.
         Unless that `is_certain`, they are still refused for changed names that they have not looked up.
+        `name` is set for a LOOKUP.
         """
         call = _Call(caller.pid, refused_at=self._ageing.changes if is_certain else 0, is_certain=is_certain)
+        call.refused = frozenset(
+            [name, *(self.calls[call.thread].refused if self._was_refused(call.thread) else ())]
+        )
         if caller.pid:
             self._refused[caller.pid] = self._ageing.now
             self._renewed.pop(caller.pid, None)
@@ -256,12 +269,13 @@ class PathTracker:
         if (call := self.calls.get(thread)) is not None and not (call.is_certain or call.has_waited):
             call.has_waited = await self._changed.wait_queued()
 
-    def suspect_refusal(self, caller: Caller) -> None:
+    def suspect_refusal(self, caller: Caller, name: Name | None = None) -> None:
         """Records that a call may be repeated, as when the kernel cannot move a directory's entry."""
         if self._was_refused(caller.pid):
-            self.calls[caller.pid].has_waited = False
+            call = self.calls[caller.pid]
+            call.has_waited, call.refused = False, call.refused | {name}
         else:
-            self.note_refused(caller, is_certain=False)
+            self.note_refused(caller, name, is_certain=False)
 
     def is_repeated(self, thread: int, inode: int) -> bool:
         """Whether a thread's request for an inode is known to repeat a refused one."""
@@ -315,6 +329,8 @@ class PathTracker:
             has_other_target = call.target and call.target.isdisjoint(self._target(inode, names))
             if has_other_target or not call.may_end_with(request):
                 call.refused_at = None
+            if len(request) > 1 and not call.may_have_restarted(names):
+                call.refused_at, call.renewed = None, {}
         symlinks = call.symlinks if call else ()
         # A repeated walk looks up all that it uses, which is nothing above a working directory.
         is_walked = call and call.request & request and call.renewed and call.repeats(names)
@@ -439,7 +455,7 @@ class PathTracker:
             outdated.append(self._unknown)
         if outdated and not (call and call.repeats([name], outdated)) and await self._exists_elsewhere(name):
             await self._changed.wait_queued()
-            self.note_refused(caller)
+            self.note_refused(caller, name)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
         # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
         if call is not None and call.refused_at is not None:
@@ -465,7 +481,7 @@ class PathTracker:
                 self._note_request(self.note_refused(caller), frozenset([name]), is_restarted=is_second)
                 raise await self._refusal(caller, repr(name[1]))
         elif former and stat.S_ISDIR(attr.mode):
-            self.suspect_refusal(caller)
+            self.suspect_refusal(caller, name)
         elif former and attr.nlink == 1 and not is_repeated:
             for one in former:
                 if not one.change and names.get(one.name) is one:  # now it is certain

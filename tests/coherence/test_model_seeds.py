@@ -52,6 +52,7 @@ FOUND = {
     406995210: "after a crash a rename is checked also if its target has been looked up since",
     4523109: "after a crash a repeated rename is not refused again when its directories are cached",
     671575352: "a successor keeps a directory's name that an outdated one has had before",
+    630491451: "a rename does not pass from a directory's former path to its present one",
 }
 
 

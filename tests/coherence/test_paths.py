@@ -68,6 +68,24 @@ def test_a_repeated_walk_admits_only_a_request_for_what_it_has_looked_up() -> No
     with_mounts(test)
 
 
+def test_a_refused_walk_to_a_renames_target_does_not_admit_its_outdated_source() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        (source, _), (replaced, _) = await cached_file(a, b), await cached_file(a, b, b"other")
+        for name in (b"d", b"other"):
+            await a.fs.rename(a.files, name, a.files, name + b".old", 0)
+        await a.fs.mkdir((await a.fs.mkdir(a.files, b"other", 0o755, CALLER))[0], b"sub", 0o755, CALLER)
+        with pytest.raises(errors.Stale):
+            await b.fs.lookup(replaced, b"sub", CALLER)
+        other, _, _ = await b.fs.lookup(b.files, b"other", CALLER)  # the kernel repeats only this path
+        target, _, _ = await b.fs.lookup(other, b"sub", CALLER)
+        with pytest.raises(errors.NotFound):
+            await b.fs.lookup(target, b"g", CALLER)
+        with pytest.raises(errors.Stale):
+            await b.fs.rename(source, b"f", target, b"g", 0, CALLER)
+
+    with_mounts(test)
+
+
 def test_a_repeated_rename_in_a_working_directory_is_not_refused_again_after_a_crash(monkeypatch) -> None:
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         parent, _ = await cached_file(a, b)
