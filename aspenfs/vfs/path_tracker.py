@@ -799,6 +799,9 @@ class PathTracker:
             if (step := (*name, inode)) in numbers:  # no invalidation, which would detach mounts inside
                 names.contend(entry)
                 names.outdate(entry, numbers[step])
+        for inode, name in directories.items():
+            if names.inode_of(name) != inode:  # an outdated entry that it had replaced has just displaced it
+                names.given(name, inode, is_directory=True)
 
 
 def _cached_steps(entries: Sequence[Entry]) -> list[Step]:

@@ -51,8 +51,9 @@ FOUND = {
     96884179: "a client's check of permissions does not bring back the former path of a repeated walk",
     406995210: "after a crash a rename is checked also if its target has been looked up since",
     4523109: "after a crash a repeated rename is not refused again when its directories are cached",
-    671575352: "a successor keeps a directory's name that an outdated one has had before",
     630491451: "a rename does not pass from a directory's former path to its present one",
+    671575352: "a successor keeps a directory's name that an outdated one has had before",
+    458242429: "a successor also keeps such a directory's name if it has had no timeout",
 }
 
 
