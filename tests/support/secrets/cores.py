@@ -1,5 +1,6 @@
 """A whole `SecretsCore` for tests, on a store in memory, with its keys in the same process."""
 
+from contextlib import nullcontext
 from typing import Any
 
 import trio
@@ -18,6 +19,9 @@ ROOT = CallerCredentials(uid=0, gid=0)
 
 class KeysHere:
     """`Keys` without a process."""
+
+    opening: Any = nullcontext()
+    has_exited = False
 
     def __init__(self) -> None:
         self.holder = KeyHolder(SystemEntropy())

@@ -5,7 +5,7 @@ The inputs are rows that are readable while sealed: the share sets (`share_sets.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -61,6 +61,14 @@ class KeyHolderClient(Protocol):
     def progress(self) -> int:
         """The number of shares submitted so far in the current unseal attempt."""
 
+    @property
+    def opening(self) -> AbstractAsyncContextManager[None]:
+        """The lock of an init and of each attempt of `unseal=`, which end the key process if they fail."""
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether the key process has exited, and no call has found that out yet."""
+
     async def ask(self, method: str, *arguments: Any) -> Any:
         """Calls a method of `KeyHolder`."""
 
@@ -102,9 +110,6 @@ class Seal:
         self._keyring_at = 0
         self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
         self._is_initializing = False
-        # `init` holds it, and so does each attempt of `unseal=`, which sets a lock here. Both use the one key
-        # process, and end it when they fail.
-        self.turn: AbstractAsyncContextManager[None] = nullcontext()
         self._is_removed = False
         self.is_outdated = False  # it has sealed itself, since its root key was replaced
         self.file_failure = ""  # why the file of `unseal=` does not open the secrets
@@ -149,7 +154,7 @@ class Seal:
         are replaced if they are unchanged since their init. After an error, this node is sealed and init can
         be repeated.
         """
-        async with self.turn:
+        async with self.keys.opening:
             return await self._init(shares, threshold, write_first_rows, again)
 
     async def _init(
@@ -307,10 +312,24 @@ class Seal:
     async def seal(self, *, by_request: bool = False) -> None:
         """Discards the keys. After a seal `by_request`, no successor of this daemon unseals by itself."""
         self._inherited[_STATE] = _SEALED_BY_REQUEST if by_request else None
+        self._forget_keys()
+        await self.keys.end()
+
+    async def notice_loss(self) -> bool:
+        """Returns whether the key process has died with the keys, once for each time, and drops the keys that
+        were derived from them.
+        """
+        if self.keys.has_exited:
+            with suppress(errors.Sealed):
+                await self.keys.ask("terms")
+        if is_lost := bool(self.was_open and self._keyring_at and not self.keys.term):
+            self._forget_keys()
+        return is_lost
+
+    def _forget_keys(self) -> None:
         self._row_keys.clear()
         clear_revision_caches()  # with the decisions and engines in them
         self._keyring_at = 0
-        await self.keys.end()
 
     # --- takeover ---
 

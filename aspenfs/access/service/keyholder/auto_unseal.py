@@ -40,8 +40,6 @@ class AutoUnseal:
         self._settled = trio.Event()
         self._has_majority = False
         self._seal = core.seal
-        if not isinstance(core.seal.turn, trio.Lock):  # a daemon has several instances
-            core.seal.turn = trio.Lock()
         self._checked: object = None  # the inputs of the last `check`
 
     async def run(self) -> None:
@@ -128,7 +126,7 @@ class AutoUnseal:
         again.
         """
         try:
-            async with self._seal.turn:
+            async with self._seal.keys.opening:
                 if not self._seal.is_open:  # by an init that came first
                     await open_by_file(self._core, self._path)
         except errors.AspenError as error:

@@ -44,8 +44,12 @@ class KeyProcess:
         self.term = self.progress = 0
         self._process: subprocess.Popen[bytes] | None = None
         self._stream: trio.SocketStream | None = None
-        self._turn = trio.Lock()
+        self._turn, self.opening = trio.Lock(), trio.Lock()
         self._batch: _Batch | None = None  # its first caller waits for `_turn`, and others may join
+
+    @property
+    def has_exited(self) -> bool:
+        return self._process is not None and self._process.poll() is not None
 
     async def ask(self, method: str, *arguments: Any) -> Any:
         """Calls a `KeyHolder` method in the key process, and returns its result or raises its error.

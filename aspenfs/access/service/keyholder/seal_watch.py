@@ -1,7 +1,8 @@
 """Keeps this node's seal in step with the cluster, also while no request arrives.
 
 A removed member seals itself. So does a member that has missed a replacement of the root key, which then
-tries its `unseal=FILE` again. An unsealed member checks that the file would work at its next start.
+tries its `unseal=FILE` again, like one whose key process has died. An unsealed member checks that the file
+would work at its next start.
 """
 
 import logging
@@ -43,7 +44,8 @@ async def follow_root_key(core: AccessCore, unseal_file: str | None) -> None:
             await poll(LOOK_S)
             with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):
                 await core.seal.follow_root()
-            if core.seal.is_outdated and unseal is not None:
+            needs_file = await core.seal.notice_loss() or core.seal.is_outdated
+            if needs_file and unseal is not None:
                 await unseal.run()
 
 

@@ -1,5 +1,6 @@
 """`unseal=FILE`: when the mount is ready, and what is reported if the file does not open the secrets."""
 
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from unittest.mock import patch
@@ -10,7 +11,9 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
+from aspenfs.access.service.keyholder.client import KeyProcess
 from aspenfs.access.service.keyholder.files import FileKeyHolder
+from aspenfs.access.service.keyholder.seal_watch import follow_root_key
 from aspenfs.crypto.age.keys import identity, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.host.system import SystemEntropy
@@ -126,3 +129,27 @@ def test_a_file_that_is_lost_while_the_secrets_are_open_is_only_a_warning(run):
         assert ("No such file" in host.seal.file_warning, host.unseal.problem()) == (True, None)
 
     run(case)
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_the_file_unseals_again_after_the_key_process_was_killed(tmp_path, is_asked):
+    async def main():
+        host, unsealed = Host(tmp_path / "key"), trio.Event()
+        host.seal.keys = keys = KeyProcess()
+        await host.make_secrets()
+        await host.unseal.run()
+        host.seal.on_unsealed.append(unsealed.set)
+        keys._process.kill()
+        await trio.to_thread.run_sync(os.waitid, os.P_PID, keys._process.pid, os.WEXITED | os.WNOWAIT)
+        if is_asked:
+            with pytest.raises(errors.Sealed):
+                await host.seal.terms()
+        with trio.fail_after(30):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(follow_root_key, host.secrets.core, str(host.key))
+                await unsealed.wait()
+                nursery.cancel_scope.cancel()
+        await host.secrets("update", "secret/data/a", {"data": {"value": "one"}})
+        await keys.end()
+
+    trio.run(main)

@@ -15,6 +15,7 @@ class HeldKeys(KeysHere):
 
     def __init__(self, held):
         super().__init__()
+        self.opening = trio.Lock()
         self.held, self.is_holding, self.released = held, trio.Event(), trio.Event()
 
     async def ask(self, method, *arguments):
