@@ -39,7 +39,7 @@ _REKEY: Final = _SHARES | Fields("require_verification", backup=False, Backup=Fa
 _SHARE: Final = Fields("key nonce")
 
 _MOUNT_CONFIG: Final = Fields(
-    "default_lease_ttl listing_visibility max_lease_ttl token_type",
+    "default_lease_ttl description listing_visibility max_lease_ttl token_type",
     allowed_managed_keys=[],
     allowed_response_headers=[],
     audit_non_hmac_request_keys=[],
@@ -58,7 +58,7 @@ _MOUNT_CONFIG: Final = Fields(
     ),
 )
 _MOUNT_OPTIONS: Final = Fields("version", leased_passthrough=False)
-_TUNE: Final = _MOUNT_CONFIG | Fields("description", options=_MOUNT_OPTIONS)
+_TUNE: Final = _MOUNT_CONFIG | Fields(options=_MOUNT_OPTIONS)
 _MOUNT: Final = Fields(
     "type description",
     config=_MOUNT_CONFIG,

@@ -109,7 +109,8 @@ async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) 
     config = {**_config(given), **await _lockout(store, kind, {}, given)}
     if possible[kind].level > FIRST:
         await store.require_level(possible[kind].level)
-    return EngineMount(path, kind, "", fields.text(data, "description", ""), options, config)
+    description = fields.text(data, "description", "") or fields.text(given, "description", "")
+    return EngineMount(path, kind, "", description, options, config)
 
 
 def _object(data: JSON, name: str) -> JSON:

@@ -4,6 +4,7 @@ import pytest
 
 from aspenfs import errors
 from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
 from tests.support.secrets.people import Place, believing, rule  # noqa: F401 – a fixture
 
 
@@ -33,3 +34,13 @@ async def test_a_path_of_version_1_in_a_plain_kv_mount_names_the_type_to_use():
     await place.write("sys/mounts/plain", type="kv")
     with pytest.raises(errors.NotFound, match="kv-v1"):
         await place.write("plain/app", user="app")
+
+
+@in_trio
+async def test_a_description_among_the_settings_of_a_new_mount_gives_no_warning():
+    """vault-java-driver sends it there too, and takes an answer with a body for a failure."""
+    secrets = await Secrets().init()
+    mount = {"type": "kv-v2", "description": "ours", "config": {"description": "ours"}}
+    assert not (await secrets("update", "sys/mounts/new", mount)).warnings
+    await secrets("update", "sys/mounts/other", {"type": "kv-v2", "config": {"description": "inner"}})
+    assert (await secrets("read", "sys/mounts/other/tune")).data["description"] == "inner"
