@@ -16,7 +16,7 @@ from aspenfs.access.core.logins.users import ID_MAX
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore
-from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.core.tokens.token_rows import SPENT, Token
 from aspenfs.access.service.holders import SHARED_ROLES, stored_tokens
 from aspenfs.access.service.rights.ports import Credential
 from aspenfs.host.accounts import find_account
@@ -57,7 +57,7 @@ async def all_credentials(core: AccessCore, hosts: Sequence[str], users: Iterabl
         if mount.type in _ROLES:
             found += await _of_logins(core, mount, entities)
     async for stored, _ in stored_tokens(core):
-        if names.INTERNAL_POLICY not in (token := stored.token).policies:
+        if names.INTERNAL_POLICY not in (token := stored.token).policies and token.uses != SPENT:
             found.append(await _of_token(core, token, token_label(token), token.display_name))
     return found
 
