@@ -220,7 +220,7 @@ def guard(settings: GlobalOptions, prefix: str, remove: bool) -> None:
     """Close the directory PREFIX of kv/ to everybody but root.
 
     PREFIX is how its keys begin: app/ and /app/ differ. The directory becomes root's, and stays so after
-    --remove.
+    --remove. As after chmod, a process keeps a subdirectory that it has open, works in or has bind-mounted.
 
     Users whom a policy allows `keys/PREFIX/…` find its keys below secrets/keys/: `aspen secrets allow ann
     keys/PREFIX/`.
