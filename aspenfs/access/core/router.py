@@ -54,6 +54,7 @@ from aspenfs.state_machine.store import Store
 _KEYSPACE: Final = ENTRIES[:2]
 _SEALED: Final = {route.path: route for route in routes.SEALED}
 _BY_SHARES: Final = frozenset(route.path for route in routes.KEY_SHARE_ROUTES)
+_WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE, SecretsOperation.PATCH)
 _NO_SEGMENTS: Final = frozenset({"", ".", ".."})
 
 
@@ -235,7 +236,8 @@ class AccessCore:
                 response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
             entry.answered(response)
             # Not for a refusal, whose size a stranger would choose.
-            if details := rights_in(path, data, lambda one: self.opened().path_hashes.conceal(one)):
+            written = data if operation in _WRITES else NO_DATA
+            if details := rights_in(path, written, lambda one: self.opened().path_hashes.conceal(one)):
                 entry.add(details=details)
             return response
 

@@ -1,5 +1,6 @@
 """`aspen access` and `aspen audit search` on a cluster. Really trying is the judge of both."""
 
+import base64
 import json
 import os
 import random
@@ -138,6 +139,21 @@ def test_the_trail_says_who_has_granted_what_behind_sudo(site):
     assert (allowed["uid"], allowed["write"]) == (5291, True)
     assert "uid 0 (login uid 5290)" in Aspen(site.node.state)("audit search 5290")
     assert "prod/" not in Aspen(site.node.state)("audit tail -n 1000")
+
+
+def test_the_trail_has_the_rules_that_a_policy_had_for_a_while(site):
+    text = rule("secret/data/brief/*", "read", "list") + rule("secret/data/brief/own", "deny")
+    site.admin.write("sys/policies/acl/brief", policy=text)
+    site.admin.write("sys/policy/brief", rules=base64.b64encode(rule("x").encode()).decode())
+    site.admin.write("sys/policy/brief", policy="#" * 20_000)
+    site.admin.call(
+        "secrets.request", operation="delete", path="sys/policies/acl/brief", data={"policy": "{"}
+    )
+    rules = [["secret/data/brief/*", "read,list"], ["secret/data/brief/own", "deny"]]
+    assert [one["details"] for one in searched(site, "secret/brief/")] == [{"policy_rules": rules}]
+    later = [one["details"] for one in searched(site, "sys/policy/brief")]
+    assert later == [{"policy_rules": [["x", "read"]]}, {"too_long": True}]
+    assert "brief" not in Aspen(site.node.state)("audit tail -n 1000")
 
 
 def test_a_rename_lifts_no_deny_and_tokens_follow_their_repository(site):

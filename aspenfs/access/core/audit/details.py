@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 from aspenfs.access.core import fields
+from aspenfs.access.core.policies import rules
 
 HIDDEN: Final = "..."
 # People paste these where a name or an id belongs: tokens, tickets, lines of credentials, keys and JWTs.
@@ -32,6 +33,10 @@ _OF_RIGHTS: Final = re.compile(
     r"|account|write"
 )
 _GRANTS: Final = ("allow", "disallow")  # fields with paths of secrets
+_POLICY: Final = re.compile(r"sys/(policy|policies/acl)/.+")
+_RULES: Final = "policy_rules"  # in the details: each path of a policy, with its capabilities
+_POLICY_CHARS_MAX: Final = 16 * 1024  # the event loop parses it
+_TOO_LONG: Final = '{"too_long":true}'
 _OF_ACTS: Final = re.compile(
     r"id|names?|new_name|paths?|to|act|member|client|user|of|topic|group|schedule|advertise|listen|addresses"
     r"|readers|contributors|writers|reporters|admins|rules|refs|who|reviewers|checks|branch|policy"
@@ -46,7 +51,7 @@ def details_of(
     if not params:
         return ""
     text = json.dumps(_shown(params, _DEPTH_MAX, listed), separators=(",", ":"))
-    return text if len(text) <= bytes_max else '{"too_long":true}'
+    return text if len(text) <= bytes_max else _TOO_LONG
 
 
 def rights_in(path: str, data: Mapping[str, Any], conceal: Callable[[str], str]) -> str:
@@ -54,6 +59,8 @@ def rights_in(path: str, data: Mapping[str, Any], conceal: Callable[[str], str])
 
     `conceal` returns what stands for a path, since the trail does not reveal the names of secrets.
     """
+    if data and _POLICY.fullmatch(path):
+        return _of_policy(fields.text(data, "policy", "") or fields.text(data, "rules", ""), conceal)
     if not data or not _GIVES_RIGHTS.fullmatch(path):
         return ""
     found = {name: value for name, value in data.items() if _OF_RIGHTS.fullmatch(str(name))}
@@ -64,15 +71,29 @@ def rights_in(path: str, data: Mapping[str, Any], conceal: Callable[[str], str])
     return details_of({verb: paths, **found}, re.compile(f"{verb}|{_OF_RIGHTS.pattern}"))
 
 
+def _of_policy(text: str, conceal: Callable[[str], str]) -> str:
+    if len(text) > _POLICY_CHARS_MAX:
+        return _TOO_LONG
+    found = [
+        (conceal(rule.path), ",".join(word for word, bit in rules.CAPABILITIES.items() if rule.allows & bit))
+        for rule in rules.read(rules.decoded(text))
+    ]
+    shown = json.dumps({_RULES: found}, separators=(",", ":"))
+    return shown if len(shown) <= DETAILS_BYTES_MAX else _TOO_LONG
+
+
 def revealed(details: Mapping[str, Any], reveal: Callable[[str], str]) -> dict[str, Any]:
     """Returns the parsed result of `rights_in`, with `reveal` applied to each concealed path."""
+    if _RULES in details:
+        return {_RULES: [[reveal(path), allows] for path, allows in details[_RULES]]}
     return {name: [*map(reveal, value)] if name in _GRANTS else value for name, value in details.items()}
 
 
 def granted_paths(record: Mapping[str, Any]) -> list[str]:
-    """Returns the paths in a parsed record of `allow` or `disallow`: in clear, or else their hashes."""
+    """Returns the paths in a parsed record of `allow`, `disallow` or a policy: in clear, or else hashed."""
     details = {} if "act" in record else record.get("details", {})
-    paths = (path for verb in _GRANTS for path in details.get(verb, ()))
+    paths = [path for verb in _GRANTS for path in details.get(verb, ())]
+    paths += (path for path, _ in details.get(_RULES, ()))
     return [path.partition(" ")[0] if path.startswith("hmac-sha256:") else path for path in paths]
 
 

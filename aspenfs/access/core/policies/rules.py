@@ -7,6 +7,7 @@ import json
 import re
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -68,6 +69,15 @@ class AclRule:
 def read(text: str) -> list[AclRule]:
     """Parses the text of a policy into its rules. Raises InvalidArgument, which names the line."""
     return [_rule(path, body, line) for path, body, line in _paths(hcl.parse(text))]
+
+
+def decoded(policy: str) -> str:
+    """Returns the text of a policy, decoding it if it was sent in base64. A policy's braces are never valid
+    base64.
+    """
+    with suppress(ValueError):
+        return fields.from_base64(policy).decode() or policy
+    return policy
 
 
 def as_formerly_read(text: str) -> str:

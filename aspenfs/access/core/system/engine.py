@@ -5,13 +5,13 @@ request against that table before it arrives here.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields, routes
 from aspenfs.access.core.audit.records import Audit
 from aspenfs.access.core.logins import lockout
+from aspenfs.access.core.policies import rules
 from aspenfs.access.core.request import (
     DONE,
     JSON,
@@ -214,21 +214,12 @@ async def _policy(opened: UnsealedCore, request: SecretsRequest, name: str) -> S
     text, older = fields.text(request.data, "policy", ""), fields.text(request.data, "rules", "")
     if not text and request.data.get("rules") is None:
         raise errors.InvalidArgument("missing policy: send its text, or delete it")
-    await policies.write(name, _decode_policy(text or older))
+    await policies.write(name, rules.decoded(text or older))
     if text and older and text != older:
         return SecretsResponse(
             warnings=["rules was ignored: it is the older name of policy, which was given too"]
         )
     return DONE
-
-
-def _decode_policy(policy: str) -> str:
-    """Returns the text of a policy, decoding it if it was sent in base64. A policy's braces are never valid
-    base64.
-    """
-    with suppress(ValueError):
-        return fields.from_base64(policy).decode() or policy
-    return policy
 
 
 async def _capabilities(opened: UnsealedCore, holder: CallerIdentity, data: JSON) -> SecretsResponse:
