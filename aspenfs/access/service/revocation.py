@@ -89,12 +89,16 @@ def identity_commands(core: AccessCore) -> Mapping[str, Command]:
     }
 
 
-async def _tokens(core: AccessCore, holder: Holder) -> list[StoredToken]:
-    """Returns a holder's tokens, and those that it has made for others and that are disabled with it."""
+async def _tokens(core: AccessCore, holder: Holder, makers: Set[str] = frozenset()) -> list[StoredToken]:
+    """Returns a holder's tokens, and those that it has made for others and that are disabled with it. It adds
+    those from the secret IDs that the marks `makers` have created.
+    """
     return [
         one
         async for one, known in stored_tokens(core)
-        if holder.has(known) or one.token.creator in holder.ids
+        if holder.has(known)
+        or one.token.creator in holder.ids
+        or not makers.isdisjoint(one.token.maker_marks)
     ]
 
 
@@ -128,7 +132,7 @@ class _Revocation:
         for mark in sorted(one for one in holder.marks if one.startswith(("entity:", "name:"))):
             await opened.tokens.rows.void_unstored(mark)
         await self._end_secret_ids()
-        tokens = await _tokens(self._core, holder)
+        tokens = await _tokens(self._core, holder, holder.marks)
         await opened.tokens.rows.revoke(*(one.id for one in tokens))
         for one in tokens:
             await self._report(token_label(one.token))
@@ -152,12 +156,6 @@ class _Revocation:
                     login = HolderLogin(mount, role, "")
                     path = f"{mount.path}/role/{role}/secret-id-accessor/destroy"
                     await self._end(f"secret ID {accessor} of {login}", path, secret_id_accessor=accessor)
-                    left = (
-                        f"tokens of {login} from logins with the secret IDs that it has created: "
-                        f"`aspen identity revoke {login}` ends all of that role"
-                    )
-                    if role not in own and left not in self.left:
-                        self.left.append(left)
 
     async def _end_certificates(self) -> None:
         for mount in list((await self._opened.mounts.table()).values()):
@@ -194,8 +192,9 @@ class _Revocation:
         if holder.uid is not None:
             self.left.append(f"the Unix account {holder.account}: lock it on each host")
         self.left.append(
-            "its orphan tokens, the secret IDs that it has created at release 0.4.0 or older, and the "
-            "secrets that it has read: `aspen audit search` shows these requests"
+            "its orphan tokens, the secret IDs that it has created at release 0.4.0 or older, the tokens "
+            "that those releases have given for its secret IDs, and the secrets that it has read: "
+            "`aspen audit search` shows these requests"
         )
 
     async def _send(self, operation: str, path: str, data: JSON) -> JSON:

@@ -74,12 +74,14 @@ def test_an_unknown_number_and_the_name_of_the_root_tokens_are_refused():
     run(main)
 
 
-def test_the_secret_ids_that_somebody_has_made_for_a_role_end_and_those_of_others_stay():
+@pytest.mark.parametrize(("uses", "kind"), [(0, "service"), (1, "service"), (0, "batch")])
+def test_the_secret_ids_that_somebody_has_made_end_with_their_tokens_and_those_of_others_stay(uses, kind):
     async def main():
-        secrets, made = await Secrets().init(), {}
+        secrets, made, tokens = await Secrets().init(), {}, {}
         await secrets("update", "sys/auth/userpass", {"type": "userpass"})
         await secrets("update", "sys/auth/approle", {"type": "approle"})
-        await secrets("update", "auth/approle/role/ci", {"role_id": "ci"})
+        role = {"role_id": "ci", "secret_id_num_uses": uses, "token_type": kind}
+        await secrets("update", "auth/approle/role/ci", role)
         await secrets("update", "sys/policy/make", {"policy": rule("auth/approle/role/ci/*", "update")})
 
         async def log_in(path, **data):
@@ -89,11 +91,14 @@ def test_the_secret_ids_that_somebody_has_made_for_a_role_end_and_those_of_other
             await secrets("update", f"auth/userpass/users/{name}", {"password": "p", "policies": "make"})
             token = await log_in(f"auth/userpass/login/{name}", password="p")
             made[name] = (await secrets("update", "auth/approle/role/ci/secret-id", {}, token=token)).data
+            tokens[name] = await log_in("auth/approle/login", role_id="ci", secret_id=made[name]["secret_id"])
         answer = await revoke(secrets, "ann")
         with pytest.raises(errors.InvalidArgument, match="invalid role or secret ID"):
             await log_in("auth/approle/login", role_id="ci", secret_id=made["ann"]["secret_id"])
-        assert await log_in("auth/approle/login", role_id="ci", secret_id=made["bob"]["secret_id"])
-        assert "aspen identity revoke approle:ci" in str(answer["left"])
+        assert uses or await log_in("auth/approle/login", role_id="ci", secret_id=made["bob"]["secret_id"])
+        with pytest.raises(errors.AccessDenied, match="revoked"):
+            await secrets("read", "auth/token/lookup-self", token=tokens["ann"])
+        assert await secrets("read", "auth/token/lookup-self", token=tokens["bob"])
         assert not answer["failed"]
 
     run(main)

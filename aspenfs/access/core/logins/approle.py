@@ -295,7 +295,7 @@ class AppRoles:
                 f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
             )
         role.kind(self._tuned())  # its refusal must not cost a use of the secret ID
-        secret = SecretId(accessor="")
+        secret, maker = SecretId(accessor=""), ""
         if role.bind_secret_id:
             shown = fields.text(data, "secret_id", "").strip()
             if not shown:
@@ -304,11 +304,12 @@ class AppRoles:
             await self.lockouts.admits(role_id, used is not None)
             if used is None:
                 raise LoginRefusal("invalid secret ID", role.login)
-            secret = used
+            secret, maker = used
         return replace(
             role.login,
             parameters=replace(role, token_bound_cidrs=secret.token_cidrs or role.token_bound_cidrs),
             metadata={**secret.metadata, "role_name": role.name},
+            maker=maker,
         )
 
 

@@ -23,7 +23,7 @@ from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import JSON, NO_DATA, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
-from aspenfs.access.core.tokens.token_rows import FIRST_TOKEN, Token
+from aspenfs.access.core.tokens.token_rows import FIRST_TOKEN, MAKER, Token
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
 from aspenfs.seams import Clock
 from aspenfs.state_machine.store import Store
@@ -121,6 +121,8 @@ class Logins:
             if voided_ns and login.issued_ns is not None and login.issued_ns <= voided_ns:
                 raise LoginRefusal("the certificate is older than a revocation of its identity")
             auth["identity"] = person.id
+            if login.maker:  # `Token.login` needs the same feature level as an entity
+                auth["login"] = {**login.renewal, MAKER: login.maker}
         wanted = SecretsResponse(auth=auth, warnings=login.warnings)
         response = await self._tokens.login(wanted, path)
         assert response.auth is not None

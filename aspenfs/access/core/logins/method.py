@@ -102,6 +102,7 @@ class Login:
     the mount's name in the token's. `renewal` is kept as `Token.login`, for `AuthMethod.renew`; it is never
     shown. `entity` is the name that tokens of AppRole have had since before identities. `groups_ttl_s` is
     how long `groups` count without another login; 0 means for ever. `issued_ns` is a certificate's start.
+    `maker` has the marks of a secret ID's creator, one a line.
     """
 
     alias: str
@@ -116,6 +117,7 @@ class Login:
     warnings: Sequence[str] = ()
     groups_ttl_s: int = 0
     issued_ns: int | None = None
+    maker: str = ""
 
 
 class LoginRefusal(errors.InvalidArgument):

@@ -88,9 +88,9 @@ class SecretIds:
         await self._storage.commit(dict.fromkeys(_rows(role, digest, found[0])))
         return DONE
 
-    async def use(self, role: str, shown: str, remote: str) -> SecretId | None:
-        """Consumes one use of the secret ID `shown` for a login, and returns it; None if it is unknown or
-        expired.
+    async def use(self, role: str, shown: str, remote: str) -> tuple[SecretId, str] | None:
+        """Consumes one use of the secret ID `shown` for a login, and returns it with the text of its row
+        `maker/`; None if it is unknown or expired.
 
         Raises InvalidArgument if the address `remote` is not allowed.
         """
@@ -105,15 +105,17 @@ class SecretIds:
                 raise errors.InvalidArgument(
                     f'source address "{remote}" unauthorized through CIDR restrictions on the secret ID'
                 )
+            row = await self._storage.get(f"maker/{role}/{secret.accessor}")
+            maker = row.value.decode() if row else ""
             if not secret.uses:
-                return secret
+                return secret, maker
             left = replace(secret, uses=secret.uses - 1, used_ns=self._clock.time_ns())
             changes: dict[str, bytes | None] = {f"secret/{role}/{digest}": _packed(left)}
             if not left.uses:
                 changes = dict.fromkeys(_rows(role, digest, secret))
             try:
                 await self._storage.commit(changes, {f"secret/{role}/{digest}": revision})
-                return secret
+                return secret, maker
             except errors.Conflict:
                 continue
 

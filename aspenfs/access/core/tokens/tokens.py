@@ -148,7 +148,8 @@ class Tokens:
         check_enabled(identity.person)
         if found.token.kind == "batch":
             owners = (f"entity:{id_}" for id_ in (found.token.identity, found.token.creator) if id_)
-            if found.token.created_ns <= await self._rows.voided_ns(*identity.marks, *owners):
+            marks = *identity.marks, *owners, *found.token.maker_marks[:1]
+            if found.token.created_ns <= await self._rows.voided_ns(*marks):
                 raise errors.AccessDenied(UNKNOWN_TOKEN)
         if is_use:
             await self._rows.use(found)
