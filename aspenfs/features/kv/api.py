@@ -16,7 +16,7 @@ from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.resources import Resources
 from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.types import Record
+from aspenfs.state_machine.store import Store
 from aspenfs.stored.reader import NO_OWNER, BackupState, Entry, StateReader, TreeSupport
 from aspenfs.vfs.fronts import Fronts
 
@@ -38,9 +38,10 @@ def _backup(state: BackupState) -> Entry:
 READER: Final = StateReader(KIND, (KEYS, MARKERS), _backup, _snapshots)
 
 
-def lock_number(record: Record) -> int:
-    """Returns the number by which the lock manager knows a key."""
-    return locks.KEYS | creation(record)
+def lock_number(store: Store, key: bytes) -> int | None:
+    """Returns the number by which the lock manager knows a key, or None if there is no such key."""
+    record = store.get(KEYS + key)
+    return None if record is None else locks.KEYS | creation(record)
 
 
 def scope(resources: Resources, fronts: Fronts) -> KvScope:

@@ -53,16 +53,9 @@ def _make(resources: Resources) -> SecretsTree:
         (".env", "kv-v1"): EnvironmentView,
     }
     mount = resources.mount
-    locks = SecretLocks(files.locks(resources), mount.table("secrets.locks", LockedFile._make), mount)
-    return SecretsTree(
-        core,
-        areas,
-        resources.usage,
-        mount.table,
-        new_event=trio.Event,
-        locks=locks,
-        key_number=kv.lock_number,
-    )
+    locked = mount.table("secrets.locks", LockedFile._make)
+    locks = SecretLocks(files.locks(resources), locked, mount, partial(kv.lock_number, resources.store))
+    return SecretsTree(core, areas, resources.usage, mount.table, new_event=trio.Event, locks=locks)
 
 
 def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:

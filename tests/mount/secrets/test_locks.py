@@ -123,7 +123,7 @@ def test_a_field_has_the_lock_of_its_secret_and_a_key_has_one_lock_in_both_trees
 @long_only
 def test_a_member_that_was_cut_off_stores_nothing_under_its_lost_locks(hosts, caller):
     member, _, other = hosts
-    paths = "secrets/secret/fenced", "secrets/keys/fenced"
+    paths = "secrets/secret/fenced", "secrets/keys/fenced", "kv/also"
     holders = [caller(member, f"f = new({path!r}, mode=0o600)", "flock(f, LOCK_EX)") for path in paths]
     draft = caller(member, f"f = open({paths[0]!r}, O_WRONLY | O_TRUNC)", "put(f)")
     hosts.isolate(member)
@@ -131,10 +131,13 @@ def test_a_member_that_was_cut_off_stores_nothing_under_its_lost_locks(hosts, ca
         other.sh(f"flock {path} sh -c 'printf next > {path}'", timeout_s=90)
     hosts.mend()
     hosts.wait_healthy()
-    assert [draft("fsync(f)"), *(one("put(f) or fsync(f)") for one in holders)] == ["EIO"] * 3
-    for path in paths:
+    assert [draft("fsync(f)"), *(one("put(f) or fsync(f)") for one in holders)] == ["EIO"] * 4
+    for path in paths[:2]:
         member.sh(f"(printf late > {path}; printf late > {path}.new; mv {path}.new {path}) || true")
         assert other.sh(f"cat {path}") == "next"
+    for path in ("kv/fenced", "secrets/keys/also"):  # the other path of each key
+        member.sh(f"printf late > {path} || true")
+    assert other.sh("cat kv/fenced kv/also") == "nextnext"
     for holder, path in zip(holders, paths, strict=True):
         holder("close(f)")
         assert member.sh(f"flock {path} sh -c 'printf again > {path}'; cat {path}") == "again"

@@ -10,10 +10,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.inodes import FileInode
+from aspenfs.features.kv.tree.inodes import FileInode, creation
 from aspenfs.file_locks.manager import Locks
-from aspenfs.file_locks.ports import Fence
-from aspenfs.state_machine.types import Compare
+from aspenfs.state_machine.types import Compare, Record
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 
@@ -68,17 +67,13 @@ class KeyLocks:
     def may_have(self, inode: FileInode) -> bool:
         return bool(inode.locked_as) and self.locks.may_have(inode.locked_as)
 
-    def fence(self, inode: FileInode) -> Fence:
-        """Returns this host's current fence for the key's locks. A change takes it when it begins, for
-        `fence_compares`.
+    def fence(self, inode: FileInode, record: Record | None) -> Callable[[], list[Compare]]:
+        """Returns the source of the compares that fail a write, which begins now, once this host has lost its
+        lock on the key. That may have been taken in secrets/keys/. The source raises LockLost.
         """
-        return self.locks.volume.fence(inode.locked_as)
-
-    def fence_compares(self, inode: FileInode, fence: Fence) -> list[Compare]:
-        """Returns the compares that fail a write once this host has lost its lock on the key. Raises LockLost
-        if it already has.
-        """
-        return self.locks.volume.fence_compares(inode.locked_as, fence)
+        volume, number = self.locks.volume, KEYS | creation(record) if record else 0
+        fence = volume.fence(inode.locked_as or number)
+        return lambda: volume.fence_compares(inode.locked_as or number, fence)
 
     def check(self, inode: FileInode, times_lost: int) -> None:
         """Raises LockLost if this host has lost its locks on the key since its count of losses was

@@ -77,10 +77,10 @@ async def edit(
     if changes.get(CTIME):
         changes = {**changes, ORIGIN: origin or origin_of(space.content(inode))}
     locks, has_edits, edits = space.locks, bool(edits), (*edits, set_attributes(changes))
-    fence = None if locks is None else locks.fence(inode)
+    fence = None if locks is None else locks.fence(inode, space.record(inode))
     retry = Retry()
     while retry.attempt():
-        fences = () if locks is None else locks.fence_compares(inode, fence)
+        fences = () if fence is None else fence()
         if (record := space.record(inode)) is None or inode.key is None:
             edited, revision = _edited(space.content(inode), edits), 0
             if inode.plan is not None and has_edits:

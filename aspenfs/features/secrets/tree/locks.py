@@ -11,6 +11,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
+from aspenfs.features.secrets.tree.key_names import as_bytes
 from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
@@ -36,10 +38,23 @@ class LockedFile(NamedTuple):
 
 
 class SecretLocks:
-    """The locks of one tree. `files` has the open files that have asked for one, by handle."""
+    """The locks of one tree. `files` has the open files that have asked for one, by handle. `of_key` returns
+    the manager's number for a key that exists.
+    """
 
-    def __init__(self, manager: Locks, files: dict[int, LockedFile], mount: Mount | None = None) -> None:
-        self.manager, self.files, self._mount = manager, files, mount or Mount()
+    def __init__(
+        self,
+        manager: Locks,
+        files: dict[int, LockedFile],
+        mount: Mount | None = None,
+        of_key: Callable[[bytes], int | None] = lambda _: None,
+    ) -> None:
+        self.manager, self.files, self._mount, self._of_key = manager, files, mount or Mount(), of_key
+
+    def key_number(self, path: str) -> int | None:
+        """Returns the manager's number if a value's path below secrets/ is that of an existing key."""
+        top, _, key = path.partition("/")
+        return self._of_key(as_bytes(key)) if top == KEYS.path else None
 
     async def lock(self, wanted: Lock, identify: Callable[[], Awaitable[LockedFile]], *, waits: bool) -> None:
         """Implements `Tree.lock`. It begins again if a key was made anew while the request waited, since its
@@ -85,7 +100,8 @@ class SecretLocks:
     def fence(self, path: str) -> Callable[[], list[Compare]]:
         """Returns the source of the compares for a write that begins now. It raises LockLost."""
         volume = self.manager.volume
-        fences = {file.number: volume.fence(file.number) for file in self.files.values() if file.path == path}
+        numbers = [file.number for file in self.files.values() if file.path == path]
+        fences = {one: volume.fence(one) for one in (*numbers, self.key_number(path)) if one is not None}
         return lambda: [
             one for number, fence in fences.items() for one in volume.fence_compares(number, fence)
         ]

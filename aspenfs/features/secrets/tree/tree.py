@@ -65,7 +65,7 @@ from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
 from aspenfs.state_machine import scopes
 from aspenfs.state_machine.retry import Retry
-from aspenfs.state_machine.types import Event, Record
+from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
@@ -124,11 +124,8 @@ class SecretsTree(Tree):
         *,
         new_event: Callable[[], Signal],
         locks: SecretLocks | None = None,
-        key_number: Callable[[Record], int] | None = None,
     ) -> None:
-        """`key_number` returns the number by which the lock manager knows a key."""
-        self._locks, self._key_number = locks, key_number
-        self._client = client
+        self._locks, self._client = locks, client
         self._wait_for_login: LoginWait | None = None
         self._field_prefixes: tuple[str, ...] = ()
         self.core, self._makes, self._usage, self._table = core, makes, usage, table
@@ -644,15 +641,15 @@ class SecretsTree(Tree):
         area, below = await self._area(path)
         name = await area.value_name(below)
         path = path.removesuffix(below) + name
-        if not (isinstance(area, PlainKeysView) and self._key_number):
+        if not isinstance(area, PlainKeysView):
             digest = await self.core.opened().path_hashes.digest("\0locks", as_bytes(path))
             return LockedFile(ino, path, number_of(digest))
         for writer in self._writers.at(area.mount, name):
             if writer.handle == handle and area.keys.get(name) is None:
                 await writer.commit()
-        if (record := area.keys.get(name)) is None:
+        if (number := self._lock_table().key_number(path)) is None:
             raise errors.NoLocks("this key was removed")
-        return LockedFile(ino, path, self._key_number(record))
+        return LockedFile(ino, path, number)
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await self._lock_table().lock(wanted, partial(self._locked_file, ino, wanted.handle), waits=waits)
