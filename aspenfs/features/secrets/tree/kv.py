@@ -229,7 +229,7 @@ class KvSecretsView(EngineView, WrittenView):
         field = await self._field(path)
         if field is not None:
             await who.check(SecretsOperation.READ, self._data(field[0]))  # their names are part of the value
-            return fixed_names(sorted(field[2]))
+            return fixed_names(sorted({*field[2], *([VALUE_NAME] if await self.exists(path) else [])}))
         who.require(SecretsOperation.LIST, self._directory(path))
         return partial(self._listed, path)
 

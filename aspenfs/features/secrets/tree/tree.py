@@ -563,7 +563,10 @@ class SecretsTree(Tree):
             attr.gid,
             caller.gid,
         )
-        if (is_given or (wanted.mode or 0) & 0o077) and not attr.mode & stat.S_IWUSR:
+        changes_readers = wanted.mode is not None and (
+            wanted.mode & 0o077 or attr.mode & ~wanted.mode & 0o400
+        )
+        if (is_given or changes_readers) and not attr.mode & stat.S_IWUSR:
             raise errors.NotPermitted("policies say who may read a secret, not its mode or owner")
         if wanted.size is not None:
             asked = place._replace(uid=caller.uid, gid=caller.gid)

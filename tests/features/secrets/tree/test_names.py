@@ -7,6 +7,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import put
+from aspenfs.vfs.tree import SetAttr
 from tests.features.secrets.tree.user import REPLACE, as_root
 from tests.support.secrets.memory_trail import Trail
 
@@ -57,6 +58,29 @@ def test_no_new_file_hides_the_fields_of_a_secret():
                 await change(*paths)
         await root.write("secret/sudoers.d/ann")
         assert await root.read("secret/db.d/user") == b"ann"
+
+    as_root(main)
+
+
+def test_a_secret_that_is_named_like_the_fields_of_another_is_listed_among_them():
+    async def main(root):
+        await root.write("secret/site.d", b"own")
+        await root.write("secret/site", b"other")
+        copied = {
+            name: await root.read(f"secret/site.d/{name}") for name in await root.names("secret/site.d")
+        }
+        assert copied == {"%value": b"own", "value": b"other"}
+
+    as_root(main)
+
+
+def test_a_reader_is_not_told_that_its_chmod_has_closed_a_secret():
+    async def main(root):
+        await root.write("secret/db")
+        reader = await root.other({"secret/data/db": "read"})
+        await reader.change("secret/db", SetAttr(mode=0o600))
+        with pytest.raises(errors.NotPermitted):
+            await reader.change("secret/db", SetAttr(mode=0))
 
     as_root(main)
 
