@@ -401,9 +401,7 @@ class KvSecretsView(EngineView, WrittenView):
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         await self._keep_fields(new_path)
         secret, target = await self._changeable(path), await self._changeable(new_path)
-        self.check_write(who, target)
-        async with self._writers.changing(self._mount, target):
-            seen = await self.absent_since(target)
+        async with self._writers.adding(self, self._mount, target, who) as seen:
             await self.write(who, target, (await self.read(who, secret))[0], seen)
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:

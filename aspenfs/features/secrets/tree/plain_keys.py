@@ -215,9 +215,7 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         key, target = key_of(path), key_of(new_path)
-        self.check_write(who, target)
-        async with self._writers.changing(self.mount, target):
-            seen = await self.absent_since(target)
+        async with self._writers.adding(self, self.mount, target, who) as seen:
             self._check_plain(key)
             await self.store(who, target, await self.content(who, key), seen)
 

@@ -140,6 +140,13 @@ class OpenWriters(list["SecretWriter"]):
                 del self._changing[key]
             done.set()
 
+    @asynccontextmanager
+    async def adding(self, view: WrittenView, mount: str, name: str, who: Authorizer) -> AsyncIterator[int]:
+        """Surrounds the write of link(2), and yields its `seen`. Raises AccessDenied or AlreadyExists."""
+        view.check_write(who, name)
+        async with self.changing(mount, name):
+            yield await view.absent_since(name)
+
     def removed(self, mount: str, name: str) -> None:
         """Keeps the open files from bringing back a value that was removed or replaced."""
         for one in self.at(mount, name):
