@@ -51,7 +51,7 @@ def long_numbers(value: Any) -> list[int | float]:
 
 def dumps(value: Any, encoder: json.JSONEncoder = _ENCODER) -> str:
     """Returns a document as `encoder` writes it, but with all digits. The encoder must not indent."""
-    return _written(value, encoder) if long_numbers(value) else encoder.encode(value)
+    return dumps_long(value, encoder) if long_numbers(value) else encoder.encode(value)
 
 
 def is_same(one: Any, other: Any) -> bool:
@@ -60,16 +60,17 @@ def is_same(one: Any, other: Any) -> bool:
     return dumps(one, encoder) == dumps(other, encoder)
 
 
-def _written(value: Any, encoder: json.JSONEncoder) -> str:
+def dumps_long(value: Any, encoder: json.JSONEncoder = _ENCODER) -> str:
+    """Like `dumps`, for a document that is known to have long numbers. For others it is only slower."""
     # A comprehension would take a second frame for each level, and fail on documents that json can parse.
     parts = []
     if isinstance(value, dict):
         for name in sorted(value) if encoder.sort_keys else value:
             key = encoder.encode(str(name)) + encoder.key_separator
-            parts.append(key + _written(value[name], encoder))
+            parts.append(key + dumps_long(value[name], encoder))
         return "{" + encoder.item_separator.join(parts) + "}"
     if isinstance(value, list | tuple):
         for item in value:
-            parts.append(_written(item, encoder))  # noqa: PERF401 – see above
+            parts.append(dumps_long(item, encoder))  # noqa: PERF401 – see above
         return "[" + encoder.item_separator.join(parts) + "]"
     return value.text if isinstance(value, _LongFraction) else encoder.encode(value)

@@ -87,7 +87,7 @@ def request_by_socket(
         # A daemon of release 0.3.0 ignores `json`. It rounds the fractions, or refuses this operation.
         is_packable = all(isinstance(number, float) for number in numbers)
         plain = params if is_packable else {"operation": f"{operation} with an integer beyond 64 bits"}
-        params = plain | {"json": exact_json.dumps(params)}
+        params = plain | {"json": exact_json.dumps_long(params)}
     response: dict[str, Any] = call("secrets.request", **params, accepts_json=True).result
     if isinstance(response.get("data"), str):
         response["data"] = exact_json.loads(response["data"])

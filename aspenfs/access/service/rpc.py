@@ -53,7 +53,7 @@ def secrets_commands(core: AccessCore, users: MountView | None = None) -> Mappin
         is_text = numbers and params.get("accepts_json")
         if not is_text and any(isinstance(number, int) for number in numbers):
             raise errors.NotSupported("the answer has an integer beyond 64 bits: upgrade this client")
-        data = exact_json.dumps(response.data) if is_text else response.data
+        data = exact_json.dumps_long(response.data) if is_text else response.data
         # `asdict` copies each element, and `data` may be a long list.
         return asdict(replace(response, data=None)) | {"data": data}
 
