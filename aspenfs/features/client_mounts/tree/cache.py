@@ -30,6 +30,7 @@ SECRET_S: Final = 10.0  # after which a secret in use is fetched again, which th
 KEPT_BYTES_MAX: Final = 64 * MIB
 _ANSWER_BYTES: Final = 4 * KIB  # besides its content; so the kept inodes are fewer than a member records
 _LISTED_NAME_BYTES: Final = 128
+_ENVIRONMENT: Final = ENVIRONMENT.partition(b"/")[2]  # below secrets/
 _NAMES_MAX: Final = 16_384  # as many as a member records inodes
 
 
@@ -102,6 +103,7 @@ class ReadCache:
         self.confirmed_s = self._files_confirmed_s = -math.inf
         self.answers = OrderedDict[Answer, None]()  # the least recently used first
         self._by_inode: dict[RemoteInode, dict[Question, Answer]] = {}
+        self._derived: dict[Answer, bytes] = {}  # about fields and environment files, with the path and "/"
         self._names: Lru[tuple[RemoteInode, bytes], tuple[object, RemoteInode]] = Lru(_NAMES_MAX)
         self.size = 0
         self.connected(export)
@@ -148,10 +150,9 @@ class ReadCache:
 
     def _secret_changed(self, path: bytes) -> None:
         """Drops the files that are derived from a secret: its fields and its environment file."""
-        views = path + b".d/", b"%b/%b/" % (ENVIRONMENT.partition(b"/")[2], path)
-        for answer in [one for one in self.answers if one.inode.table.tree == SECRETS]:
-            asked = self._path_of(answer.inode, answer.question.name) + b"/"
-            if asked.startswith(views) and answer.question != GETATTR:
+        views = path + b".d/", b"%b/%b/" % (_ENVIRONMENT, path)
+        for answer, asked in self._derived.items():
+            if asked.startswith(views):
                 self._void(answer, None)
 
     def _path_of(self, secret: RemoteInode, name: bytes = b"") -> bytes:
@@ -317,6 +318,10 @@ class ReadCache:
         if (answer := answers.get(question)) is None:
             answer = answers[question] = Answer(inode, question)
             self.answers[answer] = None
+            if inode.table.tree == SECRETS and question != GETATTR:
+                asked = self._path_of(inode, question.name) + b"/"
+                if b".d/" in asked or asked.startswith(_ENVIRONMENT):
+                    self._derived[answer] = asked
             self._weigh(answer)
         return answer
 
@@ -335,6 +340,7 @@ class ReadCache:
         if answer in self.answers:
             self._void(answer, None)
             self.size -= answer.size
+            self._derived.pop(answer, None)
             del self.answers[answer], self._by_inode[answer.inode][answer.question]
             if not self._by_inode[answer.inode]:
                 del self._by_inode[answer.inode]
