@@ -150,6 +150,24 @@ def test_a_commit_from_a_work_tree_is_refused_if_the_base_of_its_index_was_prune
     assert "may have changed without your index" in mount.new_log()
 
 
+def test_staged_changes_of_a_work_tree_can_be_committed_after_an_unmount_unless_the_branch_has_moved(mount):
+    bare = mount.aspen("forge", "create", "staged-dotfiles", "--writer", "*").decode().strip()
+    (work := mount.base / "staged-dotfiles").mkdir()
+    there = f"--git-dir={bare}", f"--work-tree={work}"
+    for name in "abc":
+        (work / name).write_text(name)
+    git(work, *there, "add", "a")
+    git(work, *there, "commit", "-m", "a")
+    git(work, *there, "read-tree", "HEAD", uid=NOBODY)
+    git(work, *there, "add", "b")
+    git(work, *there, "add", "c", uid=NOBODY)
+    mount.stop()
+    mount.start()
+    git(work, *there, "commit", "-m", "b")
+    refused(work, *there, "commit", "-m", "c", uid=NOBODY)
+    assert git(work, *there, "ls-tree", "--name-only", "main").split() == ["a", "b"]
+
+
 class WithPassword(BaseHTTPRequestHandler):
     """Serves the repository `server.work` to ann:hunter2, by version 2 of git's protocol."""
 

@@ -1,7 +1,10 @@
-"""Keeps the git indexes of `git --work-tree` on this host's disk, in one file for each repository and uid."""
+"""Keeps the git indexes of `git --work-tree` on this host's disk, in one file for each repository and uid.
+A second file names the base of each index.
+"""
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -16,8 +19,8 @@ class SavedIndexes:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def _path(self, repository: bytes, uid: int) -> Path:
-        return self._directory / f"{repository.hex()}-{uid}"
+    def _path(self, repository: bytes, uid: int, suffix: str = "") -> Path:
+        return self._directory / f"{repository.hex()}-{uid}{suffix}"
 
     async def load(self, repository: bytes, uid: int) -> tuple[bytes, int] | None:
         path = self._path(repository, uid)
@@ -38,7 +41,20 @@ class SavedIndexes:
             await trio.to_thread.run_sync(write, self._path(repository, uid))
 
     async def remove(self, repository: bytes, uid: int) -> None:
-        await trio.Path(self._path(repository, uid)).unlink(missing_ok=True)
+        for suffix in (".base", ""):
+            await trio.Path(self._path(repository, uid, suffix)).unlink(missing_ok=True)
+
+    def base(self, repository: bytes, uid: int) -> bytes:
+        try:
+            return self._path(repository, uid, ".base").read_bytes()
+        except FileNotFoundError:
+            return b""
+
+    def set_base(self, repository: bytes, uid: int, commit: bytes) -> None:
+        """Neither syncs nor fails: a missing or outdated base only makes the forge refuse a commit."""
+        if commit != self.base(repository, uid):
+            with suppress(OSError):
+                self._path(repository, uid, ".base").write_bytes(commit)
 
     def drop_deleted(self, exists: Callable[[bytes], object]) -> None:
         for path in self._directory.glob("[0-9a-f]" * 16 + "-*"):

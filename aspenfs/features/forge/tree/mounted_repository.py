@@ -76,13 +76,12 @@ class MountedRepository:
         local: LocalFileTable,
         makers: Makers | None = None,
         recent: RevisionCache[Hashable, int] | None = None,
-        index_bases: dict[tuple[bytes, int], bytes] | None = None,
     ) -> None:
         self._recent = recent
         self.forge, self.id, self.host, self.people = forge, identity, host, people
         self.fresh, self.owner, self.local = fresh, owner, local
         self.creation = Creation(forge, identity, host, makers or Makers({}))
-        self.work = WorkFiles(forge, identity, host, {} if index_bases is None else index_bases)
+        self.work = WorkFiles(forge, identity, host)
         # The changes that the update hook has accepted, by uid, push and ref.
         self.accepted = Lru[Hashable, RefChange].of_bytes(ACCEPTED_BYTES_MAX)
         # What each push that runs the update hook has deleted so far, by uid and pid.

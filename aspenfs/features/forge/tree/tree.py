@@ -65,7 +65,6 @@ class ForgeTree(Tree):
         self._areas: dict[bytes, MountedRepository] = {}
         self._local_records, self._owners = mount.table("forge local files"), mount.table("forge owners")
         self._makers, self._empty_folders = Makers(mount.table("forge makers")), mount.table("forge folders")
-        self._index_bases = mount.table("forge index bases")
         rights = FollowedRows(forge.store, rows.SETTINGS, denials.ROWS, index.ROWS)
         self._permit, self._recent = permit, RevisionCache[Hashable, int](rights)
         workspace_of(forge).record_drafts(mount.table("forge drafts"))
@@ -95,7 +94,6 @@ class ForgeTree(Tree):
                 local,
                 self._makers,
                 self._recent,
-                self._index_bases,
             )
             self._areas[identity] = area
         return area
@@ -322,8 +320,6 @@ class ForgeTree(Tree):
             elif event.key.startswith(rows.SETTINGS):
                 self._owners.pop(event.key.removeprefix(rows.SETTINGS), None)
                 self._makers.made.pop(event.key.removeprefix(rows.SETTINGS), None)
-                for key in [key for key in self._index_bases if rows.SETTINGS + key[0] == event.key]:
-                    del self._index_bases[key]
                 area = self._areas.pop(event.key.removeprefix(rows.SETTINGS), None)
                 if area is not None:
                     area.local.drop_all()

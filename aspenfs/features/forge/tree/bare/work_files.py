@@ -35,20 +35,10 @@ _INDEX: Final = b"index"
 class WorkFiles:
     """The work files of one repository. The index is also saved on the host's disk: without it, the next
     checkout would leave deleted files in the work tree.
-
-    `bases` is a table of the ledger: by repository and uid, the commit of HEAD that the index last matched.
     """
 
-    def __init__(
-        self, forge: Forge, identity: bytes, host: ForgeHost, bases: dict[tuple[bytes, int], bytes]
-    ) -> None:
-        self._forge, self._id, self._host, self._clock, self._bases = (
-            forge,
-            identity,
-            host,
-            forge.clock,
-            bases,
-        )
+    def __init__(self, forge: Forge, identity: bytes, host: ForgeHost) -> None:
+        self._forge, self._id, self._host, self._clock = forge, identity, host, forge.clock
         self.table = LocalFileTable(identity, {})
         self._committers: dict[int, int] = {}  # by uid: the process that has last passed `check_commit`
 
@@ -78,15 +68,14 @@ class WorkFiles:
     async def remove(self, name: bytes, caller: Caller) -> None:
         if name == _INDEX:
             await self._host.indexes.remove(self._id, caller.uid)
-            self._bases.pop((self._id, caller.uid), None)
         self.table.drop(_path(name, caller))
 
     async def rename(self, name: bytes, new_name: bytes, caller: Caller) -> None:
         file = await self.find(name, caller)
         if new_name == _INDEX:
+            await self._host.indexes.save(self._id, caller.uid, file.spool.read(0, file.size), file.time_ns)
             # The former index counts too: a commit or a checkout may have moved HEAD after writing it.
             await self._note_base(caller, file, self.table.file(_path(_INDEX, caller)))
-            await self._host.indexes.save(self._id, caller.uid, file.spool.read(0, file.size), file.time_ns)
         if file.names:  # unless the repository was deleted meanwhile
             self.table.add(_path(new_name, caller), file)
             await self.remove(name, caller)
@@ -100,7 +89,7 @@ class WorkFiles:
             commit = await history.commit(history.ref(b"HEAD") or b"")
             tree = bytes.fromhex(commit.tree.decode())
             if any(one and one.names and tree in one.spool.read(0, one.size) for one in indexes):
-                self._bases[self._id, caller.uid] = commit.id
+                self._host.indexes.set_base(self._id, caller.uid, commit.id)
 
     def is_commit_message(self, file: LocalFile, caller: Caller) -> bool:
         return file is self.table.get(_path(COMMIT_MESSAGE, caller))
@@ -121,11 +110,10 @@ class WorkFiles:
         """Records that a process has set a ref. The index matches a partial commit of it well enough."""
         if self._committers.get(uid) == pid:
             del self._committers[uid]
-            self._bases[self._id, uid] = commit
+            self._host.indexes.set_base(self._id, uid, commit)
 
     async def _check_branch(self, caller: Caller) -> None:
-        """The base is unknown if the index has never matched, or had staged changes at an unmount."""
-        repository, base = self._forge.by_id(self._id), self._bases.get((self._id, caller.uid), b"")
+        repository, base = self._forge.by_id(self._id), self._host.indexes.base(self._id, caller.uid)
         ref = symbolic_ref_chain(repository, b"HEAD")[-1]
         value = repository.refs.get(ref)
         try:
