@@ -94,7 +94,8 @@ class GitMerger:
             trial = await write_merge(git, tip.encode(), head.encode())
             if trial.obstacle:
                 raise errors.InvalidArgument(trial.obstacle)
-            listed = await _git(path, "rev-list", "--reverse", "--topo-order", "--no-merges", head, f"^{tip}")
+            walk = "--reverse", "--topo-order", "--no-merges", "--cherry-pick", "--right-only"
+            listed = await _git(path, "rev-list", *walk, f"{tip}...{head}")
             if len(listed.split()) > REBASED_COMMITS_MAX:
                 raise errors.InvalidArgument(f"more than {REBASED_COMMITS_MAX} commits: rebase in a clone")
             committer = (await _git(path, "var", "GIT_COMMITTER_IDENT", environment=_committer(who))).encode()

@@ -159,6 +159,21 @@ async def test_a_rebase_gives_the_commits_of_git_rebase(tmp_path):
 
 
 @in_trio
+async def test_a_rebase_leaves_out_the_commits_of_a_base_that_was_rebased(tmp_path):
+    at = Project(tmp_path, {"f": "0"})
+    at.commit({"other": ""})
+    at.commit({"f": "1"}, "topic")
+    at.commit({"f": "2"})
+    at.commit({"stacked": ""})
+    git(at.work, "switch", "main")
+    git(at.work, "cherry-pick", "topic~2", "topic~")
+    await at.propose()
+    await at.tracker.merge(1, BOB, method="rebase")
+    git(at.work, "rebase", "main", "topic")
+    assert (await at.served("log", "--format=%T", "main")).strip() == git(at.work, "log", "--format=%T")
+
+
+@in_trio
 async def test_a_rebase_that_would_lose_the_changes_of_a_merge_commit_is_refused(tmp_path):
     at = Project(tmp_path, {"f": "0"})
     at.commit({"a": "1"}, "topic")
