@@ -159,15 +159,14 @@ class PijulRepository:
         key, replaced = self._channel_key(title), channel.replaced.union(change.replaces)
         if len(channel.log) - len(leaving) + len(replaced) >= CHANGES_MAX:
             raise errors.TooLarge(f"a channel may have {CHANGES_MAX} changes, with those that they replace")
-        if change.replaces:
-            log = {one: position for one, position in channel.log.items() if one not in leaving}
-            after = Channel(
-                channel.id, channel.next_position + 1, log | {name: channel.next_position}, replaced
-            )
-            txn.operations.append(put(key, after.pack()))
-        else:
+        if not change.replaces:
             txn.operations.append(merge(key, *channel.appending(name)))
-        return await self._commit_with(txn, name, change)
+            return await self._commit_with(txn, name, change)
+        log = {one: position for one, position in channel.log.items() if one not in leaving}
+        after = Channel(channel.id, channel.next_position + 1, log | {name: channel.next_position}, replaced)
+        # The rows of a change and of a whole channel may not fit one transaction.
+        is_stored = await self._commit_with(TxnBuilder([*txn.compares]), name, change)
+        return is_stored and (await self._store.txn(txn.compares, [put(key, after.pack())])).succeeded
 
     async def _commit_with(self, txn: TxnBuilder, name: bytes, change: Change) -> bool:
         """Runs a transaction that also stores a change.

@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.pijul import change_file, channels
 from aspenfs.features.forge.pijul.channels import PijulRepository
-from aspenfs.features.forge.pijul.records import Channel
+from aspenfs.features.forge.pijul.records import Channel, spell
 from aspenfs.state_machine.types import absent, delete, prefix_end, put
 from tests.support.forge.pijul import ADD, AGAIN, AMENDED, EDIT, OTHER, RECORDED, ROOT, SQUASHED, made_up
 from tests.support.forge.teams import ADMIN, ANN, CONTRIBUTOR, READER, in_team
@@ -113,6 +113,17 @@ async def test_a_push_is_judged_again_if_it_is_overtaken(team):
     with pytest.raises(errors.NotPermitted):
         await push(pijul, OTHER)
     assert has(pijul, ROOT, ADD, AMENDED)
+
+
+@in_team
+async def test_an_amendment_with_the_most_dependencies_fits_a_long_channel(team):
+    pijul = await created(team, ROOT)
+    others = [ROOT._replace(hash=spell(number.to_bytes(32))) for number in range(channels.CHANGES_MAX - 3)]
+    log = {one.name: position for position, one in enumerate([*others, ROOT])}
+    await pijul.set_channel("main", Channel(bytes(16), len(log), log), ANN)
+    await push(pijul, amendment := made_up(needs=others[:14_000], replaces=[ROOT]))
+    assert has(pijul, *others, amendment)
+    await pijul.set_channel("main", None, ANN)  # its other changes are not stored
 
 
 @in_team
