@@ -605,7 +605,7 @@ class Tracker(IssueStore):
         if not patch.source or value == patch.head.encode():
             return []
         if value is None:
-            return [f"its branch {patch.source} was deleted: push it again, or close the patch"]
+            return [f"its branch {patch.source} was deleted or renamed: push it again, or close the patch"]
         return [
             f"its branch {patch.source} is at {printable_ref(value[:12])}, not at the patch's head: "
             "push new commits under your own name, propose the branch again, or close the patch"
