@@ -100,3 +100,23 @@ async def test_tags_are_ordered_by_date_or_by_version(team: Team) -> None:
     assert b" ".join(await highest_tags(team.repository)).replace(b"refs/tags/", b"") == (
         b"v2 v1.10.post1 v1.10 1.10rc10 1.10rc2 v1.9 lib/v9.0 a-late light z-blob"
     )
+
+
+@in_team
+async def test_libgit2_can_write_the_reflog_of_a_branch_that_it_has_deleted_for_a_rename(
+    team: Team, tmp_path: Path
+) -> None:
+    paths, ref = Paths(team, tmp_path), "refs/heads/new/name"
+    await paths.mkdir("r.git/refs/heads/new")
+    await paths.create(f"r.git/{ref}.lock", f"{team.first}\n".encode())
+    for name in ("", "refs", "refs/heads", "refs/heads/new"):
+        with pytest.raises(errors.NotFound):  # libgit2 would take it for the reflog of the old name
+            await paths.ino(f"r.git/logs/{name}")
+        await paths.mkdir(f"r.git/logs/{name}".rstrip("/"))
+    await paths.create(f"r.git/logs/{ref}", b"a line\n")
+    await paths.rename(f"r.git/{ref}.lock", f"r.git/{ref}")
+    assert team.ref(ref) == team.first
+    with pytest.raises(errors.NotFound):  # it would be in the way of the next name
+        await paths.ino("r.git/logs/refs/heads/new")
+    with pytest.raises(errors.NotPermitted):
+        await paths.create("r.git/logs/other")

@@ -45,6 +45,7 @@ r describe trunk
 r format-patch -1 --stdout
 r merge-tree --write-tree trunk topic/one
 r bundle create -q $PWD/../bundle --all
+r branch --create-reflog logged/one && r branch -m logged/one logged && r branch -D logged
 r branch new v1
 ! r branch new
 r branch -m new newer
@@ -109,7 +110,6 @@ DIFFERENT = {
     "hooks/": "echo true > $R/hooks/post-receive",
     "description": "echo text > $R/description",
     "worktree add": "r worktree add -q --detach $PWD/../linked",
-    "--create-reflog": "r branch --create-reflog logged",
     "init --shared": "git init -q --bare --shared $F/shared.git",
     "--object-format=sha256": "git init -q --bare --object-format=sha256 $F/sha.git",
     ".git": "git init -q --bare $F/unsuffixed",

@@ -32,6 +32,7 @@ from aspenfs.features.forge.tree.bare.layout import (
     LASTING_DIRECTORIES,
     LFS_DIRECTORY,
     LFS_FILE,
+    LOGS,
     LOOSE_FILE,
     NEVER,
     PACK_FILE,
@@ -260,7 +261,7 @@ class BareDirectory(BareNode):
             return await self._packed(caller) if path == b"packed-refs" else self._ref(path, caller)
         if path in LASTING_DIRECTORIES or LFS_DIRECTORY.fullmatch(path):
             return BareDirectory(area, path)
-        if path in DERIVED_DIRECTORIES and path in area.local.made:
+        if path in area.local.made and (path in DERIVED_DIRECTORIES or (path + b"/").startswith(LOGS)):
             return BareDirectory(area, path)
         if matched := LFS_FILE.fullmatch(path):
             return await self._lfs_object(path, matched[3].decode(), caller)

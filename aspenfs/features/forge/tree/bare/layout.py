@@ -62,6 +62,10 @@ LASTING_DIRECTORIES: Final = frozenset(
     (b"", b"refs", b"refs/heads", b"refs/tags", b"objects", b"objects/info", b"info", b"hooks")
 )
 DERIVED_DIRECTORIES: Final = (b"objects/info/commit-graphs", b"objects/pack/multi-pack-index.d")
+# The reflog of a locked ref is accepted and discarded, and its directories end with their last lock.
+# To rename a ref, libgit2 deletes it, and makes the new one only if it can write that reflog.
+LOGS: Final = b"logs/"
+LOG_DIRECTORIES: Final = (b"logs", b"logs/refs")
 TOP: Final = (b"HEAD", b"config", b"description", b"hooks", b"info", b"objects", b"packed-refs", b"refs")
 # Git LFS by path. git-lfs writes an object into lfs/tmp, under its oid and some digits, and then renames it.
 LFS_DIRECTORY: Final = re.compile(rb"lfs(?:/tmp|/objects(?:/[0-9a-f]{2}){0,2})?")

@@ -23,7 +23,7 @@ from aspenfs.features.forge.core.git_runner import GitRunner
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.refs.tags import PackedRefs
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.tree.bare.layout import QUARANTINE
+from aspenfs.features.forge.tree.bare.layout import LOGS, QUARANTINE
 from aspenfs.features.forge.tree.nodes import UNFINISHED
 from aspenfs.host.callers import Callers
 from aspenfs.seams import Clock
@@ -275,6 +275,8 @@ class LocalFileTable:
         while (path := posixpath.dirname(path)).startswith(b"refs/"):
             if count := self._inside.pop(path, 0) + change:
                 self._inside[path] = count
+            elif LOGS + path in self.made:
+                self.unmake(LOGS + path)
 
     def listed(self, path: bytes, callers: Callers) -> set[bytes]:
         """Returns `names` without the objects in transit, which their writers find by name.

@@ -33,6 +33,8 @@ from aspenfs.features.forge.tree.bare.layout import (
     LASTING_DIRECTORIES,
     LFS_FILE,
     LFS_TEMPORARY,
+    LOG_DIRECTORIES,
+    LOGS,
     LOOSE_FILE,
     PACK_FILE,
     QUARANTINE,
@@ -106,7 +108,8 @@ class GitWriteHandler:
         area = self.area
         if path == b"HEAD.lock":
             await area.creation.follow_umask(mode, self._caller, self._who)
-        if area.creation.note_create(path, flags, self._caller):
+        is_reflog = path.startswith(LOGS) and self.local.file(path[len(LOGS) :] + b".lock") is not None
+        if is_reflog or area.creation.note_create(path, flags, self._caller):
             return self._new_file(mode, TEMPLATE_BYTES_MAX)
         is_copy = area.creation.is_copied(path, self._caller)
         if not (is_copy or _HOST_LOCAL.fullmatch(path) or QUARANTINE.fullmatch(path)):
@@ -194,7 +197,12 @@ class GitWriteHandler:
             if area.repository.refs.get(path) is not None or area.ref_below(path):
                 raise errors.AlreadyExists(path)
             self.local.make(path)
-        elif FAN_OUT.fullmatch(path) or path in DERIVED_DIRECTORIES:
+        elif (
+            FAN_OUT.fullmatch(path)
+            or path in DERIVED_DIRECTORIES
+            or path in LOG_DIRECTORIES
+            or self.local.has_locks(path.removeprefix(LOGS))
+        ):
             self.local.make(path)
         elif path == b"branches":  # an obsolete template; `git init` goes on after this error alone
             raise errors.AlreadyExists(path)
