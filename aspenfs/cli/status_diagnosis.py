@@ -26,6 +26,7 @@ UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
 # By the daemon, by its keeper, and by a daemon of 0.1.0.
 _LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|aspenfs\.daemon\.keeper|__main__) (.*)")
+_WAITING: Final = re.compile(r" INFO aspenfs\.daemon\.client (not mounted yet: .*)")
 _BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (control/server.py)
 _MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
 
@@ -36,10 +37,10 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
     """
     path = directory.path
     cluster = identity.read(path)
+    if is_locked(directory):
+        return _diagnose_unresponsive(directory, holder_pid(directory))
     if cluster is None and path.parent == runtime_path(os.geteuid()):
-        if is_locked(directory):
-            return _diagnose_unresponsive(directory, holder_pid(directory))
-        words = _last_error(directory.log)
+        words = _last_line(directory.log, _LAST_WORDS)
         cause = "no daemon runs for this client" + (
             f": the last one exited with an error: {words}" if words else ""
         )
@@ -50,16 +51,13 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
         missing = f"{path} holds no cluster" if path.exists() else f"{path} does not exist"
         found = _diagnose_other_node(missing) or _diagnose_saved_client(missing)
         return found or ClusterProblem(f"no node here yet: {missing}", _MAKE)
-    pid = holder_pid(directory)
-    if is_locked(directory):
-        return _diagnose_unresponsive(directory, pid)
     start = f"start one: {mount_line(cluster.name, directory, _stale_mountpoint(directory))}"
-    if words := _last_error(directory.log):
+    if words := _last_line(directory.log, _LAST_WORDS):
         return ClusterProblem(
             f"no daemon runs: the last one exited with an error: {words}",
             f"{directory.log} has more; when that is settled, {start}",
         )
-    if pid is not None:
+    if (pid := holder_pid(directory)) is not None:
         advice = f"what was written is kept, and {directory.log} has its last messages; {start}"
         return ClusterProblem(f"no daemon runs: the daemon with pid {pid} was killed or failed", advice)
     if (last := last_mount.find(directory)) and last.unit:
@@ -98,6 +96,8 @@ def _diagnose_unresponsive(directory: StateDirectory, pid: int | None) -> Cluste
     who = "a daemon" if pid is None else f"the daemon with pid {pid}"
     if pid is not None and _is_stopped(pid):
         return ClusterProblem(f"{who} is stopped (SIGSTOP, or a debugger)", f"resume it: kill -CONT {pid}")
+    if words := _last_line(directory.log, _WAITING):
+        return ClusterProblem(words, f"{who} keeps trying, and mounts as soon as a member admits it")
     end = "stop it" if pid is None else f"stop it (kill -KILL {pid})"
     if not is_listening(directory.keeper_socket):
         end += " and mount again"
@@ -130,17 +130,15 @@ def _stale_mountpoint(directory: StateDirectory) -> str | None:
     return next((mount.mountpoint for mount in table if mounts.is_of(mount, connection)), None)
 
 
-def _last_error(log: Path) -> str:
-    """Returns the fatal error on the last line of the daemon's log, or "" if the daemon exited normally or
-    was killed.
-    """
+def _last_line(log: Path, pattern: re.Pattern[str]) -> str:
+    """Returns the group of `pattern` in the last line of the daemon's log, or "" if it does not match."""
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
             lines = file.read().decode(errors="replace").splitlines()
     except OSError:
         return ""
-    found = _LAST_WORDS.search(lines[-1]) if lines else None
+    found = pattern.search(lines[-1]) if lines else None
     return found[1] if found else ""
 
 

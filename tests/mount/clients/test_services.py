@@ -11,7 +11,9 @@ from aspenfs.features.client_mounts.core.protocol import Notice
 from tests.support.mount.bare_client import BareClient, running_loop, top
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import BIN
 from tests.support.mount.networks import ProxyNetwork
+from tests.support.sizes import long_only
 from tests.support.waiting import pause, wait_for
 
 ROLE = "secrets/pki/roles/web"
@@ -103,3 +105,20 @@ def test_environment_files_do_not_open_an_engine_that_takes_their_name(member, c
     member.aspen("secrets", "put", ".env/secret/app/db", "A=outside")
     client = connect(line, token=token(member, 'path "*" { capabilities = ["read", "list"] }'))
     assert b"exported" in client.content(client.find("secrets/.env/secret/app", "db"))
+
+
+@long_only
+def test_a_client_with_bg_says_why_it_waits_and_mounts_when_it_is_admitted(cluster, member):
+    with closing(ClientHost(1, member.network)) as host:
+        host.attach(make_export(member, "late", "files")).stop()
+        member.aspen("secrets", "seal")
+        try:
+            options = f"state_dir={host.state},client={host.credentials_file},bg"
+            said = host.run(str(BIN / "mount.aspen"), "demo", str(host.mountpoint), "-o", options).stderr
+            assert b"is not mounted yet" in said
+            assert wait_for(lambda: b"the secrets are sealed" in host.aspen("status", check=False))
+        finally:
+            member.new_log()  # it has a warning about the seal
+            open_secrets(cluster)
+        assert wait_for(host.is_mounted)
+        assert host.sh("ls") == "files\n"
