@@ -87,7 +87,9 @@ class _Methods:
         `count` is that of the whole range. One key alone comes in the result, which saves a message.
         """
         store, params, (start, end) = self._store, call.params, key_range(call.params)
-        newest = store.revision if params["serializable"] else await store.barrier(REVISION)
+        # A later revision may come from the answer of a member that is ahead of this one.
+        is_local = params["serializable"] and params["revision"] <= store.revision
+        newest = store.revision if is_local else await store.barrier(REVISION)
         revision, wanted, count = params["revision"] or newest, params["rows"], 0
         if end == start + b"\0":
             return _one_key(start, store.get(start, revision=revision), newest)
