@@ -491,9 +491,8 @@ class PathTracker:
                 return False
             if not await self._changed.wait_queued():
                 # After an error for a name that it has, the kernel only looks it up anew, with its locks.
-                is_revalidation = self._inodes.knows(names.inode_of(name) or 0) and not self._was_refused(
-                    caller.pid
-                )
+                may_have_name = self.follows_crash or self._inodes.knows(names.inode_of(name) or 0)
+                is_revalidation = may_have_name and not self._was_refused(caller.pid)
                 self.suspect_refusal(caller)
                 if caller.pid and not is_revalidation:
                     self.calls[caller.pid].request = frozenset((name, inode))
@@ -790,6 +789,7 @@ class PathTracker:
         ]
         for name, (inode, is_long) in (*replaced, *kept.items()):
             entry = names.given(name, inode, is_directory=directories.get(inode) == name)
+            entry.expires_ns = 1  # its timeout may end at any moment
             tree, parent = locate(name[0])
             names.cache(entry, LONG_TICKS if is_long else WALK_TICKS)
             with suppress(errors.AspenError):  # a damaged state: every cache is invalidated after its repair

@@ -54,6 +54,8 @@ FOUND = {
     630491451: "a rename does not pass from a directory's former path to its present one",
     671575352: "a successor keeps a directory's name that an outdated one has had before",
     458242429: "a successor also keeps such a directory's name if it has had no timeout",
+    863775734: "a rename just after a restart keeps the mounts inside a directory whose name expires",
+    863776672: "after a crash a refused revalidation of an unknown name does not let a rename pass",
 }
 
 
