@@ -45,7 +45,7 @@ def reconnecting(host: ClientHost) -> Iterator[None]:
     host.wait_connected()
 
 
-def excuse(failure: Failure, events: Iterable[Event]) -> str:
+def excuse(failure: Failure, events: Iterable[Event], *, has_lost_lock: bool) -> str:
     """Returns the cell of the table that allows this failure, or "" if there is none."""
     before = [event for event in events if event.begun <= failure.ended]
     if failure.errno == errno.ESTALE and "unlinked" in failure.program:
@@ -64,18 +64,24 @@ def excuse(failure: Failure, events: Iterable[Event]) -> str:
         return "unsynced writes at a crash of the client" if is_behind else ""
     if failure.kind == LOCKED and recent & {DEATH, DISMISSAL}:  # another host may have taken it
         return "a lost lock"
-    is_draft_lost = failure.kind == MEMORY and recent & {DISMISSAL, OWN_CRASH}
+    is_draft_lost = failure.kind == MEMORY and (
+        recent & {DISMISSAL, OWN_CRASH} or (has_lost_lock and DEATH in recent)
+    )
     return "a secret whose copy or lock is lost" if is_draft_lost else ""
 
 
-def judged(told: Iterable[Any], events: list[Event]) -> Iterator[tuple[str, str]]:
+def judged(
+    told: Iterable[Any], events: list[Event], *, has_lost_lock: bool = False
+) -> Iterator[tuple[str, str]]:
     """Yields each error and wrong result that the programs have told, with its excuse or ""."""
     has_session = all(event.column not in (DEATH, DISMISSAL) for event in events)
     for word, rest in told:
         if word == "failed":
             failure = Failure(*rest)
             text = f"{failure.program}: {failure.call} gives {errno.errorcode[failure.errno]}"
-            yield text, excuse(failure, events)
+            if events and failure.since > events[-1].ended:
+                text += " after the reconnection"
+            yield text, excuse(failure, events, has_lost_lock=has_lost_lock)
         elif rest.endswith(LATE_APPEND):
             yield rest, LATE_APPEND if any(event.column == OWN_CRASH for event in events) else ""
         else:  # these programs make no write that would tell them

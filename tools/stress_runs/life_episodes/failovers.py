@@ -161,14 +161,15 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
             yield events
             # A client is connected before it has reclaimed its locks, and a probe could take a lapsed one.
             host.sh(f"touch {places['files']}", timeout_s=PATIENCE_S)  # calls wait for the recovery
-            if host.figure("lost_locks_total") == lost_before:
+            if not (has_lost_lock := host.figure("lost_locks_total") != lost_before):
                 for path in (f"{place}/holder-in-{tree}/flock" for tree, place in places.items()):
                     taken = node.sh(f"flock -n {path} echo {path}", check=False)
                     world.expect(f"locks that {host} has lost in silence", taken, "")
             elif all(event.column not in (DEATH, STOP, DISMISSAL) for event in events):
                 world.report(f"{host} has lost locks by a {events[0].column}")
         findings: Counter[str] = Counter()
-        for text, excuse in (*losses.judged(told, events), *losses.judged(rivals, [])):
+        judged = losses.judged(told, events, has_lost_lock=has_lost_lock)
+        for text, excuse in (*judged, *losses.judged(rivals, [])):
             world.counts[f"on a client: {excuse or 'no promise allows it'}"] += 1
             findings[text] += not excuse
         for text, count in (+findings).most_common(20):
