@@ -86,7 +86,8 @@ async def wait_reaped(resources: Resources) -> None:
 
 
 async def settle(resources: Resources) -> None:
-    """Waits until every change that has returned on any node is committed."""
+    """Waits as `wait_reaped` does, and until every change that has returned on any node is committed."""
+    await wait_reaped(resources)
     tree = resources.part(FilesTree)
     await tree.gate.sync()
     await tree.volume.delegations.ask_all()

@@ -106,7 +106,6 @@ class SnapshotControl:
         return tree, names
 
     async def _create(self, call: Call) -> Any:
-        await files.wait_reaped(self._resources)
         return _described(await self._catalog.create(_param(call, "name", str)))
 
     async def _list(self, call: Call) -> Any:
