@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.attributes import CAPABILITY
 from aspenfs.features.files.core.content import FileContent
 from aspenfs.features.files.core.namespace import check_name_length
 from aspenfs.features.files.core.ranges import FileRanges
@@ -23,7 +24,6 @@ from aspenfs.vfs.permissions import SET_IDS
 from aspenfs.vfs.tree import Caller, OpenFile
 
 KIND: Final = b"files"
-_CAPABILITY: Final = b"security.capability"
 _LOST: Final = "`aspen check` has the details; take the file from another snapshot or a backup"
 
 
@@ -142,7 +142,7 @@ class FileNode(Node):
 
     def xattrs(self) -> Mapping[bytes, bytes]:
         found = self.files.xattrs(self.ino, self.inode)
-        found.pop(_CAPABILITY, None)
+        found.pop(CAPABILITY, None)
         return found
 
 
