@@ -22,7 +22,7 @@ import stat
 import struct
 import time
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import trio
 from pyfuse3 import FUSEError
@@ -36,7 +36,7 @@ from aspenfs.host import children, echo, python_child
 from aspenfs.vfs.coherence import UNCACHED
 from aspenfs.vfs.inodes import INO_BITS, INO_MASK, ROOT_INODE
 from aspenfs.vfs.inotify.source import ITSELF, Place
-from aspenfs.vfs.inotify.watches import Notice
+from aspenfs.vfs.inotify.watches import NOWHERE, Kind, Notice
 from aspenfs.vfs.tree import Attr, Invalidation
 
 _LOOKUP, _GETATTR, _SETATTR, _MKNOD, _MKDIR, _OPEN = 1, 3, 4, 8, 9, 14
@@ -89,17 +89,20 @@ class Echo:
     async def send(self, notice: Notice) -> None:
         """Raises the events of a notice. Raises OSError or AspenError, as when its path has just changed."""
         async with self._turn:
-            await self._send(notice)
+            await self._send(*notice)
 
     async def refresh(self, inode: int, mode: int) -> bool:
         """Makes the kernel ask for the attributes of an inode. Returns whether it has."""
         with suppress(OSError, errors.AspenError), trio.move_on_after(_REFRESH_S):
-            await self.send(Notice("stat", (inode, ITSELF), mode))
+            async with self._turn:
+                await self._send("stat", (inode, ITSELF), mode)
             return True
         return False
 
-    async def _send(self, notice: Notice) -> None:
-        kind, (inode, name), mode, target, moved = notice
+    async def _send(
+        self, kind: Kind | Literal["stat"], place: Place, mode: int, target: Place = NOWHERE, moved: int = 0
+    ) -> None:
+        inode, name = place
         is_directory, is_edit = stat.S_ISDIR(mode), kind not in ("create", "delete", "move")
         self._names, self._types = {(ROOT_INODE, self._hidden): _HIDDEN}, {_HIDDEN: stat.S_IFDIR}
         calls = {"create": ("mknod", "mkdir"), "delete": ("unlink", "rmdir")}
@@ -110,7 +113,7 @@ class Echo:
             # A program could not be run while the echo process had the real file open for writing.
             if not is_edit or (kind == "close_write" and mode & 0o111):
                 if self._has_mounts(route) or (second and self._has_mounts(second)):
-                    return await self._send(Notice("attrib", target if second else notice.place, mode))
+                    return await self._send("attrib", target if second else place, mode)
                 self._names[route[1:]] = 0 if kind == "create" else self._typed(moved, mode)
                 self._names |= {second[1:]: 0} if second else {}
         elif (kind, inode) in self.reached or (kind, inode) == ("delete", ROOT_INODE):

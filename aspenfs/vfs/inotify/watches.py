@@ -16,7 +16,7 @@ from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, Place, differences
 from aspenfs.vfs.tree import Tree
 
-Kind = Literal["create", "delete", "move", "attrib", "modify", "close_write", "stat"]  # the last raises none
+Kind = Literal["create", "delete", "move", "attrib", "modify", "close_write"]
 NOWHERE: Final[Place] = 0, b"unknown"  # the end of a move that no watcher sees
 _UNMERGED_MAX: Final = 256  # notices of names; of more, only the last one for each name is sent
 
