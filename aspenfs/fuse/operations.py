@@ -115,20 +115,9 @@ class Operations(pyfuse3.Operations):
     supports_dot_lookup = False
     enable_writeback_cache = False  # not coherent between hosts
 
-    def __init__(
-        self,
-        filesystem: FileSystem,
-        overrides: AttributeOverrides,
-        *,
-        acl: bool = False,
-        directories_without_open: bool = True,
-    ) -> None:
-        """`directories_without_open` lets the kernel skip OPENDIR and cache listings, if no opendir must wait
-        for other nodes. The kernel then learns of changes from this mount's own calls and from the notifier.
-        """
+    def __init__(self, filesystem: FileSystem, overrides: AttributeOverrides, *, acl: bool = False) -> None:
         super().__init__()
         self.enable_acl = acl
-        self.directories_without_open = directories_without_open
         self.fs, self.show = filesystem, overrides
         self.plain = overrides._replace(sync=False) == AttributeOverrides()
         self._bursts = Bursts(filesystem, is_plain=self.plain)
@@ -434,7 +423,7 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def opendir(self, inode: int, ctx: Any) -> int:
         coherence = self.fs.coherence
-        if self.directories_without_open and not coherence.needs_opendir:
+        if not coherence.needs_opendir:
             # The kernel remembers this answer: it opens directories by itself from now on, and keeps
             # their listings until they change.
             coherence.omit_opendir()

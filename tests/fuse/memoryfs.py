@@ -57,8 +57,8 @@ async def _main(options: argparse.Namespace) -> None:
             page_bytes=mmap.PAGESIZE,
         ),
         AttributeOverrides(),
-        directories_without_open=not options.asked,
     )
+    operations.fs.coherence.has_network = options.asked
     pyfuse3.init(operations, options.mountpoint, set(pyfuse3.default_options) | {"fsname=memoryfs"})
     try:
         async with trio.open_nursery() as nursery:
