@@ -930,7 +930,7 @@ class FileSystem:
             self.handles[fh] = Handle(tree, inode, target)
             if isinstance(target, LostFile):
                 records[fh] = inode, direct_io, None
-        self.values.drop_unused_records()
+        self.values.take_over()
         if self._ledger is not None and (value := self._value(self._ledger.prepared_read[0])):
             value.note_whole_read(self._ledger.prepared_read[1])
         if is_behind:

@@ -468,8 +468,10 @@ class WholeValues:
             handle.claim_ends_ns = now_ns + WAIT_NS_MAX
         return handle
 
-    def drop_unused_records(self) -> None:
-        """Ends a takeover. A crash may have left records of files that are not open, or of a stored draft."""
+    def take_over(self) -> None:
+        """Ends a takeover, after each file is reopened. No size in the kernel is certain then, and a crash
+        may have left records of files that are not open, or of a stored draft.
+        """
         self._sizes.doubt_all()
         for fh in [fh for fh in self._records if fh not in self.inodes.handle_records]:
             del self._records[fh]
