@@ -2,8 +2,8 @@
 
 Each client has a database in WAL mode, and both share one with a rollback journal, the counter and the log.
 Members are rebooted and killed, the network breaks, a client sleeps, and export, token and CA are changed.
-Nothing may be lost or doubled. Only a kill, or a sleep during which the other client took the lock, may cause
-an error. Every event happens at least once. Needs root and /dev/fuse.
+Nothing may be lost or doubled. Only a sleep during which the other client took the lock may cause an error.
+Every event happens at least once. Needs root and /dev/fuse.
 """
 
 import argparse
@@ -137,8 +137,6 @@ class Scene:
 
     def kill(self, host):
         say(" ", member := self.cluster[host.wait_connected()])
-        for program in self.programs:
-            program.excused_until_s = math.inf
         member.kill()
         time.sleep(CUT_S)
         self._start(member)
