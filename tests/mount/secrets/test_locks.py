@@ -80,6 +80,21 @@ def test_no_update_under_a_lock_is_lost(hosts, kind):
     assert other.sh(f"cat {path}") == str(len(users) * times)
 
 
+def test_of_two_hosts_or_users_only_one_creates_a_lock_file(hosts, caller):
+    member, client, other = hosts
+    path = "secrets/secret/config.lock"
+    create, renaming = f"f = open({path!r}, O_WRONLY | O_CREAT | O_EXCL)", f"rename({path!r}, {path[:-5]!r})"
+    callers = [caller(host) for host in (member, client, other)]
+    ends = [("put(f)", "close(f)", renaming), (renaming,), (f"unlink({path!r})",)]
+    for holder, end in zip(callers, ends, strict=True):
+        assert holder(create) == "ok"
+        assert [one(create) for one in callers] == ["EEXIST"] * 3
+        assert "exists" in member.sh(f"{NOBODY} dd of={path} conv=excl count=0 2>&1 || true")
+        holder.prepare(*end)
+    assert callers[0](create, "close(f)") == "ok ok"
+    assert wait_for(lambda: "flock" not in member.sh("cat cluster/locks").lower(), WAIT_S)
+
+
 def test_a_reader_gets_the_newest_version_with_its_lock_and_keeps_the_lock_through_takeovers(hosts, caller):
     member, client, other = hosts
     paths = {host: f"secrets/secret/read-{host.number}" for host in (member, client)}
@@ -150,8 +165,11 @@ def test_a_client_takes_its_locks_to_the_next_member_and_loses_them_by_an_evicti
     with closing(ClientHost(6, hosts.network)) as client:
         client.attach(add_client(other, "all", "moving", second, first))
         holder = caller(client, f"f = new({path!r}, mode=0o600)", "flock(f, LOCK_EX)", "put(f)")
+        create = f"n = open('{path}.lock', O_WRONLY | O_CREAT | O_EXCL)"
+        holder.prepare(create)
         second.kill()
         assert holder("fsync(f)") == "ok"
+        assert holder("close(n)", f"unlink('{path}.lock')", create) == "ok ok ok"  # reserved at the dead one
         assert is_locked(other, path)
         other.aspen("client", "evict", "moving")
         other.sh(f"flock {path} true")

@@ -801,6 +801,8 @@ class ClientCall:
         parent, tree, _ = await self._changing(reference)
         mode = self._new_mode(parent, mode)
         await self._check_store(parent.path.tree, flags)
+        if isinstance(parent.scope, SecretsScope):
+            parent.scope.tree.set_client_id(self._session.tag or self._session.owner_of(0))
         with self._session.opening():
             if name is None:
                 make = partial(tree.make_unnamed, parent.ino, mode, flags, self._user)

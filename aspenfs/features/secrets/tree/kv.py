@@ -344,15 +344,27 @@ class KvSecretsView(EngineView, WrittenView):
         secret = await self._changeable(path)
         newest = await self.newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
-        if newest and await self.exists(secret):  # it was made since the lookup
-            if flags & os.O_EXCL:
-                raise errors.AlreadyExists(path)
-            if not flags & os.O_TRUNC:
-                return await self.open(who, path, flags)
-        overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
+        if flags & os.O_EXCL:
+            return await self._create_exclusively(who, secret, flags)
+        if newest and await self.exists(secret) and not flags & os.O_TRUNC:  # it was made since the lookup
+            return await self.open(who, path, flags)
+        overwrites = who.may(SecretsOperation.UPDATE, self._data(secret))
         return SecretWriter(
             self._writers, self._writing(who, secret, None if overwrites else newest, newest, True)
         ).join(flags, newest)
+
+    async def _create_exclusively(self, who: Authorizer, secret: str, flags: int) -> OpenFile:
+        reserve = self._writers.reserve
+        unreserve = await reserve(f"{self._mount}/{secret}", who) if reserve else None
+        try:
+            newest = await self.absent_since(secret)
+        except BaseException:
+            if unreserve:
+                await unreserve()
+            raise
+        file = SecretWriter(self._writers, self._writing(who, secret, newest, newest, True))
+        file.unreserve = unreserve
+        return file.join(flags, newest)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         secret = secret_of(path)

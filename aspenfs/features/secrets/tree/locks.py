@@ -4,10 +4,14 @@
 A lock belongs to the path, like an inode of this tree: it needs no stored secret, and stays when a rename
 replaces the secret. Its number is a keyed digest of the path, so `cluster/locks` confirms no guess of a name.
 A lock in secrets/keys/ is that of the key in kv/.
+
+A new secret is stored only at its close. So O_EXCL *reserves* its name until then, by a lock with another
+number. The daemon's successor drops that lock, since it belongs to no handle.
 """
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -16,7 +20,7 @@ from aspenfs.features.secrets.tree.key_names import as_bytes
 from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.lock_table import END_MAX, Lock
 from aspenfs.vfs.mount import Mount
 
 _SECRETS: Final = 4 << 48  # above the numbers of files and keys
@@ -24,6 +28,10 @@ _SECRETS: Final = 4 << 48  # above the numbers of files and keys
 
 def number_of(digest: bytes) -> int:
     return _SECRETS | int.from_bytes(digest[:6], "big")
+
+
+async def _at_once() -> None:
+    """Needs no barrier: the former holder has stored its secret before the lock was granted."""
 
 
 class LockedFile(NamedTuple):
@@ -41,6 +49,8 @@ class SecretLocks:
     """The locks of one tree. `files` has the open files that have asked for one, by handle. `of_key` returns
     the manager's number for a key that exists.
     """
+
+    client_id = 0  # of a client's tree: the same at each member, and above all uids
 
     def __init__(
         self,
@@ -76,6 +86,22 @@ class SecretLocks:
                 await self.manager.lock(file.number, wanted, waits=waits, readable=check)
                 self.files[handle] = file._replace(times_lost=self.manager.times_lost)
                 return
+
+    async def reserve(self, number: int, uid: int, pid: int) -> Callable[[], Awaitable[None]] | None:
+        """Reserves a name, and returns the call that frees it. Raises AlreadyExists if another user or mount
+        has it. Returns None if this mount has no locks, or if a client repeats a call of its former member.
+        """
+        wanted = Lock(0, self.client_id or uid, True, True, 0, END_MAX, 0, pid, 0)
+        try:
+            await self.manager.lock(number, wanted, waits=False, readable=_at_once)
+        except errors.WouldBlock:
+            holder = self.manager.blocking_lock(number, wanted)
+            if self.client_id and holder and holder.owner == self.client_id:
+                return None
+            raise errors.AlreadyExists("another open file is creating this secret") from None
+        except errors.NoLocks:
+            return None
+        return partial(self.manager.unlock, number, wanted)
 
     def _numbers(self, ino: int) -> set[int]:
         return {file.number for file in self.files.values() if file.ino == ino}

@@ -62,7 +62,14 @@ from aspenfs.features.secrets.tree.readers import (
 )
 from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_request
 from aspenfs.features.secrets.tree.system import SystemView
-from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
+from aspenfs.features.secrets.tree.writers import (
+    DRAFT,
+    DraftCopy,
+    OpenWriters,
+    SecretWriter,
+    Unreserve,
+    WrittenView,
+)
 from aspenfs.state_machine import scopes
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import Event
@@ -139,7 +146,7 @@ class SecretsTree(Tree):
         self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.rows, _ATTRIBUTES_MAX)
         # By the period, the path, the uid and the gid: an allowed read, with the digest of its content.
         self._reads: RevisionCache[tuple[object, ...], tuple[Repetition, bytes]] = RevisionCache(core.rows)
-        self._writers = OpenWriters(new_event, locks.check if locks else None)
+        self._writers = OpenWriters(new_event, locks.check if locks else None, self._reserve)
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
@@ -653,6 +660,16 @@ class SecretsTree(Tree):
         if (number := self._lock_table().key_number(path)) is None:
             raise errors.NoLocks("this key was removed")
         return LockedFile(ino, path, number)
+
+    async def _reserve(self, path: str, who: Authorizer) -> Unreserve | None:
+        if self._locks is None:
+            return None
+        digest = await self.core.opened().path_hashes.digest("\0reserved", as_bytes(path))
+        return await self._locks.reserve(number_of(digest), who.identity.uid or 0, who.identity.pid or 0)
+
+    def set_client_id(self, number: int) -> None:
+        if self._locks is not None:
+            self._locks.client_id = number
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await self._lock_table().lock(wanted, partial(self._locked_file, ino, wanted.handle), waits=waits)

@@ -21,6 +21,7 @@ from aspenfs.vfs.values.draft_buffer import DraftBuffer
 from aspenfs.vfs.values.files import O_DRAFT, DraftFile
 
 DRAFT: Final = "draft"  # describes a file that is open for writing, which a successor lacks after a crash
+Unreserve = Callable[[], Awaitable[None]]
 
 
 class WrittenView(ABC):
@@ -95,10 +96,13 @@ class OpenWriters(list["SecretWriter"]):
     """The open files of one tree, oldest first."""
 
     def __init__(
-        self, new_event: Callable[[], Signal], check_locks: Callable[[str, int], None] | None = None
+        self,
+        new_event: Callable[[], Signal],
+        check_locks: Callable[[str, int], None] | None = None,
+        reserve: Callable[[str, Authorizer], Awaitable[Unreserve | None]] | None = None,
     ) -> None:
-        """`check_locks` is `SecretLocks.check`."""
-        self.new_event, self.check_locks = new_event, check_locks
+        """`check_locks` is `SecretLocks.check`, and `reserve` is `SecretLocks.reserve` for a path."""
+        self.new_event, self.check_locks, self.reserve = new_event, check_locks, reserve
         self._changing: dict[tuple[str, str], Signal] = {}
 
     def at(self, mount: str, name: str) -> list["SecretWriter"]:
@@ -139,6 +143,8 @@ class OpenWriters(list["SecretWriter"]):
             for key in keys:
                 del self._changing[key]
             done.set()
+        for one in [one for one in self if one.unreserve and not one.writing.is_new]:
+            await one.free_name()
 
     @asynccontextmanager
     async def adding(self, view: WrittenView, mount: str, name: str, who: Authorizer) -> AsyncIterator[int]:
@@ -179,6 +185,7 @@ class SecretWriter(DraftFile):
     version = -1  # the newest at its open, or the last that was stored from its buffer
     tail: bytes | None = None  # of a replacement: what other files have appended since the truncation
     former_buffer = 0  # identifies its buffer in the previous daemon
+    unreserve: Unreserve | None = None  # after O_EXCL, until it is stored, renamed or removed
 
     def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
         super().__init__(DraftBuffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
@@ -352,6 +359,12 @@ class SecretWriter(DraftFile):
             await self.commit()
         finally:
             self._writers.remove(self)
+            await self.free_name()
+
+    async def free_name(self) -> None:
+        unreserve, self.unreserve = self.unreserve, None
+        if unreserve is not None:
+            await unreserve()
 
     # --- a client's change of members ---
 
