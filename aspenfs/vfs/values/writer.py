@@ -41,6 +41,7 @@ from typing import Any, Final, cast
 from aspenfs import errors
 from aspenfs.host.callers import Process, Search
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.tree import Attr, Caller, SetAttr, request_of
 from aspenfs.vfs.values.failures import EMPTY, NOT_STORED
 from aspenfs.vfs.values.files import Draft, KeyFile
@@ -58,8 +59,9 @@ class WriterHandle(ValueHandle):
     `is_written` means that its draft is more than a truncation, and is to be stored. `may_begin` means that
     the key has just been made or emptied, so that a write at its start begins a draft. `is_reused` means that
     ftruncate(2) has begun the draft. `earlier` are the descriptors of the inode that its opener had before.
-    After an `_error` it stores nothing until it is emptied. `may_be_closed` means that it is unknown whether
-    a FLUSH was the last.
+    After an `_error` it stores nothing until it is emptied. If a key's edit has failed, a new exclusive lock
+    also ends that, once the program has had the error. `may_be_closed` means that it is unknown whether a
+    FLUSH was the last.
     """
 
     writes = needs_flush = True
@@ -75,6 +77,7 @@ class WriterHandle(ValueHandle):
     _is_log = False  # the timer has stored its draft
     _stored_before = 0  # the view's `stored_count` at its truncation
     _error: errors.AspenError | None = None
+    _has_lost_edit = _is_error_heard = False
     _timer: Signal | None = None
 
     @cached_property
@@ -157,6 +160,7 @@ class WriterHandle(ValueHandle):
             has_failed, self._is_log, self.may_be_closed = flags[6:9]
         if has_failed:
             self._fail(errors.Lost(NOT_STORED))
+            self._has_lost_edit = False  # it may have been a replacement
         elif self.draft_size is not None and (flags[0] or self.draft_size) and not self._is_killed:
             self._mark_written()
         elif self.attributes != SetAttr():
@@ -262,6 +266,7 @@ class WriterHandle(ValueHandle):
         thread = 0 if mapped else self.writing_thread
         async with self:
             if self._error is not None:
+                self._is_error_heard = True
                 raise self._error.with_traceback(None)
             if appends and self.is_editing:  # fcntl(2) has set O_APPEND, and only the store knows the end
                 await self._store()
@@ -310,14 +315,14 @@ class WriterHandle(ValueHandle):
                 self.claim_ends_ns = shared.host.clock.monotonic_ns() + WAIT_NS_MAX
                 await self.view.wait_for_readers()
         except errors.AspenError as error:
-            self._fail(error)
+            self._fail(error, is_heard=True)
             raise
         try:
             yield
         except errors.AspenError as error:
             # A `Buffer` has its own rule for a refusal.
             if self.is_key or (self.draft_size is not None and not isinstance(error, errors.TooLarge)):
-                self._fail(error)
+                self._fail(error, is_heard=True)
             self.end_claim()
             raise
         self._note_author(thread)
@@ -388,6 +393,7 @@ class WriterHandle(ValueHandle):
     async def _store(self, *, is_heard: bool = False) -> None:
         """`is_heard` means that the caller's error reaches a program that asks for it."""
         if self._error is not None:
+            self._is_error_heard |= is_heard
             raise self._error.with_traceback(None)
         if (size := self.draft_size) is None or self._is_killed:
             return
@@ -395,7 +401,7 @@ class WriterHandle(ValueHandle):
         try:
             await self._draft.commit()
         except errors.AspenError as error:
-            self._fail(error)
+            self._fail(error, is_heard=is_heard)
             if not is_heard:
                 self._report(error)
             raise
@@ -413,8 +419,9 @@ class WriterHandle(ValueHandle):
         if not self.target.explains_errors:
             shared.failures.publish(shared.inodes.locate(inode)[0].name, self.target.label, self.uid, error)
 
-    def _fail(self, error: errors.AspenError) -> None:
-        self._error = error
+    def _fail(self, error: errors.AspenError, *, is_heard: bool = False) -> None:
+        self._error, self._is_error_heard = error, is_heard
+        self._has_lost_edit = self.is_key and (self.is_editing or self.draft_size is None)
         self.record()  # first: after a crash, later writes must not count as edits of the old value
         self._draft.discard()
         self._end_draft()
@@ -501,6 +508,11 @@ class WriterHandle(ValueHandle):
         if self.is_due and not self.target.is_request:
             await self.store()
         await super().before_lock()
+
+    def locked(self, lock: Lock) -> None:
+        if lock.is_exclusive and self._has_lost_edit and self._is_error_heard:
+            self._error = None
+        super().locked(lock)
 
     async def renew(self) -> None:
         async with self:

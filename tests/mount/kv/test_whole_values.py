@@ -342,6 +342,21 @@ def test_an_edit_under_a_lock_of_the_whole_file_is_one_revision_and_others_are_i
 
 
 @on("member", "client")
+def test_a_new_lock_lets_a_file_go_on_after_a_failed_edit_but_not_after_a_failed_replacement(site):
+    path = site.fresh()
+    with opened(path, os.O_RDWR) as file:
+        for is_replacement in (False, True):
+            fcntl.flock(file, fcntl.LOCK_EX)
+            os.ftruncate(file, 0) if is_replacement else os.pwrite(file, b"x", 1)
+            assert error(os.pwrite, file, b"x", 64 * MIB) == error(os.pwrite, file, b"x", 0) == "EFBIG"
+            fcntl.flock(file, fcntl.LOCK_UN), fcntl.flock(file, fcntl.LOCK_EX)
+            assert (error(os.pwrite, file, b"O", 0) == "EFBIG") == is_replacement
+            fcntl.flock(file, fcntl.LOCK_UN)
+        assert site.history(path) == [OLD, b"Old\n"]
+        os.ftruncate(file, 0)
+
+
+@on("member", "client")
 def test_an_edit_keeps_what_another_host_writes_meanwhile_to_other_bytes(site):
     path = site.fresh(b"abcd")
     with opened(path, os.O_WRONLY) as file:
