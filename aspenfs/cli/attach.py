@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import click
 import trio
+from click.core import ParameterSource
 
 from aspenfs import errors
 from aspenfs.cli import mount
@@ -88,7 +89,7 @@ def attach(
         given = _given(line, method, LoginOptions(**login))
         path = (file or _default_file(given, directory)).absolute()
         spec = given.cluster + ("" if subtree == "/" else f":/{subtree.lstrip('/')}")
-        words = [join_options([f"client={path}"]), *option_lists]
+        words = [join_options([f"client={path}", *_state_option()]), *option_lists]
         options = parse_mount(spec, os.path.abspath(directory), words, environ=os.environ, uid=os.geteuid())
         is_mounted = _is_mounted(given, path, options)
         skip_if(
@@ -125,6 +126,13 @@ def attach(
     else:
         again = ["mount.aspen", spec, options.mountpoint, "-o", join_options(options.words)]
         click.echo(f"  to mount it again: {shlex.join(again)}")
+
+
+def _state_option() -> list[str]:
+    """Returns the mount option for --state-dir. ASPEN_STATE_DIR is only for members."""
+    root = click.get_current_context().find_root()
+    is_given = root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE
+    return [f"state_dir={root.params['state_dir']}"] if is_given and root.params["state_dir"] else []
 
 
 def _given(line: str | None, method: str | None, options: LoginOptions) -> ClientCredentials:

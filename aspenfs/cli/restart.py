@@ -45,7 +45,7 @@ def restart(
     open. Connections to the control socket and to HTTP close. If the new daemon cannot start, the mount stays
     as it was.
 
-    MOUNTPOINT chooses a client. Without it, a host that is no member restarts all its clients.
+    MOUNTPOINT chooses a mount. Without it, a host that is no member restarts all its clients.
     """
     for one in settings.mounts(mountpoint):
         _restart_and_report(one.directory, option_lists, as_json)

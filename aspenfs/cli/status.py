@@ -73,7 +73,7 @@ Here 1 means: it runs, and there is a problem.
 def status(context: click.Context, mountpoint: str | None, verbose: bool, as_json: bool) -> None:
     """Is it healthy, and if not, what to do.
 
-    MOUNTPOINT chooses a client. Without it, a host that is no member shows all its clients.
+    MOUNTPOINT chooses a mount. Without it, a host that is no member shows all its clients.
     """
     is_chosen = context.find_root().get_parameter_source("timeout_s") is not ParameterSource.DEFAULT
     codes = [_report(one, is_chosen, verbose, as_json) for one in context.obj.mounts(mountpoint)]

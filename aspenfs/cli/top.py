@@ -80,7 +80,7 @@ def top(
 ) -> None:
     """Show the busiest callers, and the rates, errors and latencies of requests, until Ctrl-C.
 
-    MOUNTPOINT chooses a client.
+    MOUNTPOINT chooses a mount.
     """
     with failures():
         for report in islice(_follow(settings, mountpoint, "requests.top", interval_ms=interval_ms), count):
@@ -173,7 +173,7 @@ With --json: {{"time_ns", "pid", "uid", "command", "address", "kind", "group", "
 def requests(settings: GlobalOptions, mountpoint: str | None, slower_ms: int, as_json: bool) -> None:
     """Print each request to the mount or the HTTP address when it is answered, until Ctrl-C.
 
-    MOUNTPOINT chooses a client.
+    MOUNTPOINT chooses a mount.
     """
     with failures():
         for item in _follow(settings, mountpoint, "requests.log", slower_ms=slower_ms):

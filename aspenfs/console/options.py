@@ -15,6 +15,7 @@ from click.core import ParameterSource
 from aspenfs.client.connection import ControlClient
 from aspenfs.console import guesses
 from aspenfs.console.output import Failure, failures
+from aspenfs.host.mount_table import aspen_mounts
 from aspenfs.host.paths import (
     STATE_DIR_VARIABLE,
     StateDirectory,
@@ -93,16 +94,18 @@ class GlobalOptions:
             return find_node(os.environ, os.geteuid(), self._state_dir)
 
     def mounts(self, mountpoint: str | None = None) -> "list[GlobalOptions]":
-        """Returns the options for the client at `mountpoint`. Without one it returns those for the node, or
+        """Returns the options for the mount at `mountpoint`. Without one it returns those for the node, or
         on a host that is no member, for each of this user's clients.
         """
         found: list[StateDirectory] = []
         if mountpoint is not None:
             found = [client_directory(os.geteuid(), mountpoint)]
             if not found[0].path.is_dir():
+                if _is_mounted_at(self.directory, mountpoint):
+                    return [self]
                 raise Failure(
-                    f"you have mounted no client at {mountpoint}",
-                    advice="name the mountpoint, or none for a member; state_dir= needs --state-dir",
+                    f"you have mounted no client at {mountpoint}, and the node is not mounted there",
+                    advice="name the mountpoint itself; one with state_dir= needs --state-dir",
                 )
         elif self._state_dir is None and not os.environ.get(STATE_DIR_VARIABLE):
             found = client_directories(os.geteuid())
@@ -119,6 +122,17 @@ class GlobalOptions:
 
     def client(self, **options: Any) -> ControlClient:
         return ControlClient(self.socket_path, **{"timeout_s": self.timeout_s, **options})
+
+
+def _is_mounted_at(directory: StateDirectory, mountpoint: str) -> bool:
+    """Whether the mount has the FUSE connection that the lock file names. It never accesses the mount."""
+    above, name = os.path.split(os.path.abspath(mountpoint))
+    path = os.path.join(os.path.realpath(above), name)
+    try:
+        connection = int(directory.lock.read_bytes())
+    except (OSError, ValueError):
+        return False
+    return any((mount.mountpoint, mount.minor) == (path, connection) for mount in aspen_mounts())
 
 
 def _extend(command: click.Command) -> None:

@@ -223,3 +223,18 @@ def test_fstab_mounts_clients_that_the_commands_find_without_a_state_directory(
     assert done.stdout.split() == ["0", "33", "hunter2", "2", "1", '"takeovers":1', "1"], done.stderr
     # In a container, a mount says what it cannot see of its callers.
     assert [line for line in done.stderr.splitlines() if "sync FILE" not in line] == []
+
+
+def test_attach_uses_the_state_directory_of_the_global_option(member: Node, host: ClientHost) -> None:
+    line = add_client(member, "all", "placed").encode()
+    attach = "attach", str(host.mountpoint), "--file", host.credentials_file
+    assert "member" in host.refused("--state-dir", str(member.state), *attach, stdin=line)
+    host.attach(line.decode())
+    assert b"mounted already" in host.aspen("--state-dir", str(host.state), *attach, stdin=line)
+
+
+def test_a_mountpoint_chooses_the_member_that_serves_it(member: Node, host: ClientHost) -> None:
+    status = json.loads(member.aspen("status", str(member.mountpoint), "--json", check=False))
+    assert status["state_directory"] == str(member.state)
+    for other in (host.mountpoint, member.mountpoint / "files"):
+        assert "no client at" in member.refused("restart", str(other))
