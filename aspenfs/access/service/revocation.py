@@ -172,7 +172,8 @@ class _Revocation:
     async def _name_the_rest(self) -> None:
         """Reports what has ended without a row of its own, and lists what no revocation here can end."""
         holder, store = self._holder, self._core.store
-        ssh = [one.path for one in (await self._opened.mounts.table()).values() if one.type == "ssh"]
+        mounts = (await self._opened.mounts.table()).values()
+        ssh = [one.path for one in mounts if one.type == "ssh"]
         unstored = ["all batch tokens"] if self._opened.tokens.rows.may_have_batch_tokens else []
         unstored += ["all SSH certificates, for git"] if ssh and holder.ids else []
         for login in holder.logins:
@@ -189,6 +190,13 @@ class _Revocation:
             if not store.is_only_member and store.level < REVOKED_HOLDERS:
                 self.left.append(f"{text}, at members with release 0.4.0 or older")
         self.left += [f"SSH certificates of {path}/ for logins to hosts, until they expire" for path in ssh]
+        # These are not followed: a role that hands out credentials would take all its servers with it.
+        self.left += [
+            f"the secret IDs and certificates that logins at {one.path}/ with its secret IDs have made in "
+            f"turn: `aspen identity revoke {one.path.removeprefix('auth/')}:ROLE` ends all of a role"
+            for one in mounts
+            if one.type == "approle"
+        ]
         if holder.uid is not None:
             self.left.append(f"the Unix account {holder.account}: lock it on each host")
         self.left.append(

@@ -99,6 +99,7 @@ def test_the_secret_ids_that_somebody_has_made_end_with_their_tokens_and_those_o
         with pytest.raises(errors.AccessDenied, match="revoked"):
             await secrets("read", "auth/token/lookup-self", token=tokens["ann"])
         assert await secrets("read", "auth/token/lookup-self", token=tokens["bob"])
+        assert "`aspen identity revoke approle:ROLE`" in str(answer["left"])
         assert not answer["failed"]
 
     run(main)
