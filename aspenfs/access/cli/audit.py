@@ -9,10 +9,10 @@ import json
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 import click
 
@@ -40,6 +40,7 @@ from aspenfs.console.table import print_table
 _LOOK_S: Final = 0.25  # between two looks for new records
 _CELL_CHARS_MAX: Final = 200
 _FINDINGS_MAX: Final = 100
+_LINE_BYTES_MAX: Final = 1024 * 1024  # far more than a record
 _IN_CLEAR: Final = ("sys/init", "sys/unseal", "sys/rekey/undo")  # recorded without the key for hashes
 _UNMOUNTED: Final = ("cluster", "etcd", "events", "exports", "forge", "forge-account", "topics")
 
@@ -315,7 +316,7 @@ def verify(settings: GlobalOptions, file: Sequence[Path], as_json: bool) -> None
                 find(paths[0], [ChainFinding(0, f"the files before it are missing, from record {first} on")])
             for path in paths:
                 with path.open("rb") as opened:
-                    find(path, verifier.read(opened))
+                    find(path, verifier.read(_cut_lines(opened)))
             find(paths[-1] if paths else directory_of(top, trail), verifier.end())
             records += verifier.records
     if as_json:
@@ -331,6 +332,14 @@ def verify(settings: GlobalOptions, file: Sequence[Path], as_json: bool) -> None
         _print(findings, records, is_compared=heads is not None or bool(file))
     if findings:
         raise SystemExit(EXIT_REFUSED)
+
+
+def _cut_lines(opened: BinaryIO) -> Iterator[bytes]:
+    """Yields the lines of a file, but only the start of one that is too long for a record."""
+    while line := opened.readline(_LINE_BYTES_MAX):
+        yield line
+        while line and not line.endswith(b"\n"):
+            line = opened.readline(_LINE_BYTES_MAX)
 
 
 def _heads(settings: GlobalOptions) -> Mapping[str, Mapping[str, Any]] | None:

@@ -1,5 +1,6 @@
 """`aspen audit` on the files of a trail, without a daemon. With one: tests/mount/secrets/test_commands.py."""
 
+import tracemalloc
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -45,6 +46,20 @@ def test_tail_follows_from_an_unfinished_record_into_the_next_file(
 
     monkeypatch.setattr(audit, "time", SimpleNamespace(sleep=write_meanwhile))
     assert Aspen(tmp_path)("audit tail -f -n 3", EXIT_INTERRUPTED) == f"{files[0].read_text()}{text}next\n"
+
+
+def test_verify_holds_only_a_part_of_an_endless_line_in_memory(tmp_path: Path, files: list[Path]) -> None:
+    aspen, zeros, size = Aspen(tmp_path), tmp_path / "zeros", 64 << 20
+    with zeros.open("wb") as opened:
+        opened.seek(size)
+        opened.write(b"\n" + files[0].read_bytes())
+    tracemalloc.start()
+    try:
+        printed = aspen(f"audit verify {zeros}", REFUSED)
+        assert tracemalloc.get_traced_memory()[1] < size / 2
+    finally:
+        tracemalloc.stop()
+    assert printed == f"{zeros}:1: this is no record: the line was changed or cut\n"
 
 
 def test_verify_names_the_line_of_a_changed_record(tmp_path: Path, files: list[Path]) -> None:
