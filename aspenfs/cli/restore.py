@@ -195,6 +195,7 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hoo
     click.echo(
         "  WARNING: all that was revoked since the backup is valid again: people, tokens, keys, grants"
     )
+    click.echo("  repeat each revocation once it is unsealed, such as: aspen identity revoke NAME")
     if made.is_pruning_paused:
         click.echo("  it deletes no old snapshots and no expired trash until you run: aspen pruning resume")
     if (hooks := ", ".join(made.hooks)) and pause_hooks:

@@ -85,6 +85,7 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
         printed = other.aspen("restore", str(target), "--name", "demo2", "--pause-hooks")
         assert b"aspen pruning resume" in printed
         assert b"revoked since the backup is valid again" in printed
+        assert b"aspen identity revoke NAME" in printed
         other.start(spec="demo2")
         assert b"paused" in other.aspen("hook", "list")
         restored = tree(other.mountpoint / "files")
