@@ -217,6 +217,7 @@ def _show(mount: EngineMount) -> dict[str, Any]:
         "local": False,
         "seal_wrap": False,
         "external_entropy_access": False,
+        **dict.fromkeys(("plugin_version", "running_plugin_version", "running_sha256"), ""),
         "options": {"version": "2", **mount.options} if mount.type == "kv" else mount.options or None,
         "config": {
             "default_lease_ttl": min(tuning.default_s, tuning.max_s),

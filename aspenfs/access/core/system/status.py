@@ -63,7 +63,7 @@ class SystemStatus:
         return version | cluster if self._seal.is_open else version
 
     def seal(self) -> JSON:
-        return {**self._seal.status(), **self._about()}
+        return {**self._seal.status(), **self._about(), "build_date": ""}  # some clients require it
 
     async def health(self, data: JSON) -> SecretsResponse:
         codes = {name: fields.integer(data, name, default) for name, default in _CODES.items()}
@@ -83,6 +83,8 @@ class SystemStatus:
                 "sealed": not is_open,
                 "standby": is_cut_off,
                 "performance_standby": False,
+                "replication_dr_mode": "disabled",
+                "replication_performance_mode": "disabled",
                 **({"ha_connection_healthy": not is_cut_off} if is_open else {}),
                 "server_time_utc": self._clock.time_ns() // 1_000_000_000,
                 **self._about(),
