@@ -94,16 +94,26 @@ class GitMerger:
             trial = await write_merge(git, tip.encode(), head.encode())
             if trial.obstacle:
                 raise errors.InvalidArgument(trial.obstacle)
-            walk = "--reverse", "--topo-order", "--no-merges", "--cherry-pick", "--right-only"
-            listed = await _git(path, "rev-list", *walk, f"{tip}...{head}")
-            if len(listed.split()) > REBASED_COMMITS_MAX:
-                raise errors.InvalidArgument(f"more than {REBASED_COMMITS_MAX} commits: rebase in a clone")
             committer = (await _git(path, "var", "GIT_COMMITTER_IDENT", environment=_committer(who))).encode()
-            onto = await _read_commit(git, tip.encode())
-            for identity in listed.encode().split():
-                onto = await _pick(git, await _read_commit(git, identity), onto, committer)
-            if onto.tree != trial.tree:
-                raise errors.InvalidArgument(_NOT_LINEAR)
+
+            async def replay(*options: str) -> Commit:
+                walk = "--reverse", "--topo-order", "--no-merges", "--right-only", *options
+                listed = (await _git(path, "rev-list", *walk, f"{tip}...{head}")).encode().split()
+                if len(listed) > REBASED_COMMITS_MAX:
+                    raise errors.InvalidArgument(
+                        f"more than {REBASED_COMMITS_MAX} commits: rebase in a clone"
+                    )
+                onto = await _read_commit(git, tip.encode())
+                for identity in listed:
+                    onto = await _pick(git, await _read_commit(git, identity), onto, committer)
+                if onto.tree != trial.tree:
+                    raise errors.InvalidArgument(_NOT_LINEAR)
+                return onto
+
+            try:
+                onto = await replay("--cherry-pick")
+            except errors.InvalidArgument:  # the target may have reverted a commit that was left out
+                onto = await replay()
             if (commit := onto.id.decode()) not in (tip, head):
                 await self._store(repository, path, commit, tip, head)
         return commit

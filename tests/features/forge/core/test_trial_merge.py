@@ -173,6 +173,22 @@ async def test_a_rebase_leaves_out_the_commits_of_a_base_that_was_rebased(tmp_pa
     assert (await at.served("log", "--format=%T", "main")).strip() == git(at.work, "log", "--format=%T")
 
 
+@pytest.mark.parametrize("later", ["f", "other"])
+@in_trio
+async def test_a_rebase_brings_back_a_commit_that_the_target_has_reverted(tmp_path, later):
+    at = Project(tmp_path, {"f": "0"})
+    at.commit({"unrelated": ""})
+    at.commit({"f": "1"}, "topic")
+    at.commit({later: "2"})
+    git(at.work, "switch", "main")
+    git(at.work, "cherry-pick", "topic~")
+    git(at.work, "revert", "--no-edit", "HEAD")
+    await at.propose()
+    await at.tracker.merge(1, BOB, method="rebase")
+    git(at.work, "rebase", "--reapply-cherry-picks", "main", "topic")
+    assert (await at.served("log", "--format=%T", "main")).strip() == git(at.work, "log", "--format=%T")
+
+
 @in_trio
 async def test_a_rebase_that_would_lose_the_changes_of_a_merge_commit_is_refused(tmp_path):
     at = Project(tmp_path, {"f": "0"})
