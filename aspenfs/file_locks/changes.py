@@ -5,6 +5,7 @@ Each defines its effect on the lock table, and what replaces it after a failed c
 """
 
 from collections.abc import Callable, Collection, Sequence
+from functools import reduce
 
 from aspenfs import errors
 from aspenfs.file_locks.delegations import holders_to_recall
@@ -108,6 +109,26 @@ class Reclaim(DelegationEnd):
                 self.chosen = index
                 return rest + wanted
         return rest
+
+    def failed(self, error: errors.AspenError) -> LockChange | None:
+        self.error = error
+        return LockChange()  # which sets the fence if it has committed after all
+
+
+class LockCopy(DelegationEnd):
+    """Adds held locks of another file, also beside locks that conflict: a rename waits for none.
+
+    It recalls no delegation, whose node reads the rows after a barrier for each queued request. So it does
+    not suit files that are locked by `Locks.lock_now`.
+    """
+
+    def __init__(self, locks: Callable[[], Table]) -> None:
+        super().__init__()
+        self._locks = locks
+        self.error: errors.AspenError | None = None
+
+    def made(self, table: Table, conditions: list[Compare]) -> Table:
+        return reduce(with_lock, self._locks(), table)
 
     def failed(self, error: errors.AspenError) -> LockChange | None:
         self.error = error

@@ -8,7 +8,7 @@ from functools import partial
 
 from aspenfs import errors
 from aspenfs.file_locks import rows as lock_rows
-from aspenfs.file_locks.changes import DelegationEnd, Departure, LockChange, LockRequest, Reclaim
+from aspenfs.file_locks.changes import DelegationEnd, Departure, LockChange, LockCopy, LockRequest, Reclaim
 from aspenfs.file_locks.delegations import LockDelegations, is_delegation
 from aspenfs.file_locks.holder import DelegationHolder
 from aspenfs.file_locks.keys import LOCK_PREFIX, SESSION_PREFIX, lock_key
@@ -19,7 +19,7 @@ from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.file_locks.waits import LockWaits
 from aspenfs.limits import LOCK_RECALL_MS_MAX
-from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.types import Compare, Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, without_range
@@ -168,6 +168,33 @@ class Locks:
     def may_have(self, ino: int) -> bool:
         """Whether this node may have a lock on the file."""
         return ino in self.volume.fences or ino in self.queues.by_file or ino in self.losses.forfeited
+
+    def is_in_use(self, ino: int) -> bool:
+        """Whether any node may have a lock on the file, as far as the local state shows."""
+        return self.may_have(ino) or bool(self.tables.rows(ino).records)
+
+    async def copy(self, ino: int, to: int, masks: Mapping[int, int]) -> None:
+        """Gives some handles their locks on another file too, as `LockCopy` does. `masks` has for each handle
+        the bits to invert in the owners. After an error, the handles may have the copies or not.
+        """
+
+        def copies() -> Table:
+            held = (
+                one for one in self.queues.foreseen(ino, self.tables.recorded(ino)) if one.handle in masks
+            )
+            return tuple(one._replace(owner=one.owner ^ masks[one.handle]) for one in held)
+
+        await self.queues.do(to, change := LockCopy(copies))
+        if change.error is not None:
+            raise change.error
+
+    def fence(self, files: Iterable[int]) -> Callable[[], list[Compare]]:
+        """Returns the source of the compares that fail a write, which begins now, once this node has lost its
+        locks on one of the files. The source raises LockLost.
+        """
+        volume = self.volume
+        fences = {ino: volume.fence(ino) for ino in files}
+        return lambda: [one for ino, fence in fences.items() for one in volume.fence_compares(ino, fence)]
 
     def check_of(self, ino: int, handle: int) -> LockCheck | None:
         """Implements `Tree.lock_check`."""

@@ -56,6 +56,7 @@ NAMED_GRANTS: Final = 6  # a rule of auth/unix may name its account, which older
 GIVEN_UP_NAMES: Final = 6  # tokens follow their repository, where older releases would go by its name
 REVOKED_HOLDERS: Final = 6  # all members refuse the batch tokens and certificates of a revoked holder
 CLIENT_SLOTS: Final = 6  # clients rely on tables of slots, which older members would not keep
+RENAMED_LOCKS: Final = 6  # a key may name the number of its locks, where older releases would lock another
 PIJUL: Final = (
     6  # Pijul repositories, which older releases would serve as git, and whose chunks they would free
 )

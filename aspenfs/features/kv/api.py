@@ -9,7 +9,6 @@ from aspenfs.features.kv.stored import restore
 from aspenfs.features.kv.stored.reader import KIND, KeyDirectory, KeysReader, OldKeys
 from aspenfs.features.kv.tree import locks
 from aspenfs.features.kv.tree.history import HistoryTree
-from aspenfs.features.kv.tree.inodes import creation
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.scope import KvScope as KvScope
 from aspenfs.features.kv.tree.tree import KVTree
@@ -41,7 +40,7 @@ READER: Final = StateReader(KIND, (KEYS, MARKERS), _backup, _snapshots)
 def lock_number(store: Store, key: bytes) -> int | None:
     """Returns the number by which the lock manager knows a key, or None if there is no such key."""
     record = store.get(KEYS + key)
-    return None if record is None else locks.KEYS | creation(record)
+    return None if record is None else locks.lock_number(record)
 
 
 def scope(resources: Resources, fronts: Fronts) -> KvScope:

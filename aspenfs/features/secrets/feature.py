@@ -31,7 +31,7 @@ def _make(resources: Resources) -> SecretsTree:
     from aspenfs.features.secrets.tree.kv import KvSecretsView
     from aspenfs.features.secrets.tree.kv_environment import EnvironmentView
     from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
-    from aspenfs.features.secrets.tree.locks import LockedFile, SecretLocks
+    from aspenfs.features.secrets.tree.locks import SecretLocks, decode_names
     from aspenfs.features.secrets.tree.pki import PkiView
     from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
     from aspenfs.features.secrets.tree.ssh import SshView
@@ -53,7 +53,7 @@ def _make(resources: Resources) -> SecretsTree:
         (".env", "kv-v1"): EnvironmentView,
     }
     mount = resources.mount
-    locked = mount.table("secrets.locks", LockedFile._make)
+    locked = mount.table("secrets.locks", decode_names)
     locks = SecretLocks(files.locks(resources), locked, mount, partial(kv.lock_number, resources.store))
     return SecretsTree(core, areas, resources.usage, mount.table, new_event=trio.Event, locks=locks)
 

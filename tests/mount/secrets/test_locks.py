@@ -1,10 +1,11 @@
-"""Locks on secrets, between users, members and clients."""
+"""Locks on secrets and keys, between users, members and clients."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
 
+from aspenfs import limits
 from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster
@@ -135,18 +136,150 @@ def test_a_field_has_the_lock_of_its_secret_and_a_key_has_one_lock_in_both_trees
     assert is_locked(member, "kv/new")
 
 
+def wait_until_free(host, path):
+    assert wait_for(lambda: not is_locked(host, path), WAIT_S)
+
+
+@pytest.mark.parametrize("tree", ["secrets/secret", "secrets/keys", "kv"])
+def test_a_lock_follows_a_rename_and_frees_the_former_name(hosts, caller, tree):
+    member, client, other = hosts
+    for host in (member,) if tree == "secrets/keys" else (member, client):
+        path = f"{tree}/follows-{host.number}-{len(tree)}"
+        holder = caller(host)
+        for file in "fg":  # the first rename makes the name, and the second replaces a locked file
+            holder.prepare(f"{file} = new('{path}.tmp', mode=0o600)", f"flock({file}, LOCK_EX | LOCK_NB)")
+            holder.prepare(f"rename('{path}.tmp', '{path}')")
+            assert is_locked(host, path)
+            assert is_locked(other, path)
+        holder.prepare("close(f)", "flock(g, LOCK_SH)")
+        other.sh(f"printf next > {path}; flock -n -s {path} true")
+        assert is_locked(other, path)
+        holder.prepare("flock(g, LOCK_UN)")
+        assert not is_locked(other, path)
+
+
+@pytest.mark.parametrize("tree", ["secrets/secret", "kv"])
+def test_a_waiter_for_the_replaced_file_waits_for_the_renamed_one_too(hosts, caller, tree):
+    member, _, other = hosts
+    path = f"{tree}/waited"
+    holder = caller(member, f"f = new('{path}', mode=0o600)", "lockf(f, LOCK_EX)")
+    waiter = caller(other, f"f = open('{path}', O_RDWR)").begin("lockf(f, LOCK_EX)")
+    assert wait_for(lambda: "wait" in other.sh("cat cluster/locks"), WAIT_S)
+    for _ in range(2):
+        holder.prepare(f"g = new('{path}.tmp', mode=0o600)", "lockf(g, LOCK_EX | LOCK_NB)")
+        holder.prepare(f"rename('{path}.tmp', '{path}')", "close(f)", "f = g")
+        assert caller(member, f"f = open('{path}', O_RDWR)")("lockf(f, LOCK_EX | LOCK_NB)") == "EAGAIN"
+        assert wait_for(lambda: "wait" in other.sh("cat cluster/locks"), WAIT_S)
+    assert not waiter.has_result()
+    holder.prepare("close(f)")
+    assert waiter.result() == "ok"
+    assert caller(member, f"f = open('{path}', O_RDWR)")("lockf(f, LOCK_EX | LOCK_NB)") == "EAGAIN"
+
+
+@pytest.mark.parametrize("tree", ["secrets/secret", "kv"])
+def test_a_renamed_lock_excludes_a_host_that_holds_the_replaced_file_or_locks_it_often(hosts, caller, tree):
+    member, _, other = hosts
+    path = f"{tree}/often"
+    reader = caller(other, f"f = new('{path}', mode=0o600)")
+    reader.prepare(*["flock(f, LOCK_UN)", "flock(f, LOCK_SH)"] * (limits.LOCKS_IN_A_ROW + 2))
+    holder = caller(member, f"f = new('{path}.tmp', mode=0o600)", "flock(f, LOCK_EX)")
+    holder.prepare(f"rename('{path}.tmp', '{path}')")
+    assert is_locked(other, f"-s {path}")
+    holder.prepare("flock(f, LOCK_UN)")
+    other.sh(f"flock -n -s {path} true")
+    reader.prepare("close(f)")
+    wait_until_free(member, path)
+    assert wait_for(lambda: "flock" not in other.sh("cat cluster/locks").lower(), WAIT_S)
+
+
+@pytest.mark.parametrize("tree", ["secrets/secret", "kv"])
+def test_a_file_that_its_holder_replaces_again_and_again_is_never_free(hosts, caller, tree):
+    member, _, other = hosts
+    path = f"{tree}/again"
+    holder = caller(member, f"f = new('{path}', mode=0o600)", "flock(f, LOCK_EX)")
+    rival = caller(other)
+    for _ in range(sized(5, long=40)):
+        holder.prepare(f"g = new('{path}.tmp', mode=0o600)", "flock(g, LOCK_EX | LOCK_NB)")
+        holder.begin(f"rename('{path}.tmp', '{path}'); close(f); f = g")
+        is_over = False
+        while not is_over:
+            is_over = holder.has_result()
+            assert (
+                rival(f"f = open('{path}', O_RDONLY)", "flock(f, LOCK_SH | LOCK_NB)", "close(f)")
+                == "ok EAGAIN ok"
+            )
+        assert holder.result() == "ok"
+
+
+def test_a_secret_that_is_renamed_while_it_is_open_for_writing_is_locked_by_its_new_name(hosts, caller):
+    for host in list(hosts)[:2]:
+        path = f"secrets/secret/later-{host.number}"
+        caller(
+            host, f"f = new('{path}.tmp', mode=0o600)", f"rename('{path}.tmp', '{path}')", "flock(f, LOCK_EX)"
+        )
+        assert is_locked(host, path)
+
+
+def test_a_refused_rename_leaves_the_lock_where_it_was(hosts, caller):
+    member, _, other = hosts
+    member.sh("echo a > secrets/secret/refused")
+    member.aspen("secrets", "put", "secret/with-fields", "user=ann")
+    holder = caller(member, "f = open('secrets/secret/refused', O_RDONLY)", "flock(f, LOCK_EX)")
+    assert holder("rename('secrets/secret/refused', 'secrets/secret/with-fields.d/user')") != "ok"
+    assert is_locked(other, "secrets/secret/refused")
+    wait_until_free(other, "secrets/secret/with-fields")
+
+
+def test_a_key_keeps_its_lock_in_a_renamed_directory_and_a_copy_has_its_own(hosts, caller):
+    member, _, other = hosts
+    holder = caller(member, "mkdir('kv/d')", "f = new('kv/d/l')", "flock(f, LOCK_EX)")
+    other.sh("mv kv/d kv/e; ln kv/e/l kv/e/copy; echo a > kv/e/new; mv kv/e/new kv/e/l")
+    other.aspen("kv", "put", "e/l", "b")
+    assert [is_locked(other, path) for path in ("kv/e/l", "secrets/keys/e/l", "kv/e/copy")] == [1, 1, 0]
+    holder.prepare("close(f)")
+    wait_until_free(other, "kv/e/l")
+
+
+def test_a_renamed_lock_outlasts_takeovers(hosts, caller):
+    member, client, other = hosts
+    places = [
+        (host, f"{tree}/kept-{host.number}") for host in (member, client) for tree in ("secrets/secret", "kv")
+    ]
+    holders = []
+    for host, path in places:
+        holders.append(caller(host, f"f = new('{path}.tmp', mode=0o600)", "flock(f, LOCK_EX)"))
+        holders[-1].prepare(f"rename('{path}.tmp', '{path}')")
+    read, opening = "secrets/secret/kept-read", "f = open('secrets/secret/kept.tmp', O_RDONLY | O_CREAT)"
+    reader = caller(client, opening, "flock(f, LOCK_EX)", f"rename('secrets/secret/kept.tmp', '{read}')")
+    for event in (member.restart, client.restart):
+        event()
+        assert [one("put(f) or fsync(f)") for one in holders] == ["ok"] * 4
+        assert [is_locked(other, path) for _, path in places] == [True] * 4
+        assert is_locked(other, read)
+    reader.prepare("close(f)")
+    for holder, (_, path) in zip(holders, places, strict=True):
+        holder.prepare("flock(f, LOCK_UN)")
+        assert not is_locked(other, path)
+
+
 @long_only
 def test_a_member_that_was_cut_off_stores_nothing_under_its_lost_locks(hosts, caller):
     member, _, other = hosts
     paths = "secrets/secret/fenced", "secrets/keys/fenced", "kv/also"
     holders = [caller(member, f"f = new({path!r}, mode=0o600)", "flock(f, LOCK_EX)") for path in paths]
+    renamed = "secrets/secret/fenced-renamed", "kv/fenced-renamed"
+    for path in renamed:
+        holders.append(caller(member, f"f = new('{path}.tmp', mode=0o600)", "flock(f, LOCK_EX)"))
+        holders[-1].prepare(f"rename('{path}.tmp', '{path}')")
+    paths += renamed
     draft = caller(member, f"f = open({paths[0]!r}, O_WRONLY | O_TRUNC)", "put(f)")
     hosts.isolate(member)
     for path in paths:
         other.sh(f"flock {path} sh -c 'printf next > {path}'", timeout_s=90)
     hosts.mend()
     hosts.wait_healthy()
-    assert [draft("fsync(f)"), *(one("put(f) or fsync(f)") for one in holders)] == ["EIO"] * 4
+    assert [draft("fsync(f)"), *(one("put(f) or fsync(f)") for one in holders)] == ["EIO"] * 6
+    assert draft(*(f"rename('{path}', '{path}.on')" for path in renamed)) == "EIO EIO"
     for path in paths[:2]:
         member.sh(f"(printf late > {path}; printf late > {path}.new; mv {path}.new {path}) || true")
         assert other.sh(f"cat {path}") == "next"
@@ -175,6 +308,31 @@ def test_a_client_takes_its_locks_to_the_next_member_and_loses_them_by_an_evicti
         other.sh(f"flock {path} true")
         assert holder("put(f, b'late') or fsync(f)") == "EIO"
         assert other.sh(f"cat {path}") == "new"
+        holder.close()
+
+
+@long_only
+def test_on_a_single_node_a_shell_keeps_the_lock_of_a_file_that_it_moves():
+    with Cluster(1, network=Loopback(1)) as cluster:
+        open_secrets(cluster.start())
+        for path, seen in (("secrets/secret/l",) * 2, ("secrets/keys/k", "kv/k"), ("kv/l", "secrets/keys/l")):
+            moving = f"echo a > {path}; exec 7>>{path}.tmp; flock 7; echo b >&7; mv {path}.tmp {path}"
+            trying = f"flock -n {seen} echo taken || cat {seen}"
+            assert cluster[1].sh(f"{moving}; {trying}; flock -u 7; {trying}") == "b\ntaken\n"
+
+
+@long_only
+def test_beside_a_member_of_release_0_4_0_a_renamed_key_has_the_same_lock_for_both(caller):
+    with closing(releases.FOURTH()) as release, Cluster(2, network=Loopback(2)) as cluster:
+        release.used_by(cluster[1])
+        cluster.start()
+        old, new = cluster[1], cluster[2]
+        holder = caller(new, "f = new('kv/l.tmp')", "flock(f, LOCK_EX)", "rename('kv/l.tmp', 'kv/l')")
+        assert is_locked(new, "kv/l")
+        holder.prepare("close(f)")
+        assert wait_for(lambda: "flock" not in new.sh("cat cluster/locks").lower(), WAIT_S)
+        holder.prepare("f = open('kv/l', O_RDONLY)", "flock(f, LOCK_EX)")
+        assert is_locked(old, "kv/l")
         holder.close()
 
 

@@ -1103,7 +1103,7 @@ class ClientCall:
         if isinstance(tree, SecretsTree):
             number = await tree.reclaim_locks(file.ino, {lock.handle for table in tables for lock in table})
         elif file.path.tree == KV:
-            number = self._member.kv.tree.identify(file.ino)[1].locked_as
+            number = self._member.kv.tree.identify(file.ino)
         elif file.path.tree == SNAPSHOTS:
             return 0  # a snapshot never changes
         chosen = await self._member.files.tree.locks.reclaim(number, session.tag, tables)

@@ -318,7 +318,8 @@ class RemoteFiles:
             # A draft is restored later, and only if its locks are.
             needs_no_handle = file.draft and not (file.key in self.held and self.link.knows("secret locks"))
             if file.end is None and not (needs_no_handle and file.number in self.moved):
-                call = RemoteCall("reopen", (file.inode, file.number, file.flags), done=file.reopened)
+                place = (0, file.home) if file.home else file.inode
+                call = RemoteCall("reopen", (place, file.number, file.flags), done=file.reopened)
                 self.reopens.append(call)
                 self.link.start(call, is_first=True)
         for number in kept:

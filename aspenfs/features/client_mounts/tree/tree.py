@@ -514,19 +514,20 @@ class RemoteTree(Tree):
         return self._entry(await self._change_name("link", parent, name, kind=kind, source=source))
 
     async def unlink(self, parent: int, name: bytes) -> None:
-        writers = await self._secret_writers(parent, name)
+        writers = await self._secret_users(parent, name)
         await self._change_name("unlink", parent, name)
         for file in writers:
             file.home = b""
 
-    async def _secret_writers(self, parent: int, name: bytes) -> list[RemoteFile]:
-        """Returns the open files that write the secret of this name. Its inode stands for a path, and does
-        not follow a rename.
+    async def _secret_users(self, parent: int, name: bytes) -> list[RemoteFile]:
+        """Returns the open files that write or lock the secret of this name. Its inode stands for a path, and
+        does not follow a rename.
         """
         if self._inodes.tree != SECRETS:
             return []
         files = [one for one in self._files.by_number.values() if one.key[0] == SECRETS]
-        if files := [one for one in files if one.flags & os.O_ACCMODE]:
+        locking = {lock.handle for one in files for lock in self._files.held.get(one.key, ())}
+        if files := [one for one in files if one.flags & os.O_ACCMODE or one.number in locking]:
             with suppress(errors.NotFound):
                 path = self._inodes.find((await self.lookup(parent, name)).ino).ticket[DESCRIPTION_AT:]
                 tickets = ((one, one.inode.ticket if one.home is None else one.home) for one in files)
@@ -552,8 +553,8 @@ class RemoteTree(Tree):
         done = partial(self._names_changed, [(source, name), (target, new_name)], [moved, replaced])
         arguments = source, _checked(name), target, _checked(new_name), flags
         movers, losers = (
-            await self._secret_writers(parent, name),
-            await self._secret_writers(new_parent, new_name),
+            await self._secret_users(parent, name),
+            await self._secret_users(new_parent, new_name),
         )
         await self._remote.call_by_path("rename", *arguments, is_repeatable=False, check=_guards(), done=done)
         for file in (*losers, *movers):

@@ -1,4 +1,4 @@
-"""Finds the inode numbers of locked keys, for `cluster/locks`. A lock names only the creation of its key."""
+"""Finds the inode numbers of locked keys, for `cluster/locks`. A lock has only the number of its key."""
 
 from collections.abc import Mapping, Set
 from typing import Final
@@ -6,7 +6,7 @@ from typing import Final
 import trio
 
 from aspenfs.features.kv.tree import locks
-from aspenfs.features.kv.tree.inodes import FileInode, creation, number_of
+from aspenfs.features.kv.tree.inodes import FileInode, number_of
 from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import prefix_end
@@ -25,7 +25,7 @@ async def inode_numbers(space: KeySpace, locked: Set[int]) -> Mapping[int, int]:
         page := space.store.range(start, prefix_end(KEYS), limit=_KEYS_A_STEP, keys_only=True)
     ):
         for key, record in page:
-            if (number := locks.KEYS | creation(record)) in wanted:
+            if (number := locks.lock_number(record)) in wanted:
                 known = space.inodes.files.get(key)
                 found[number] = number_of(key, record) if known is None else known.ino
         start = page[-1][0] + b"\0"

@@ -8,7 +8,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.kv.stored.reader import KIND
-from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME, OPENED
+from aspenfs.features.kv.tree.attributes import ATIME, CTIME, LOCK, MTIME, OPENED
 from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.mode_age import MODE_ID, MODE_SINCE, new_mode, record_removal
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
@@ -53,7 +53,7 @@ def _path(key: bytes) -> bytes:
 def _is_same(key: bytes, one: Record, other: Record) -> bool:
     """Whether two rows are equal but for the times that no user has set, as in files/."""
     ignored = dict.fromkeys((ATIME, CTIME, OPENED) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
-    ignored |= {MODE_ID: 0, MODE_SINCE: 0}
+    ignored |= {MODE_ID: 0, MODE_SINCE: 0, LOCK: 0}
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
 
 
@@ -155,6 +155,9 @@ class KeysRestore:
             self._report.bytes += len(source.value)
             attributes = {**source.attributes, **(new_mode(revision) if key.startswith(MARKERS) else {})}
             attributes.pop(MODE_SINCE, None)
+            attributes.pop(LOCK, None)
+            if target is not None and LOCK in target.attributes:  # it keeps its locks
+                attributes[LOCK] = target.attributes[LOCK]
             change = _Change(
                 RESTORED if target is None else OVERWRITTEN,
                 revision,

@@ -9,6 +9,7 @@ time, it sends `stamp(now)` along with the value.
     ctime, atime      only if they differ from mtime; a ctime that equals it marks an edit in place
     origin            the mtime of the last replacement; valid only with a ctime, which a replacement removes
     opened            when a provisional file was opened, in ns; with the key it gives the inode number
+    lock              its number for the lock manager, if it was renamed while locked; see `locks.py`
     maker             the user of a client mount who has made it, if that is not the owner
     mode_*            of a directory; see `mode_age.py`
     type              "symlink": the value is the target
@@ -34,6 +35,7 @@ GID: Final = "gid"
 MTIME: Final = "mtime"
 ATIME: Final = "atime"
 CTIME: Final = "ctime"
+LOCK: Final = "lock"
 MAKER: Final = "maker"
 OPENED: Final = "opened"
 ORIGIN: Final = "origin"

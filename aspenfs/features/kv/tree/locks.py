@@ -1,83 +1,109 @@
 """flock(2) and fcntl(2) locks on the files of `kv/`, which all hosts see.
 `file_locks/manager.py` stores them.
 
-A lock belongs to the key's creation number, which is the same on all hosts and in all releases. A key that a
-rename replaces keeps that number, and so its locks. A key that is itself renamed while locked keeps its locks
-on this host, but is a new file for other hosts.
+A lock belongs to the key's *lock number*, which is the same on all hosts. At first that is the number of its
+creation, and a key that a rename replaces keeps it. But the rename of a locked key writes its number into the
+attribute `lock` of the target. So the locks follow in the same transaction, and none of them changes.
+
+Other hosts keep their inode of a replaced key, which can thus have locks under several numbers. A request is
+granted only under the current one.
+
+Older releases ignore the attribute. So below RENAMED_LOCKS a renamed key keeps its locks only on this host.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import LOCK, int_attribute
 from aspenfs.features.kv.tree.inodes import FileInode, creation
 from aspenfs.file_locks.manager import Locks
+from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare, Record
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.lock_check import LockCheck
 from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.mount import Mount
 
 KEYS: Final = 2 << 48  # above the numbers of inodes of files/
 
 
+def lock_number(record: Record) -> int:
+    return int_attribute(record.attributes, LOCK, KEYS | creation(record))
+
+
 class KeyLocks:
-    def __init__(self, locks: Locks) -> None:
-        self.locks = locks
+    def __init__(self, locks: Locks, mount: Mount) -> None:
+        self.locks, self._mount = locks, mount
+        # By inode: the numbers before `locked_as` under which it may still have locks.
+        self.former: dict[int, tuple[int, ...]] = mount.table("kv.former locks", tuple)
 
     @property
     def times_lost(self) -> int:
         return self.locks.times_lost
 
-    def identify(self, inode: FileInode, number: int) -> bool:
-        """Gives a file without locks the creation number of its key. Returns whether that is a change."""
-        if inode.locked_as == KEYS | number or self.may_have(inode):
-            return False
-        inode.locked_as = KEYS | number
-        return True
+    def number(self, inode: FileInode, record: Record) -> int:
+        """Returns the number for a request that begins now. A file that was never stored has its own."""
+        if LOCK not in record.attributes and self.locks.may_have(inode.locked_as):
+            return inode.locked_as
+        return lock_number(record) if record.create_revision else KEYS | inode.ino
+
+    def _numbers(self, inode: FileInode) -> tuple[int, ...]:
+        return (inode.locked_as, *self.former.get(inode.ino, ())) if inode.locked_as else ()
+
+    def identify(self, inode: FileInode, number: int) -> None:
+        """Records the number under which a file is about to be locked."""
+        if inode.locked_as != number:
+            if former := tuple(filter(self.locks.may_have, set(self._numbers(inode)) - {number})):
+                self.former[inode.ino] = former
+            inode.locked_as = number
+            self._mount.inode_changed(inode.ino)
 
     async def lock(
-        self,
-        inode: FileInode,
-        wanted: Lock,
-        *,
-        waits: bool,
-        readable: Callable[[], Awaitable[None]],
+        self, inode: FileInode, number: int, record: Callable[[], Record | None], wanted: Lock, *, waits: bool
     ) -> None:
-        """Acquires a lock on a key, as `Tree.lock` does. Call `identify` first."""
-        await self.locks.lock(inode.locked_as, wanted, waits=waits, readable=readable)
+        """Implements `Tree.lock`. It begins again if a rename has given the key another number meanwhile."""
+        before = record()
+
+        async def check() -> None:
+            nonlocal before, number
+            await self._mount.wait_invalidated(inode.ino)
+            now = record() if self.locks.store.level >= RENAMED_LOCKS else None
+            if before and now and lock_number(now) != lock_number(before):
+                before, number = now, lock_number(now)
+                raise errors.Conflict("this key has another lock now")
+
+        while True:
+            self.identify(inode, number)
+            with suppress(errors.Conflict):
+                return await self.locks.lock(number, wanted, waits=waits, readable=check)
 
     async def unlock(self, inode: FileInode, owner: Lock) -> None:
-        if self.may_have(inode):
-            await self.locks.unlock(inode.locked_as, owner)
-
-    def blocking_lock(self, inode: FileInode, number: int, wanted: Lock) -> Lock | None:
-        return self.locks.blocking_lock(self._file(inode, number), wanted)
-
-    async def test_lock(self, inode: FileInode, number: int, wanted: Lock) -> Lock | None:
-        return await self.locks.test_lock(self._file(inode, number), wanted)
-
-    def _file(self, inode: FileInode, number: int) -> int:
-        return inode.locked_as if self.may_have(inode) else KEYS | number
+        for number in self._numbers(inode):
+            await self.locks.unlock(number, owner)
 
     def release_locks(self, inode: FileInode, owner: int, handle: int) -> Signal | None:
-        if not self.may_have(inode):
-            return None
-        locks, number = self.locks, inode.locked_as
-        return locks.released(number, handle) if handle else locks.closed(number, owner)
+        locks, numbers = self.locks, self._numbers(inode)
+        signals = [locks.released(one, handle) if handle else locks.closed(one, owner) for one in numbers]
+        return next((signal for signal in signals if signal is not None), None)
 
     def may_have(self, inode: FileInode) -> bool:
-        return bool(inode.locked_as) and self.locks.may_have(inode.locked_as)
+        return any(map(self.locks.may_have, self._numbers(inode)))
+
+    def check_of(self, inode: FileInode, handle: int) -> LockCheck | None:
+        """Implements `Tree.lock_check`."""
+        return next(filter(None, (self.locks.check_of(one, handle) for one in self._numbers(inode))), None)
 
     def fence(self, inode: FileInode, record: Record | None) -> Callable[[], list[Compare]]:
         """Returns the source of the compares that fail a write, which begins now, once this host has lost its
         lock on the key. That may have been taken in secrets/keys/. The source raises LockLost.
         """
-        volume, number = self.locks.volume, KEYS | creation(record) if record else 0
-        fence = volume.fence(inode.locked_as or number)
-        return lambda: volume.fence_compares(inode.locked_as or number, fence)
+        return self.locks.fence((*self._numbers(inode), lock_number(record) if record else 0))
 
     def check(self, inode: FileInode, times_lost: int) -> None:
         """Raises LockLost if this host has lost its locks on the key since its count of losses was
         `times_lost`.
         """
-        if self.locks.lost.get(inode.locked_as, 0) > times_lost:
+        if any(self.locks.lost.get(number, 0) > times_lost for number in self._numbers(inode)):
             raise errors.LockLost("the locks on this key were lost while this host was cut off")

@@ -9,6 +9,7 @@ from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import (
     CTIME,
     FILE_MODE,
+    LOCK,
     MTIME,
     OPENED,
     ORIGIN,
@@ -110,7 +111,7 @@ async def make_symlink(
 
 async def make_copy(space: KeySpace, parent: int, name: bytes, source: Record) -> tuple[FileInode, Record]:
     """Creates a key with the value and the attributes of another, and without its lease."""
-    attributes = {key: value for key, value in source.attributes.items() if key != OPENED}
+    attributes = {key: value for key, value in source.attributes.items() if key not in (OPENED, LOCK)}
     attributes |= {MTIME: times(source)[1], CTIME: space.clock.time_ns(), ORIGIN: origin_of(source)}
     retry = Retry()
     while retry.attempt():

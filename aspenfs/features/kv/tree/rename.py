@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.attributes import CTIME, MTIME, OPENED, ORIGIN, origin_of, times
+from aspenfs.features.kv.tree.attributes import CTIME, LOCK, MTIME, OPENED, ORIGIN, origin_of, times
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.key_space import (
     MARKERS,
@@ -22,10 +22,12 @@ from aspenfs.features.kv.tree.key_space import (
     no_directory,
     together,
 )
+from aspenfs.features.kv.tree.locks import lock_number
 from aspenfs.features.kv.tree.mode_age import new_mode, record_removal, was_always_public
 from aspenfs.features.kv.tree.namespace import Resolved, removing, resolve
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -110,11 +112,15 @@ async def _rename(
         )
     if sum(len(source.items) for source in sources) > RENAME_KEYS_MAX:
         raise errors.CrossTree(f"more than {RENAME_KEYS_MAX} keys do not move at once")
-    now = space.clock.time_ns()
+    now, store = space.clock.time_ns(), space.store
     replaced = None if flags & RENAME_EXCHANGE else victim
+    moves_locks = _moves_locks(space, sources, replaced)
+    if moves_locks and store.level < RENAMED_LOCKS and store.is_only_member:
+        await store.require_level(RENAMED_LOCKS)
+        return False
     change = together(
         change,
-        TxnPart([], _moves(sources, replaced, now)),
+        TxnPart([], _moves(sources, replaced, now, moves_locks and store.level >= RENAMED_LOCKS)),
         _parents(space, parent, new_parent, sources[0], flags, now),
         guarding_locks(),
     )
@@ -214,7 +220,19 @@ def _replacing(
     return TxnPart([compare_mod_revision(inode.key, EQUAL, record.mod_revision), *no_directory(prefix)], [])
 
 
-def _moves(sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: int) -> list[Operation]:
+def _moves_locks(space: KeySpace, sources: Sequence[RenameSource], replaced: Resolved | None) -> bool:
+    """Whether the keys take their lock numbers along. All or none do, or an exchange could give two keys the
+    same one.
+    """
+    records = [record for source in sources for key, record in source.items if key.startswith(KEYS)]
+    if not isinstance(replaced, tuple) and any(LOCK in record.attributes for record in records):
+        return True
+    return space.locks is not None and any(map(space.locks.locks.is_in_use, map(lock_number, records)))
+
+
+def _moves(
+    sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: int, moves_locks: bool
+) -> list[Operation]:
     """Returns the deletes and puts that move the sources: at most one for each key, even if sources and
     targets overlap.
     """
@@ -225,10 +243,13 @@ def _moves(sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: i
             if len(target) > KEY_BYTES_MAX + len(KEYS):
                 raise errors.NameTooLong(target)
             attributes = dict(record.attributes)
-            attributes.pop(OPENED, None)
-            if isinstance(replaced, tuple) and OPENED in replaced[1].attributes:  # it keeps its inode number
-                attributes[OPENED] = replaced[1].attributes[OPENED]
+            for name in (OPENED, LOCK):  # a replaced key keeps its inode number and its locks
+                attributes.pop(name, None)
+                if isinstance(replaced, tuple) and name in replaced[1].attributes:
+                    attributes[name] = replaced[1].attributes[name]
             if key.startswith(KEYS):
+                if moves_locks:
+                    attributes[LOCK] = lock_number(record)
                 attributes[MTIME] = times(record)[1]  # or a time that came from the revision would change
                 if not source.directory:
                     attributes[CTIME], attributes[ORIGIN] = now_ns, origin_of(record)

@@ -17,7 +17,7 @@ from aspenfs import errors
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.kv.tree import attributes, namespace, provisional, takeover
 from aspenfs.features.kv.tree.gate import KeyGate
-from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
+from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode
 from aspenfs.features.kv.tree.inotify import KeyChanges
 from aspenfs.features.kv.tree.invalidations import condensed, invalidations
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
@@ -93,8 +93,9 @@ class KVTree(Tree):
         refused. `view` is given if other users reach the keys on their socket.
         """
         self._opening: list[int] = []  # inodes that a waiting `create` will return, so they are not forgotten
-        self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None, mount)
         self.usage, self.mount = usage, mount or Mount()
+        key_locks = None if locks is None else KeyLocks(locks, self.mount)
+        self.space = KeySpace(store, clock, uid, gid, key_locks, mount)
         self.inotify = KeyChanges(self.space)
         self.read_gate = self.gate = KeyGate(self.space)
         self.rights = None if view is None else KeyRights(self.space, view, subjects)
@@ -342,25 +343,24 @@ class KVTree(Tree):
     # --- locks ---
 
     def _lockable(self, ino: int) -> tuple[KeyLocks, FileInode, int]:
-        """Returns the lock manager, the file's inode and its creation number, or its inode number if it was
-        never stored. Raises NoLocks if the mount has no locks.
+        """Returns the lock manager, the file's inode and its lock number. Raises NoLocks if the mount has no
+        locks.
         """
         if self.space.locks is None:
             raise errors.NoLocks("this mount has no locks")
         found = self.space.file(ino)
-        return self.space.locks, found, creation(self.space.content(found)) or ino
+        return self.space.locks, found, self.space.locks.number(found, self.space.content(found))
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await create_now(self.space, self.space.file(ino))
-        locks, found = self.identify(ino)
-        await locks.lock(found, wanted, waits=waits, readable=partial(self.mount.wait_invalidated, ino))
-
-    def identify(self, ino: int) -> tuple[KeyLocks, FileInode]:
-        """Gives a file that is about to be locked its number for the lock manager."""
         locks, found, number = self._lockable(ino)
-        if locks.identify(found, number):
-            self.mount.inode_changed(ino)
-        return locks, found
+        await locks.lock(found, number, partial(self.space.record, found), wanted, waits=waits)
+
+    def identify(self, ino: int) -> int:
+        """Returns the lock number of a file whose locks a client is about to reclaim."""
+        locks, found, number = self._lockable(ino)
+        locks.identify(found, number)
+        return number
 
     async def unlock(self, ino: int, owner: Lock) -> None:
         locks, found, _ = self._lockable(ino)
@@ -374,15 +374,15 @@ class KVTree(Tree):
         locks, found = self.space.locks, self.space.inodes.by_ino.get(ino)
         if locks is None or not isinstance(found, FileInode):
             return None
-        return locks.locks.check_of(found.locked_as, handle)
+        return locks.check_of(found, handle)
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
-        locks, found, number = self._lockable(ino)
-        return locks.blocking_lock(found, number, wanted)
+        locks, _, number = self._lockable(ino)
+        return locks.locks.blocking_lock(number, wanted)
 
     async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
-        locks, found, number = self._lockable(ino)
-        return await locks.test_lock(found, number, wanted)
+        locks, _, number = self._lockable(ino)
+        return await locks.locks.test_lock(number, wanted)
 
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         found = self.space.inodes.by_ino.get(ino)
@@ -465,6 +465,8 @@ class KVTree(Tree):
             return
         self.space.inodes.forget(ino)
         self.space.orphans.pop(ino, None)
+        if self.space.locks is not None:
+            self.space.locks.former.pop(ino, None)
 
     def before_changes(self, events: Sequence[Event]) -> None:
         if self.space.inodes.writers:

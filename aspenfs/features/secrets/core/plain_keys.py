@@ -57,10 +57,11 @@ class PlainKeys:
         seen: int | None = None,
         source: Source | None = None,
         fence: Fence = tuple,
+        lock_number: int = 0,
     ) -> int:
         """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent.
 
-        `source` and `fence` are as in `StoredFields`.
+        `source`, `fence` and `lock_number` are as in `StoredFields`.
         """
         if not path:
             raise errors.InvalidArgument("a key needs a name")
@@ -70,6 +71,8 @@ class PlainKeys:
         unchanged = [] if seen is None else [compare_mod_revision(key, EQUAL, seen)]
         changes = as_regular_file(self._store, key)
         changes.update(mtime=self._clock.time_ns(), ctime=b"", atime=b"")  # as for a replacement in kv/
+        if lock_number:
+            changes["lock"] = lock_number
         operations = [update(key, value, 0, changes)]
         if source is not None:
             unchanged.append(compare_mod_revision(_key(source[0]), EQUAL, source[1]))
@@ -113,7 +116,9 @@ class PlainKeys:
                 return SecretsResponse(data=SecretValue(RAW, record.value).fields())
             case SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 if isinstance(data := request.data, StoredFields):
-                    revision = await self.write(path, data.value.content, data.stamp, data.source, data.fence)
+                    revision = await self.write(
+                        path, data.value.content, data.stamp, data.source, data.fence, data.lock_number
+                    )
                     return SecretsResponse(version=revision)
                 await self.write(path, _value_in(data))
             case SecretsOperation.DELETE:

@@ -8,7 +8,7 @@ import os
 import stat
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -37,6 +37,7 @@ class ViewContext(NamedTuple):
     writers: OpenWriters
     core: AccessCore | None = None
     fence: Callable[[str], Fence] = lambda path: tuple  # for a write of the value at a path below secrets/
+    moving_number: Callable[[str], Awaitable[int]] | None = None  # see `SecretLocks.moving_number`
 
 
 # Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to

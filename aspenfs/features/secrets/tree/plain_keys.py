@@ -33,7 +33,7 @@ from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
 
-_TIMES: Final = frozenset({"mtime", "ctime", "atime", "origin", "opened"})  # among the attributes of kv/
+_PLAIN: Final = frozenset({"mtime", "ctime", "atime", "origin", "opened", "lock"})  # attributes of kv/
 
 
 class PlainKeysView(EngineView, WrittenView):
@@ -41,6 +41,7 @@ class PlainKeysView(EngineView, WrittenView):
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
         self._writers, self._directories, self._fence = place.writers, place.directories, place.fence
+        self._moving_number = place.moving_number
 
     def _policy_path(self, path: str) -> str:
         return ExactPath(f"{self.mount}/{path}")
@@ -183,8 +184,10 @@ class PlainKeysView(EngineView, WrittenView):
         *,
         sends_cas: bool = True,
         source: Source | None = None,
+        lock_number: int = 0,
     ) -> int:
         fields = SecretValue(RAW, content).fields().only_at(seen, source, self._fence(f"{self.mount}/{name}"))
+        fields.lock_number = lock_number
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         self._directories.note_stored(name)
         return response.version
@@ -222,7 +225,7 @@ class PlainKeysView(EngineView, WrittenView):
     def _check_plain(self, key: str) -> None:
         """Refuses another name for a key whose mode may keep it from the users of kv/."""
         record = self.keys.get(key)
-        if record is not None and (record.lease or record.attributes.keys() - _TIMES):
+        if record is not None and (record.lease or record.attributes.keys() - _PLAIN):
             raise errors.NotSupported(
                 "this key would lose its owner, mode or lease: rename or link it in kv/"
             )
@@ -244,8 +247,11 @@ class PlainKeysView(EngineView, WrittenView):
             if creator is None:
                 value = await self.content(who, key)
             seen = await self.absent_since(target) if flags else None
+            number = await self._moving_number(f"{self.mount}/{key}") if self._moving_number else 0
             with who.record(SecretsOperation.DELETE, self._policy_path(key)):
-                new_revision = await self.store(who, target, value, seen, source=(key, revision))
+                new_revision = await self.store(
+                    who, target, value, seen, source=(key, revision), lock_number=number
+                )
             self._directories.note_deleted(path, self._has_below)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
 

@@ -30,7 +30,7 @@ import logging
 import os
 import stat
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -262,22 +262,22 @@ class SecretsTree(Tree):
         key = beside, mount.storage, mount.path, kind_of(mount)  # sys/remount and tuning change the last two
         area = self._areas.get(key)
         if area is None:
-            area = self._makes[beside, kind_of(mount)](
-                areas.ViewContext(
-                    mount.path,
-                    opened.mounts.engine(mount),
-                    opened.storage(bytes.fromhex(mount.storage)),
-                    self.core.clock,
-                    EmptyDirectories(
-                        self._table(f"secrets directories {mount.storage}"),
-                        self._table(f"secrets removed directories {mount.storage}"),
-                        is_client=self._client is not None,
-                    ),
-                    self._writers,
-                    self.core,
-                    *([self._locks.fence] if self._locks else []),
-                )
+            context = areas.ViewContext(
+                mount.path,
+                opened.mounts.engine(mount),
+                opened.storage(bytes.fromhex(mount.storage)),
+                self.core.clock,
+                EmptyDirectories(
+                    self._table(f"secrets directories {mount.storage}"),
+                    self._table(f"secrets removed directories {mount.storage}"),
+                    is_client=self._client is not None,
+                ),
+                self._writers,
+                self.core,
             )
+            if self._locks is not None:
+                context = context._replace(fence=self._locks.fence, moving_number=self._locks.moving_number)
+            area = self._makes[beside, kind_of(mount)](context)
             self._areas[key] = area
         return self._routes.keep(path, (area, below), revision)
 
@@ -618,10 +618,11 @@ class SecretsTree(Tree):
         target, new_below = await self._area(new.path)
         if target is not area:
             raise errors.CrossTree("a rename cannot cross mounts of engines")
-        retry = Retry()
-        while retry.attempt():
-            with suppress(errors.Conflict):  # another host has changed the source
-                return await area.rename(who, below, new_below, flags)
+        async with await self._moving_locks(area, who, old.path, new.path):
+            retry = Retry()
+            while retry.attempt():
+                with suppress(errors.Conflict):  # another host has changed the source
+                    return await area.rename(who, below, new_below, flags)
 
     async def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Attr:
         new = self._child(parent, name, caller)
@@ -645,21 +646,44 @@ class SecretsTree(Tree):
             raise errors.NoLocks("this mount has no locks")
         return self._locks
 
-    async def _locked_file(self, ino: int, handle: int) -> LockedFile:
-        """Returns what a lock through an open file is on. A new key is stored first, to get its number."""
-        path = self._inodes.item(ino).path
+    async def _value_at(self, path: str) -> tuple[EngineView, str, str]:
+        """Returns the view of the value that a file shows, its name there, and its path below secrets/."""
         area, below = await self._area(path)
         name = await area.value_name(below)
-        path = path.removesuffix(below) + name
+        return area, name, path.removesuffix(below) + name
+
+    async def _lock_number(self, path: str) -> int:
+        return number_of(await self.core.opened().path_hashes.digest("\0locks", as_bytes(path)))
+
+    async def _moving_locks(
+        self, area: EngineView, who: Authorizer, path: str, new_path: str
+    ) -> AbstractAsyncContextManager[None]:
+        """Returns the context in which a rename takes the locks of the open files along."""
+        locks = self._locks
+        if locks is None or not locks.files or not isinstance(area, KvSecretsView | PlainKeysView):
+            return nullcontext()
+        (_, _, path), (_, new_name, new_path) = await self._value_at(path), await self._value_at(new_path)
+        if path == new_path or not locks.is_asked_for(path):
+            return nullcontext()
+        area.check_write(who, new_name)  # or anybody could lock any name
+        number = None if isinstance(area, PlainKeysView) else await self._lock_number(new_path)
+        return locks.moving(path, new_path, number, self._writers.new_event())
+
+    async def _locked_file(self, ino: int, handle: int, moved_to: str | None) -> LockedFile:
+        """Returns what a lock through an open file is on. A new key is stored first, to get its number."""
+        area, name, path = await self._value_at(self._inodes.item(ino).path)
+        writings = (one.writing for one in self._writers if one.handle == handle != 0 and one.writing.name)
+        renamed = (at for one in writings if (at := f"{one.mount}/{one.name}") != path)
+        if moved_to := moved_to or next(renamed, None):
+            (area, name), path = await self._area(moved_to), moved_to
         if not isinstance(area, PlainKeysView):
-            digest = await self.core.opened().path_hashes.digest("\0locks", as_bytes(path))
-            return LockedFile(ino, path, number_of(digest))
+            return LockedFile(ino, path, await self._lock_number(path), is_moved=bool(moved_to))
         for writer in self._writers.at(area.mount, name):
             if writer.handle == handle and area.keys.get(name) is None:
                 await writer.commit()
         if (number := self._lock_table().key_number(path)) is None:
             raise errors.NoLocks("this key was removed")
-        return LockedFile(ino, path, number)
+        return LockedFile(ino, path, number, is_moved=bool(moved_to))
 
     async def _reserve(self, path: str, who: Authorizer) -> Unreserve | None:
         if self._locks is None:
@@ -678,7 +702,7 @@ class SecretsTree(Tree):
         await self._lock_table().unlock(ino, owner)
 
     async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
-        return await self._lock_table().manager.test_lock((await self._locked_file(ino, 0)).number, wanted)
+        return await self._lock_table().test_lock(wanted, partial(self._locked_file, ino, 0))
 
     def may_have_locks(self, ino: int) -> bool:
         return self._locks is not None and self._locks.may_have(ino)
@@ -711,13 +735,12 @@ class SecretsTree(Tree):
             raise errors.AccessDenied(place.path)
         return InheritedReader(ReaderRecord(place.uid, place.gid, 0, 0, b""), _read_nothing)
 
-    async def reclaim_locks(self, ino: int, handles: Iterable[int]) -> int:
+    async def reclaim_locks(self, ino: int, handles: Collection[int]) -> int:
         """Records that a client's open files get their locks back. Returns their number for the lock
         manager.
         """
-        locks, file = self._lock_table(), await self._locked_file(ino, 0)
-        locks.files.update(dict.fromkeys(handles, file._replace(times_lost=locks.manager.times_lost)))
-        return file.number
+        identify = partial(self._locked_file, ino, min(handles, default=0))
+        return await self._lock_table().reclaim(handles, identify)
 
     # --- takeover ---
 

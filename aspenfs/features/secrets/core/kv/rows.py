@@ -42,14 +42,15 @@ class StoredFields(dict[str, Any]):
     or raises Conflict if it has changed. The sender must check and audit that deletion. A KV engine reports
     the written version in `new_stamp`.
 
-    `fence` returns the compares that fail a write under a lock that was lost, or raises LockLost.
+    `fence` returns the compares that fail a write under a lock that was lost, or raises LockLost. A key gets
+    the `lock_number` of its source, unless that is 0.
     """
 
     value: "SecretValue"
     stamp: int | None = None
     source: Source | None = None
     fence: Fence = tuple
-    new_stamp = 0
+    new_stamp = lock_number = 0
 
     def only_at(self, stamp: int | None, source: Source | None = None, fence: Fence = tuple) -> Self:
         self.stamp, self.source, self.fence = stamp, source, fence
