@@ -43,6 +43,7 @@ def rounds(pause_s=0.1):
 """
 ON_THE_MOUNT = """
 database = sqlite3.connect(f"files/{name}.db", isolation_level=None)
+database.execute(f"pragma locking_mode = {sys.argv[2]}")
 database.execute("create table rounds (number)")
 for number in rounds():
     database.execute("insert into rounds values (?)", [number])
@@ -231,9 +232,9 @@ def directories_of(client):
 
 
 @contextmanager
-def running(host, program, name):
+def running(host, program, *arguments):
     """Runs a program with the host's present release. The list then has the rounds that it has finished."""
-    command, environment = [sys.executable, "-c", ROUNDS + program, name], os.environ | host.environment
+    command, environment = [sys.executable, "-c", ROUNDS + program, *arguments], os.environ | host.environment
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, cwd=host.mountpoint, env=environment, **pipes) as process:
         rounds = process.stdout.readline().split()
@@ -244,9 +245,13 @@ def running(host, program, name):
 
 
 @contextmanager
-def working_on_the_mount(host, other):
-    name = f"by-{host.number}"
-    with running(host, ON_THE_MOUNT, name) as rounds, running(host, WITH_A_DRAFT, name):
+def working_on_the_mount(release, host, other):
+    # A member of 0.3.0 that restarts never finishes a lock that a client is just taking. It gives up after
+    # 11 seconds without syncing that client's files, whose changes then count as lost. So there the clients'
+    # databases keep their locks.
+    keeps_lock = release.name == "0.3.0" and isinstance(host, ClientHost)
+    name, locking = f"by-{host.number}", "exclusive" if keeps_lock else "normal"
+    with running(host, ON_THE_MOUNT, name, locking) as rounds, running(host, WITH_A_DRAFT, name):
         yield
     assert other.sh(f"sqlite3 files/{name}.db 'select * from rounds'").split() == rounds
     for tree in ("files", "kv"):
@@ -295,7 +300,7 @@ def test_programs_go_on_while_each_member_and_client_is_restarted(release):
             ExitStack() as programs,
         ):
             for host in hosts:
-                programs.enter_context(working_on_the_mount(host, other))
+                programs.enter_context(working_on_the_mount(release, host, other))
             for host in hosts:
                 with changing_release(release, host):
                     releases.upgrade(host)
