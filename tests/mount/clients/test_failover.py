@@ -516,10 +516,10 @@ def test_df_does_not_wait_for_the_next_member(scene: Scene) -> None:
     scene.host.wait_connected()
     caller = scene.caller(scene.host, "files").prepare("f = new('a')")
     scene.cluster.isolate(scene.host)
-    caller.begin("fstatvfs(f) and None")
+    caller.begin("fstatvfs(f).f_blocks > 0")  # it has not asked before
     assert wait_for(lambda: scene.host.member() is None, WAIT_S)
     assert wait_for(caller.has_result, WAIT_S)
-    assert caller.result() == "ok"
+    assert caller.result() is True
     scene.cluster.mend()
 
 

@@ -94,7 +94,7 @@ class World:
 @pytest.fixture(scope="module")
 def world() -> Iterator[World]:
     with contextlib.ExitStack() as stack:
-        yield World(stack, 2)
+        yield World(stack, 2, "secrets/secret")
 
 
 CHANGES: dict[str, Callable[[Path], bool]] = {
@@ -239,6 +239,18 @@ def test_files_without_a_name_outlast_a_power_loss_until_their_client_is_evicted
         assert b"are released: 3" in member.aspen("client", "evict", "all")
         assert wait_for(lambda: member.sh("stat -f -c '%c - %d' files | xargs expr") == "1\n", WAIT_S)
         world.host.resume()
+
+
+def test_a_removed_secret_stays_open_and_removed_through_its_members_restart(world) -> None:
+    directory = world.directory("secrets/secret")
+    caller = world.caller(directory).prepare("f, g = new('removed'), new('replaced')", "close(new('next'))")
+    caller.prepare("unlink('removed')", "rename('next', 'replaced')", "put(f, b'one')")
+    member = world.cluster[world.host.wait_connected()]
+    with losses.reconnecting(world.host):
+        member.restart()
+    assert caller("get(f)", "get(g)") == "one old"
+    assert caller("put(f)", "put(g)", "fsync(f)", "get(f)", "close(f)", "close(g)") == "ok ok ok new ok ok"
+    assert member.sh(f"cd {directory}; grep -r ''") == "replaced:old\n"
 
 
 @long_only

@@ -61,6 +61,7 @@ ABILITIES: Final = (
     "acls",  # with trust, ACLs are set and listed, and a user may have the bits that its umask has cleared
     "secret locks",  # secrets take locks, and can be reopened for that; the call renew
     "slots",  # the call recover_slots; a call that has run is sent again, and only answered
+    "removed drafts",  # restore_draft with O_TMPFILE, for a secret that has lost its name
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -156,6 +157,7 @@ class Attached(NamedTuple):
     addresses: tuple[str, ...]
     authorities: tuple[bytes, ...]
     abilities: tuple[str, ...] = ()
+    usage: tuple[int, ...] = ()  # for a df(1) that finds no member
 
 
 class Goodbye(NamedTuple):

@@ -789,8 +789,10 @@ class ClientCall:
         known = await self._find(reference, changes=True)
         if not (isinstance(known.scope, SecretsScope) and known.is_inside()):
             raise errors.Stale("not a secret of this export")
+        is_removed = flags & os.O_TMPFILE == os.O_TMPFILE
         with self._session.opening():
-            target = await known.scope.tree.restore_draft(known.ino, DraftCopy(*copy))
+            target = await known.scope.tree.restore_draft(known.ino, DraftCopy(*copy), is_removed=is_removed)
+        flags &= ~os.O_TMPFILE
         await self._add(known, handle, flags & _OPEN_FLAGS, target, is_changed=False)
 
     async def create(

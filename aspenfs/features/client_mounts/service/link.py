@@ -184,6 +184,10 @@ class MemberLink:
     def is_refused(self) -> bool:
         return self.refusal is not None
 
+    @property
+    def usage(self) -> tuple[int, ...]:
+        return tuple(self._facts.get("usage", ()))
+
     def knows(self, ability: str) -> bool:
         return self.attached is None or ability in self.attached.abilities
 
@@ -445,6 +449,7 @@ class MemberLink:
                     other, found = found, await self._attach(first)
                     other.stream.close()
             self._facts["session"] = found.address, found.id
+            self._facts["usage"] = found.attached.usage
             self.address, self.attached = found.address, found.attached
             self._arrived = _Connection(found.stream, found.early, self._take, self._ping_fields)
             return True

@@ -195,6 +195,7 @@ class ClientServer:
         await self.registry.check_certificate(grant.identity)
         if grant.stored.export.is_writable:
             await self._share_kernel_cache()
+        usage = await self.member.files.tree.statfs()
         key = _key(attach.id, grant._replace(first_accessor=""))  # of a session that release 0.3.0 has begun
         if key not in self._sessions:
             key = _key(attach.id, grant)
@@ -224,6 +225,7 @@ class ClientServer:
             tuple(session.handles),
             *self.contact(),
             protocol.ABILITIES,
+            tuple(usage),
         )
         channel.push(frames.encode(PeerFrameType.ATTACHED, attached))
         self.directories.add(grant.stored.export, channel.notify)

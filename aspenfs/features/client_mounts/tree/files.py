@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 
 _CONTENTS_MAX: Final = 128  # open files that keep the content that came with their open
 KEPT_BYTES_MAX: Final = 32 * MIB  # of uncommitted writes; a commit begins at a quarter of that
+REMOVED: Final = b"-"  # the `home` of a secret that was removed or replaced
 _CHANGES_LOST: Final = "changes of this file were not synced when its member was lost, and may be lost too"
 
 
@@ -514,7 +515,7 @@ class RemoteFile(OpenFile):
     is_gone = False  # it was removed while this client was away, and `content` is all that is left
     has_handle = True  # one that was opened from the cache gets it when it first needs it
     draft: KeptDraft | None = None  # of a secret, as long as it is known to equal the member's
-    # The ticket of the path that a rename has given its secret; empty if the secret was removed or replaced.
+    # The ticket of the path that a rename has given its secret; empty if that is unknown, or REMOVED.
     home: bytes | None = None
     is_plain = False  # nobody notices a late release: it only reads, is small, and has never locked
 

@@ -56,6 +56,10 @@ class Link(Protocol):
     def is_refused(self) -> bool:
         """Whether the cluster has refused the token, and has admitted none since."""
 
+    @property
+    def usage(self) -> tuple[int, ...]:
+        """The fields of `Usage` when the last connection began; none from release 0.4.0 or earlier."""
+
     def ping(self) -> None:
         """Sends the next ping now, if there is a connection."""
 

@@ -31,7 +31,7 @@ from aspenfs.features.client_mounts.core.protocol import (
     SlotReport,
 )
 from aspenfs.features.client_mounts.tree.changes import WRITES, changed_handle, is_change
-from aspenfs.features.client_mounts.tree.files import RemoteFile, RemoteFiles, lock_fields
+from aspenfs.features.client_mounts.tree.files import REMOVED, RemoteFile, RemoteFiles, lock_fields
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.features.client_mounts.tree.receipts import (
@@ -149,9 +149,11 @@ class Recovery:
                 if file.draft and (file.draft.is_changed or file.unanswered):
                     file.draft = None
             if file.draft and is_lacking and has_all_locks and file.end is None:
-                place, fields = file.inode if file.home is None else (0, file.home), file.draft.fields()
-                if file.home != b"":
-                    calls[file] = RemoteCall("restore_draft", (place, file.number, file.flags, fields))
+                is_removed, fields = file.home == REMOVED, file.draft.fields()
+                place = file.inode if file.home is None or is_removed else (0, file.home)
+                flags = file.flags | os.O_TMPFILE if is_removed else file.flags
+                if file.home != b"" and (not is_removed or self._link.knows("removed drafts")):
+                    calls[file] = RemoteCall("restore_draft", (place, file.number, flags, fields))
         for call in (await self._ask(calls)).values():
             if isinstance(call.error, errors.Sealed):
                 raise call.error

@@ -26,7 +26,7 @@ from aspenfs.features.client_mounts.core.protocol import (
     WireUser,
 )
 from aspenfs.features.client_mounts.tree.cache import GETATTR, SECRET_S, Content, Question
-from aspenfs.features.client_mounts.tree.files import RemoteDirectory, RemoteFile
+from aspenfs.features.client_mounts.tree.files import REMOVED, RemoteDirectory, RemoteFile
 from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
 from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.link import CALLING_USER, RemoteCall
@@ -260,6 +260,8 @@ class RemoteTree(Tree):
         if self._link.is_responsive:
             with suppress(errors.AspenError):
                 self._remote.usage = Usage(*(await self._call("statfs", inode)).result)
+        if not self._remote.usage.blocks and self._link.usage:
+            return Usage(*self._link.usage[: len(Usage._fields)])
         return self._remote.usage
 
     # --- listings ---
@@ -517,7 +519,7 @@ class RemoteTree(Tree):
         writers = await self._secret_users(parent, name)
         await self._change_name("unlink", parent, name)
         for file in writers:
-            file.home = b""
+            file.home = REMOVED
 
     async def _secret_users(self, parent: int, name: bytes) -> list[RemoteFile]:
         """Returns the open files that write or lock the secret of this name. Its inode stands for a path, and
@@ -558,7 +560,7 @@ class RemoteTree(Tree):
         )
         await self._remote.call_by_path("rename", *arguments, is_repeatable=False, check=_guards(), done=done)
         for file in (*losers, *movers):
-            file.home = b""
+            file.home = b"" if file in movers else REMOVED
         if movers:
             with suppress(errors.AspenError):  # they then end with their member
                 home = self._inodes.find((await self.lookup(new_parent, new_name)).ino).ticket

@@ -12,7 +12,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import KV
 from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX, ITEMS_MAX
-from aspenfs.features.client_mounts.tree.files import RemoteFile
+from aspenfs.features.client_mounts.tree.files import REMOVED, RemoteFile
 from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.link import CALLING_USER, RemoteCall
 from aspenfs.vfs.tree import Caller, SetAttr
@@ -175,7 +175,7 @@ class RemoteSecret(RemoteValue):
                 self.draft, self.size = KeptDraft(*call.result), len(call.result[0])
                 if not self.draft.is_changed:
                     self.note_synced(self.changed_by)
-                    self.home = self.home or None
+                    self.home = None if self.home in (b"", REMOVED) else self.home
 
         await self.call("renew", done=done)
         self.inode.supersede()

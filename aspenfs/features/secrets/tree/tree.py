@@ -548,7 +548,7 @@ class SecretsTree(Tree):
             file = await self._opened(FrozenFile(b""), area, place, caller)
         return self._attr(place, found), file  # last, or the inode could be forgotten meanwhile
 
-    async def restore_draft(self, ino: int, copy: DraftCopy) -> OpenFile:
+    async def restore_draft(self, ino: int, copy: DraftCopy, *, is_removed: bool = False) -> OpenFile:
         """Opens a secret with a client's draft. It needs the rights of `create`, and reads no value."""
         place = self._inodes.item(ino)
         area, who, below = await self._at(place)
@@ -557,6 +557,8 @@ class SecretsTree(Tree):
         file = await area.create(who, below, os.O_TRUNC)
         assert isinstance(file, SecretWriter)
         file.restore(copy)
+        if is_removed:
+            file.lose_name()
         return self._attached(file, place)
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:

@@ -156,7 +156,7 @@ class OpenWriters(list["SecretWriter"]):
     def removed(self, mount: str, name: str) -> None:
         """Keeps the open files from bringing back a value that was removed or replaced."""
         for one in self.at(mount, name):
-            one.writing = one.writing._replace(name="", is_new=False)
+            one.lose_name()
 
     async def renamed(
         self, mount: str, old: tuple[str, int], new: tuple[str, int], creator: Authorizer | None
@@ -270,6 +270,9 @@ class SecretWriter(DraftFile):
         for one in self._sharers():
             one.buffer, one.version, one.tail, one._is_changed = buffer, newest, None, False  # noqa: SLF001 – of this class
             one.writing = one.writing._replace(name=name, seen=newest, emptied_at=None, is_new=False)
+
+    def lose_name(self) -> None:
+        self.writing = self.writing._replace(name="", is_new=False)
 
     async def follow(self, name: str, version: int, new_version: int) -> None:
         """Takes the new name of a renamed value. If its user may not write there, it keeps the old one."""
