@@ -128,7 +128,7 @@ class PathTracker:
         self._refused: dict[int, int] = inodes.table(REFUSED)  # the threads of repeated calls
         self._renewed: dict[int, Any] = inodes.table("paths.renewed")  # by thread; see `_note_walked`
         self._unknown = Entry((0, b""), 0)  # stands for all names that a crashed daemon has given
-        self._all_permissions_until = 0
+        self._all_permissions_until = self._late_walks_until = 0
         self.permission_notices = 0  # on a client: the changes of permissions that its member has reported
 
     def covers(self, tree: Tree) -> bool:
@@ -344,7 +344,11 @@ class PathTracker:
                     outdated.append(self._unknown)
                 if inode and caller.pid:
                     outdated += self._names.removed(inode)
-                if checks_permissions and (self._has_new_permissions or (removes and not tree.is_remote)):
+                if checks_permissions:
+                    is_doubted = self._has_new_permissions or (removes and not tree.is_remote)
+                else:  # each walk gets current modes, but the sticky bit may be judged by a former owner
+                    is_doubted = self._is_walk_late(caller) or (removes and self._has_new_permissions)
+                if is_doubted and caller.uid and (checks_permissions or self._inodes.owners_shown):
                     await self._check_permissions(caller, call, inode, access, names, removes=removes)
                     if tree.is_remote:  # a name that has become outdated meanwhile is not sent as cached
                         outdated += await self._outdated(reached, symlinks, None, moved, only_reads=True)
@@ -479,7 +483,11 @@ class PathTracker:
             if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
                 is_second = bool(call and name in call.request)
                 self._note_request(self.note_refused(caller), frozenset([name]), is_restarted=is_second)
-                raise await self._refusal(caller, repr(name[1]))
+                error = await self._refusal(caller, repr(name[1]))
+                if not caller.pid:  # if this was a revalidation, its walk goes on after that wait
+                    self.all_permissions_changed()
+                    self._late_walks_until = self._all_permissions_until
+                raise error
         elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller, name)
         elif former and attr.nlink == 1 and not is_repeated:
@@ -540,6 +548,10 @@ class PathTracker:
     def _has_new_permissions(self) -> bool:
         return max(self._changed.permissions_until, self._all_permissions_until) > self._ageing.now
 
+    def _is_walk_late(self, caller: Caller) -> bool:
+        """Whether a hidden caller may have passed directories before a refusal that has waited."""
+        return not caller.pid and self._late_walks_until > self._ageing.now
+
     def _permissions_change(self, inode: int) -> int | None:
         """Returns the number of a recent change. 0 stands for one that may have been missed."""
         change = self._changed.new_permissions(inode)
@@ -573,7 +585,8 @@ class PathTracker:
             wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
         if inode is not None:
             wanted[inode] = access
-        entries = self._names.above([*wanted, *(call.symlinks if call else ())])
+        reached = [*wanted, *(call.symlinks if call else ())]
+        entries = self._names.above(reached, with_dormant=self._is_walk_late(caller))
         denied = []
         for one, bits in ({entry.name[0]: os.X_OK for entry in entries} | wanted).items():
             if (change := self._permissions_change(one)) is None:
@@ -584,7 +597,10 @@ class PathTracker:
                 denied.append(one)
         if removes and not repeated and self._inodes.owners_shown:
             for name in names:
-                if (child := await self._sticky_child(name, caller)) is not None:
+                if (child := await self._sticky_child(name, caller)) is None:
+                    continue
+                # Without timeouts the kernel has a former owner only if it has discarded a reply.
+                if not self._coherence.is_uncached or self._permissions_change(child) is not None:
                     denied += name[0], child
         if not denied:
             return

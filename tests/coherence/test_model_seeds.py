@@ -56,6 +56,8 @@ FOUND = {
     458242429: "a successor also keeps such a directory's name if it has had no timeout",
     863775734: "a rename just after a restart keeps the mounts inside a directory whose name expires",
     863776672: "after a crash a refused revalidation of an unknown name does not let a rename pass",
+    418167752: "a hidden caller whose refused revalidation has waited does not pass a closed directory",
+    418167790: "a hidden caller does not pass the sticky bit by an owner that the kernel has kept",
 }
 
 
