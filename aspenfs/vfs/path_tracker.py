@@ -61,9 +61,8 @@ class _Call(Record):
     removed: frozenset[Name] = frozenset()  # by that request; its repetition looks these names up last
     gone: int = 0  # the inode for which `check_gone` has refused the call
     is_certain: bool = True  # that it is repeated
-    refused: frozenset[Name | None] = frozenset(
-        [None]
-    )  # the names of its refused LOOKUPs; None: another request
+    # The names of its refused LOOKUPs. None stands for any other request.
+    refused: frozenset[Name | None] = frozenset([None])
     has_waited: bool = False  # the invalidations that its locks may have held up have passed
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
     is_restarted: bool = False  # that request has ended the attempt, which a revalidation does not
