@@ -263,6 +263,12 @@ class _Store(HostStore):
             self.check(arguments)
         return await super().txn(*arguments, **options)
 
+    async def _run(self, *arguments: Any, **options: Any) -> Any:
+        if stall := (world := CURRENT.get().world).stall:
+            world.stall = None
+            await stall()
+        return await super()._run(*arguments, **options)
+
     def try_barrier(self, inodes: Collection[int] | None = None) -> bool:
         return self.is_current()
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import trio
 
+from tests.support.model.caches import Dentry
 from tests.support.model.daemons import Keeper
 from tests.support.model.processes import Host, Process
 from tests.support.model.reference import Change, Node, Register, Unfinished, View, names_of
@@ -588,8 +589,21 @@ class Mounts(Absences):
                 await self.rename(area, self._view(0), *paths)
                 await self._stat(host, 0, f"{paths[1]}/f")
                 paths.reverse()
+            await self._rename_slowly(host, mountpoint.parent, paths)
         if not (mountpoint.is_mountpoint or host.is_disrupted(start_s)):
             self.broken("a local rename keeps the mounts inside", process, "the mount is detached")
+
+    async def _rename_slowly(self, host: Host, directory: Dentry, paths: list[str]) -> None:
+        """The name is valid when the RENAME arrives, and expires while that waits for its commit."""
+
+        async def stall() -> None:
+            await trio.sleep_until(min(directory.expires_s, trio.current_time() + 1))
+            self.faults.start_soon(self._stat, host, 0, f"{paths[0]}/f")
+            await trio.sleep(0.3)
+
+        self.world.stall = stall
+        await self.rename(AREAS[0], self._view(0), *paths)
+        self.world.stall = None
 
 
 class Logs(Workload):

@@ -2,6 +2,7 @@
 
 import errno
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import groupby
 from random import Random
@@ -38,6 +39,7 @@ class Broken(Exception):
 
 class World:
     nursery: trio.Nursery
+    stall: Callable[[], Awaitable[None]] | None = None  # for which the next commit waits
 
     def __init__(self, plan: Plan, random: Random) -> None:
         self.plan, self.random = plan, random
