@@ -57,6 +57,7 @@ GIVEN_UP_NAMES: Final = 6  # tokens follow their repository, where older release
 REVOKED_HOLDERS: Final = 6  # all members refuse the batch tokens and certificates of a revoked holder
 CLIENT_SLOTS: Final = 6  # clients rely on tables of slots, which older members would not keep
 RENAMED_LOCKS: Final = 6  # a key may name the number of its locks, where older releases would lock another
+SECRET_DIRECTORIES: Final = 6  # mkdir(2) in secrets/ stores a row, which older members would not see
 PIJUL: Final = (
     6  # Pijul repositories, which older releases would serve as git, and whose chunks they would free
 )

@@ -26,7 +26,6 @@ from aspenfs.features.client_mounts.core import credentials, protocol
 from aspenfs.features.client_mounts.core.protocol import Notice, Reference
 from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
 from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, HANDLES_MAX, LOCKS_MAX
-from aspenfs.features.secrets.tree.empty_directories import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.lock_table import END_MAX
@@ -931,11 +930,8 @@ def fill_empty_directories(world: World, client: BareClient) -> None:
     with pytest.raises(errors.NameTooLong):  # noqa: PT012
         for _ in range(5):
             directory = client.call("mkdir", directory, b"x" * 255, 0o700).inode
-    made = client.verdicts(("mkdir", rw, b"%d" % index, 0o700) for index in range(CLIENT_EMPTY_MAX))
-    assert Counter(made) == {"ok": CLIENT_EMPTY_MAX - 3, "NoSpace": 3}
-    handle, _ = client.create(directory, b"last")
-    assert client.verdicts([("getattr", directory), ("release", handle)], at_once=1) == ["ok", "ok"]
-    assert set(client.verdicts(("mkdir", rw, b"more%d" % index, 0o700) for index in range(3))) == {"ok"}
+    assert set(client.verdicts(("mkdir", rw, b"%d" % index, 0o700) for index in range(20))) == {"ok"}
+    assert Notice.DIRECTORY not in {notice[0] for notice in client.notices}  # they are rows, and in no table
 
 
 def fill_removed_keys(world: World, client: BareClient) -> None:

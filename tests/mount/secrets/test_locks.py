@@ -96,6 +96,31 @@ def test_of_two_hosts_or_users_only_one_creates_a_lock_file(hosts, caller):
     assert wait_for(lambda: "flock" not in member.sh("cat cluster/locks").lower(), WAIT_S)
 
 
+@long_only
+def test_no_update_under_a_lock_directory_is_lost(hosts):
+    member, client, other = hosts
+    lock, count = "secrets/secret/count.lock", "secrets/secret/count"
+    member.sh(f"echo 0 > {count}")
+    script = f"""set -e; for _ in 1 2 3 4; do
+        until said=$(mkdir {lock} 2>&1); do case $said in *exists) ;; *) exit 1;; esac; done
+        echo $$ > {lock}/pid; n=$(cat {count}); echo $((n + 1)) > {count}; rm -r {lock}
+    done"""
+    with ThreadPoolExecutor() as pool:
+        list(
+            pool.map(
+                lambda host: host.sh(f"{NOBODY * (host is member)} timeout {WAIT_S} sh -c '{script}'"), hosts
+            )
+        )
+    assert other.sh(f"cat {count}") == "12\n"
+    client.sh(f"mkdir {lock}")
+    member.crash()
+    open_secrets(hosts.members)
+    for host in hosts:
+        assert "File exists" in host.sh(f"mkdir -p {lock}; mkdir {lock} 2>&1 || true")
+    other.sh(f"rmdir {lock}")
+    client.sh(f"mkdir {lock}; rmdir {lock}")
+
+
 def test_a_reader_gets_the_newest_version_with_its_lock_and_keeps_the_lock_through_takeovers(hosts, caller):
     member, client, other = hosts
     paths = {host: f"secrets/secret/read-{host.number}" for host in (member, client)}

@@ -126,6 +126,10 @@ class EngineView(ABC):
     async def make_directory(self, who: Authorizer, path: str) -> None:
         raise errors.AccessDenied(path)
 
+    async def show_directory(self, who: Authorizer, path: str) -> None:
+        """Makes a directory that only this mount needs."""
+        await self.make_directory(who, path)
+
     async def remove(self, who: Authorizer, path: str) -> None:
         raise errors.AccessDenied(path)
 

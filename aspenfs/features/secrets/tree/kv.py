@@ -19,6 +19,7 @@ from aspenfs.access.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, Source
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
+from aspenfs.features.secrets.tree.empty_directories import stores_directories
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
     EngineView,
@@ -53,7 +54,7 @@ class KvSecretsView(EngineView, WrittenView):
         self._is_versioned = isinstance(place.engine, KvEngine)
         self._directories, self._empty = place.directories, place.directories.shown
         self._writers, self._shows_fields = place.writers, shows_fields
-        self._fence = place.fence
+        self._fence, self._core, self._stored = place.fence, place.core, self._versions.directories
 
     def _data(self, secret: str) -> str:
         """Returns the API path of a secret, which is the path that policies name."""
@@ -153,12 +154,26 @@ class KvSecretsView(EngineView, WrittenView):
                 return False
         return True
 
+    async def _is_stored(self, path: str) -> bool:
+        """Whether mkdir(2) has stored a directory here or below. An empty one yields to a secret of its name,
+        or the right to create that secret would be one to hide it.
+        """
+        return self._stored.has(path) and (
+            bool(self._stored.below(path, limit=1)) or not await self.exists(path)
+        )
+
+    def _stays(self, path: str) -> bool:
+        """Whether the rows keep a directory, even if all its secrets are deleted."""
+        return self._stored.has(path) or (self._has_below(path) and not self._stored.is_removed(path))
+
     async def _is_directory(self, path: str) -> bool:
-        if path in self._directories.removed:
+        has_below = self._has_below(path)
+        is_hidden = has_below and path not in self._empty and self._stored.is_removed(path)
+        if is_hidden or path in self._directories.removed:
             if await self._has_only_deleted(path):
-                return False
+                return await self._is_stored(path)
             self._directories.removed.pop(path, None)
-        return path in self._empty or self._has_below(path)
+        return has_below or path in self._empty or await self._is_stored(path)
 
     async def prepare(self, path: str, names: Sequence[str]) -> None:
         await self._versions.load(path, names)
@@ -237,9 +252,12 @@ class KvSecretsView(EngineView, WrittenView):
         below = f"{path}/" if path else ""
         limit = min(limit, _NAMES_A_STEP)
         names = self._versions.storage.names(METADATA + below, after=after, limit=limit)
+        names = sorted({*names, *self._stored.below(path, after, limit)})[:limit]
         # What is also a directory is listed as that alone.
         shown = [
-            name.rstrip("/") for name in names if name.endswith("/") or not self._has_below(below + name)
+            name.rstrip("/")
+            for name in names
+            if name.endswith("/") or not (self._has_below(below + name) or self._stored.has(below + name))
         ]
         if not after:
             if path and self._versions.storage.stat(METADATA + path) is not None:
@@ -319,9 +337,13 @@ class KvSecretsView(EngineView, WrittenView):
             return (await self._open_field(who, secret, field[1], version)).content
         return (await self.read(who, secret, version))[0].content
 
+    async def _is_taken(self, path: str) -> bool:
+        """Whether a directory, even a hidden one, keeps a file from having this name."""
+        return path in self._empty or self._has_below(path) or await self._is_stored(path)
+
     async def _changeable(self, path: str) -> str:
         """Returns the secret that a file stands for. Raises if `path` is a directory or a field."""
-        if path in self._empty or self._has_below(path):
+        if await self._is_taken(path):
             raise errors.IsADirectory(path)
         if await self._field(path) is not None:
             raise errors.AccessDenied("a field is read-only: write the whole secret")
@@ -376,38 +398,60 @@ class KvSecretsView(EngineView, WrittenView):
     # --- names ---
 
     async def make_directory(self, who: Authorizer, path: str) -> None:
+        data = self._data(path)
+        if not who.may_create_below(data):
+            who.require(SecretsOperation.CREATE, data)
+        await self._keep_fields(path)
+        if self._core is None or not await stores_directories(self._core.store):
+            return await self.show_directory(who, path)
+        is_secret = await self.exists(path)
+        if await self._is_directory(path) or (is_secret and who.may(SecretsOperation.CREATE, data)):
+            raise errors.AlreadyExists(path)
+        if is_secret:  # the caller has only rights below it, and must not learn of it
+            return await self.show_directory(who, path)
+        with who.record(SecretsOperation.CREATE, self._directory(path)):
+            await self._stored.make(path)
+        self._directories.note_stored(f"{path}/")
+
+    async def show_directory(self, who: Authorizer, path: str) -> None:
         if not who.may_create_below(self._data(path)):
             await who.check(SecretsOperation.CREATE, self._data(path))
         self._directories.removed.pop(path, None)
-        if self._has_below(path):  # or it raises NameTooLong
+        if self._stays(path):  # or it raises NameTooLong
             return
         await self._keep_fields(path)
         self._directories.make(path)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
-        """Deleted secrets keep their history, so their directory is only hidden on this mount."""
-        has_history = self._has_below(path)
-        if not (has_history or path in self._empty):
+        """Deleted secrets keep their history, so their directory is only hidden: on all hosts if mkdir(2) has
+        stored it, and otherwise on this mount.
+        """
+        has_history, is_stored = self._has_below(path), self._stored.has(path)
+        if not (has_history or is_stored or path in self._empty):
             raise errors.NotFound(path)
         if has_history:
             may_know = path and who.may(SecretsOperation.LIST, self._directory(path))
             if not (may_know and await self._has_only_deleted(path)):
                 raise errors.DirectoryNotEmpty(path)
-        if self._unstored_in(path):
+        if self._unstored_in(path) or self._stored.below(path, limit=1):
             raise errors.DirectoryNotEmpty(path)
         data = self._data(path)
         may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
         if not (may_make or who.may_all(SecretsOperation.DELETE, f"{data}/")):
             who.require(SecretsOperation.DELETE, data)
-        self._empty.pop(path, None)
-        if has_history:
+        if is_stored:
+            with who.record(SecretsOperation.DELETE, self._directory(path)):
+                await self._stored.remove(path, has_history=has_history)
+            self._directories.note_deleted(path, self._stays)
+        elif has_history:
             self._directories.hide(path)
+        self._empty.pop(path, None)
 
     async def remove(self, who: Authorizer, path: str) -> None:
         secret = await self._changeable(path)
         async with self._writers.changing(self._mount, secret):
             await who.request(SecretsOperation.DELETE, self._data(secret))
-            self._directories.note_deleted(secret, self._has_below)
+            self._directories.note_deleted(secret, self._stays)
             self._writers.removed(self._mount, secret)
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
@@ -423,7 +467,7 @@ class KvSecretsView(EngineView, WrittenView):
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         secret, target = secret_of(path), secret_of(new_path)
-        if path in self._empty or self._has_below(path) or self._has_below(new_path):
+        if await self._is_taken(path) or await self._is_taken(new_path):
             raise errors.NotSupported("directories of secrets cannot be renamed")
         who.require(SecretsOperation.DELETE, self._data(secret))
         await self._keep_fields(new_path)
@@ -438,7 +482,7 @@ class KvSecretsView(EngineView, WrittenView):
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._data(secret)):
                 number = await self.write(who, target, value, seen, sends_cas=False, source=source)
-            self._directories.note_deleted(secret, self._has_below)
+            self._directories.note_deleted(secret, self._stays)
             await self._writers.renamed(
                 self._mount, (secret, version), (target, number), who if is_new else None
             )

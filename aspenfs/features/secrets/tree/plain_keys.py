@@ -1,15 +1,19 @@
 """secrets/keys/: the keys of kv/ as files, with access controlled by policies."""
 
 import os
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final
+from urllib.parse import quote, unquote_to_bytes
 
 from aspenfs import errors, limits
 from aspenfs.access.core.request import ExactPath, SecretsOperation
 from aspenfs.access.core.router import Authorizer
+from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
+from aspenfs.features.secrets.tree.empty_directories import stores_directories
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
     EngineView,
@@ -41,7 +45,8 @@ class PlainKeysView(EngineView, WrittenView):
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
         self._writers, self._directories, self._fence = place.writers, place.directories, place.fence
-        self._moving_number = place.moving_number
+        self._moving_number, self._core = place.moving_number, place.core
+        self._stored = StoredDirectories(place.storage)
 
     def _policy_path(self, path: str) -> str:
         return ExactPath(f"{self.mount}/{path}")
@@ -54,17 +59,25 @@ class PlainKeysView(EngineView, WrittenView):
         prefix = target_of(path).directory
         return prefix is not None and is_directory(self.keys, prefix)
 
+    def _is_stored(self, path: str) -> bool:
+        with suppress(errors.NameTooLong):  # a key's path can be longer than a row's
+            return self._stored.has(_row_path(path))
+        return False
+
+    def _stays(self, path: str) -> bool:
+        return self._has_below(path) or self._is_stored(path)
+
     def _is_emptied(self, path: str) -> bool:
-        """Whether a directory was made or emptied by this mount, and no key has taken its name."""
-        if path not in self._directories.shown or self._has_below(path):
+        """Whether a directory was made, or emptied by this mount, and no key has taken its name."""
+        if not (path in self._directories.shown or self._is_stored(path)) or self._has_below(path):
             return False
         key = target_of(path).key
         return key is None or self.keys.get(as_text(key)) is None
 
     def _emptied_in(self, path: str) -> list[str]:
-        return [
-            name for name in self._directories.below(path) if self._is_emptied(f"{path}/{name}".lstrip("/"))
-        ]
+        stored = self._stored.below(_row_path(path)) if not path or self._is_stored(path) else ()
+        names = {*self._directories.below(path), *(as_text(unquote_to_bytes(name[:-1])) for name in stored)}
+        return [name for name in sorted(names) if self._is_emptied(f"{path}/{name}".lstrip("/"))]
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
         raw, prefix = target_of(path)
@@ -199,21 +212,31 @@ class PlainKeysView(EngineView, WrittenView):
     async def remove(self, who: Authorizer, path: str) -> None:
         async with self._writers.changing(self.mount, key_of(path)):
             await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
-            self._directories.note_deleted(path, self._has_below)
+            self._directories.note_deleted(path, self._stays)
             self._writers.removed(self.mount, key_of(path))
 
     async def make_directory(self, who: Authorizer, path: str) -> None:
-        """Like those of secrets, it is only on this mount until it has a key."""
+        """It is stored like those of secrets, so kv/ shows it only while it has a key."""
         if (prefix := target_of(path).directory) is None:
             raise errors.InvalidArgument(f"{path} can only be a key")
         if not who.may_create_below(above := self._listing_path(prefix)[:-1]):
-            await who.check(SecretsOperation.CREATE, ExactPath(above))
-        self._directories.make(path)
+            who.require(SecretsOperation.CREATE, ExactPath(above))
+        with who.record(SecretsOperation.CREATE, self._listing_path(prefix)):
+            if self._core is None or not await stores_directories(self._core.store):
+                return self._directories.make(path)
+            if self._stays(path) or await self.exists(as_text(prefix[:-1])):
+                raise errors.AlreadyExists(path)
+            await self._stored.make(_row_path(path))
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
-        who.require(SecretsOperation.DELETE, self._listing_path(target_of(path).directory or b""))
+        listing = self._listing_path(target_of(path).directory or b"")
+        who.require(SecretsOperation.DELETE, listing)
         if self._has_below(path) or self._emptied_in(path):
             raise errors.DirectoryNotEmpty(path)
+        if self._is_stored(path):
+            with who.record(SecretsOperation.DELETE, listing):
+                await self._stored.remove(_row_path(path))
+            self._directories.note_deleted(path, self._stays)
         self._directories.shown.pop(path, None)
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
@@ -252,7 +275,7 @@ class PlainKeysView(EngineView, WrittenView):
                 new_revision = await self.store(
                     who, target, value, seen, source=(key, revision), lock_number=number
                 )
-            self._directories.note_deleted(path, self._has_below)
+            self._directories.note_deleted(path, self._stays)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
@@ -260,3 +283,8 @@ class PlainKeysView(EngineView, WrittenView):
         stored_size = None if (record := self.keys.get(key)) is None else len(record.value)
         opening = partial(self.open, who, path, truncate_flags(who, self._policy_path(key), size))
         await truncate(self, who, self._writers.of(self.mount, key, who), opening, size, stored_size)
+
+
+def _row_path(path: str) -> str:
+    """Returns the path under which a directory is stored. A row's name is text, and a key's any bytes."""
+    return quote(as_bytes(path))

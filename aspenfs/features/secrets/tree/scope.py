@@ -25,7 +25,7 @@ class SecretsScope:
         except errors.NotFound:
             if not path.is_writable:
                 raise
-            attr = await self.tree.mkdir(parent, name, 0o700, self._caller)
+            attr = await self.tree.show_directory(parent, name, self._caller)
         return attr.ino
 
     def steps(self, path: ExportedPath) -> list[Step]:

@@ -594,7 +594,13 @@ class SecretsTree(Tree):
         place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
         await area.make_directory(who, below)
-        self._attrs.clear()  # it needs no commit, and hides a secret of that name
+        self._attrs.clear()  # it may need no commit, and hide a secret of that name
+        return await self.lookup_by(parent, name, caller)
+
+    async def show_directory(self, parent: int, name: bytes, caller: Caller) -> Attr:
+        """Makes a directory in a client's tree, and stores nothing."""
+        area, who, below = await self._at(self._child(parent, name, caller), caller.pid)
+        await area.show_directory(who, below)
         return await self.lookup_by(parent, name, caller)
 
     async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
@@ -604,7 +610,7 @@ class SecretsTree(Tree):
     async def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
         area, who, below = await self._at(self._child(parent, name, caller), _pid(caller))
         await area.remove_directory(who, below)
-        self._attrs.clear()  # it needs no commit
+        self._attrs.clear()  # it may need no commit
 
     async def rename(
         self,

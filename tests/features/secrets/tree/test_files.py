@@ -12,6 +12,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.secrets.tree.request_files import REQUEST_BYTES_MAX
 from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.vfs.tree import SetAttr, Usage
 from tests.features.secrets.core.pki.place import certificate, csr
 from tests.features.secrets.tree.user import REPLACE, User, as_root
@@ -407,6 +408,8 @@ def test_empty_directories_are_bounded_and_a_secret_makes_room(monkeypatch: pyte
         await root.mkdir("secret/b")
 
     monkeypatch.setattr("aspenfs.features.secrets.tree.empty_directories.EMPTY_MAX", 1)
+    monkeypatch.setattr(MemoryStore, "is_only_member", False)  # beside an older member, none is stored
+    monkeypatch.setattr(MemoryStore, "level", 5)
     as_root(main)
 
 

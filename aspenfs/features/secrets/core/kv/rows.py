@@ -4,6 +4,7 @@
     m/<path>                   the `SecretMetadata` with the list of versions, as JSON
     d/<path>/<number>          the value of a version: one byte for its kind, then the content of its file
     x/<time>/<number>/<path>   an empty row for each version that expires, ordered by time
+    o/…, r/…                   the directories of mkdir(2) (`directories.py`)
 
 A secret with the single field `value` is stored as raw bytes, so that programs can read it as a file. Any
 other secret is stored as JSON text.

@@ -13,6 +13,7 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.policies import copy_names
 from aspenfs.access.core.request import JSON, SecretsResponse
 from aspenfs.access.core.storage import EngineStorage, GuardedChanges, StorageEntry
+from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.core.kv.rows import (
     CONFIG,
     EXPIRIES,
@@ -59,6 +60,7 @@ class VersionStore:
 
     def __init__(self, storage: EngineStorage, clock: Clock, defaults: KvSettings | None = None) -> None:
         self.storage, self.clock, self._defaults = storage, clock, defaults or KvSettings()
+        self.directories = StoredDirectories(storage)
         # By path, with the revision of the row.
         self._known: Lru[str, tuple[int, SecretMetadata]] = Lru.of_bytes(limits.SECRET_METADATA_BYTES_KEPT)
         self._settings: tuple[int, KvSettings] = 0, KvSettings()
@@ -177,7 +179,7 @@ class VersionStore:
             if metadata.stamp == stamp and newest is not None and newest.is_readable(now_ns):
                 is_backup = path in copy_names.originals(target)
                 if not keeps_history or not (is_backup or self._has_more_than_newest(path, metadata)):
-                    return _without_secret(path, metadata), {row: entry.revision}
+                    return self._without_secret(path, metadata), {row: entry.revision}
                 moved = {} if is_backup else without_value(path, metadata.current, newest)
                 newest.deletion_ns = metadata.updated_ns = now_ns
                 newest.destroyed = not is_backup
@@ -310,7 +312,7 @@ class VersionStore:
             entry = await self.storage.get(METADATA + check_path(path))
             if entry is None:
                 return
-            changes = _without_secret(path, SecretMetadata.unpacked(entry.value))
+            changes = self._without_secret(path, SecretMetadata.unpacked(entry.value))
             try:
                 with slots.completing():
                     await self.storage.commit(changes, {METADATA + path: entry.revision})
@@ -380,12 +382,11 @@ class VersionStore:
             if await self._change(path, change) is None:
                 await self.storage.commit({row: None})
 
-
-def _without_secret(path: str, metadata: SecretMetadata) -> Changes:
-    changes: Changes = {METADATA + path: None}
-    for number, version in metadata.versions.items():
-        changes |= without_value(path, number, version)
-    return changes
+    def _without_secret(self, path: str, metadata: SecretMetadata) -> Changes:
+        changes: Changes = {METADATA + path: None, **self.directories.without_history(path)}
+        for number, version in metadata.versions.items():
+            changes |= without_value(path, number, version)
+        return changes
 
 
 def without_value(path: str, number: int, version: VersionMetadata) -> Changes:

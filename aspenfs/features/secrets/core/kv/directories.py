@@ -1,0 +1,67 @@
+"""The directories that mkdir(2) has made in an engine, which all hosts see. Vault's API shows none of them.
+
+    o/<path>/   an empty row from mkdir(2) until rmdir(2)
+    r/<path>    an empty row after that, if deleted secrets below the path keep their history
+
+The second row hides the directory that this history would imply. Without it, a lock directory that has held
+a file could never be made again on another host. The caller checks the policies and the feature level.
+"""
+
+from itertools import islice
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.rows import METADATA
+from aspenfs.state_machine import slots
+
+_MADE: Final = "o/"
+_REMOVED: Final = "r/"
+
+
+class StoredDirectories:
+    def __init__(self, storage: EngineStorage) -> None:
+        self._storage = storage
+
+    def has(self, path: str) -> bool:
+        """Whether this directory or one below it is stored."""
+        return bool(self._storage.names(f"{_MADE}{path}/", limit=1))
+
+    def below(self, path: str, after: str = "", limit: int = 0) -> list[str]:
+        """Returns the directories in `path`, as `EngineStorage.names` does."""
+        prefix = f"{_MADE}{path}/" if path else _MADE
+        names = self._storage.names(prefix, after=after, limit=limit and limit + 1)
+        return [name for name in names if name][: limit or None]  # its own row has no name
+
+    def is_removed(self, path: str) -> bool:
+        return self._storage.stat(_REMOVED + path) is not None
+
+    async def make(self, path: str) -> None:
+        """Raises AlreadyExists in all but one of the calls that race."""
+        row = f"{_MADE}{path}/"
+        try:
+            with slots.completing():
+                await self._storage.commit({row: b"", _REMOVED + path: None}, {row: 0})
+        except errors.Conflict:
+            raise errors.AlreadyExists(path) from None
+
+    async def remove(self, path: str, *, has_history: bool = False) -> None:
+        """Raises NotFound if another call has removed the directory."""
+        row = f"{_MADE}{path}/"
+        while (found := self._storage.stat(row)) is not None:
+            try:
+                with slots.completing():
+                    changes = {row: None, _REMOVED + path: b"" if has_history else None}
+                    await self._storage.commit(changes, {row: found.revision})
+                return
+            except errors.Conflict:
+                continue
+        raise errors.NotFound(path)
+
+    def without_history(self, secret: str) -> dict[str, None]:
+        """Returns the changes that go with the permanent removal of a secret, so that no name is left."""
+        changes, path = dict[str, None](), secret
+        while path := path.rpartition("/")[0]:
+            if self.is_removed(path) and not any(islice(self._storage.walk(f"{METADATA}{path}/"), 1, 2)):
+                changes[_REMOVED + path] = None
+        return changes

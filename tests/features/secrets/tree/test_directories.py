@@ -1,0 +1,126 @@
+"""The directories that mkdir(2) stores, as two mounts see them."""
+
+import stat
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
+from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.state_machine.memory_store import MemoryStore
+from tests.features.secrets.tree.user import AREAS, User, as_root
+
+each_engine = pytest.mark.parametrize("mount", ["secret", "old", "keys"])
+
+
+def elsewhere(user):
+    return User(user.api, SecretsTree(user.api.core, AREAS, tuple, new_event=trio.Event), user.uid)
+
+
+@each_engine
+def test_one_of_two_mounts_makes_a_directory_and_the_other_removes_it(mount):
+    async def main(root):
+        await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
+        users, path, winners = (root, elsewhere(root)), f"{mount}/lock", []
+
+        async def take(user):
+            try:
+                await user.mkdir(path)
+                winners.append(user)
+            except errors.AlreadyExists:
+                pass
+
+        for _ in range(3):
+            async with trio.open_nursery() as nursery:
+                for user in users:
+                    nursery.start_soon(take, user)
+            (loser,) = set(users) - {winners.pop()}
+            assert not winners
+            assert await loser.names(mount) == ["lock"]
+            await root.write(f"{path}/pid")
+            await root.unlink(f"{path}/pid")
+            await root.mkdir(f"{path}/below")
+            with pytest.raises(errors.DirectoryNotEmpty):
+                await users[1].rmdir(path)
+            for one in (f"{path}/below", path):
+                await users[1].rmdir(one)
+            for user in users:
+                with pytest.raises(errors.NotFound):
+                    await user.stat(path)
+
+    as_root(main)
+
+
+def test_a_listing_has_each_name_once_and_the_api_lists_only_secrets():
+    async def main(root):
+        for name in ("d", "d/a", "d/b", "d/c", "d/e", "d/e/f"):
+            await root.mkdir(f"secret/{name}")
+        for name in ("a", "b/x", "b-", "d"):
+            await root.api("update", f"secret/data/d/{name}", {"data": {}})
+        assert await elsewhere(root).names("secret/d") == ["a", "b", "b-", "c", "d", "e"]
+        assert (await root.api("list", "secret/metadata/d")).data["keys"] == ["a", "b-", "b/", "d"]
+        await root.mkdir("keys/%empty")
+        await root.mkdir("keys/\udcff")
+        await root.rmdir("keys/\udcff")
+        assert await elsewhere(root).names("keys") == ["%empty"]
+
+    as_root(main)
+
+
+def test_a_directory_needs_the_right_to_create_and_hides_no_secret():
+    async def main(root):
+        await root.mkdir("secret/private")
+        await root.write("secret/db")
+        reader = await root.other({"secret/*": "read"})
+        for call, *paths in (
+            (reader.mkdir, "secret/a"),
+            (reader.rmdir, "secret/private"),
+            (reader.names, "secret"),
+        ):
+            with pytest.raises(errors.AccessDenied):
+                await call(*paths)
+        creator = elsewhere(await root.other({"secret/data/db": "create", "secret/data/later": "create"}))
+        with pytest.raises(errors.NotFound):
+            await creator.stat("secret/private")
+        with pytest.raises(errors.AlreadyExists):
+            await creator.mkdir("secret/db")
+        await creator.mkdir("secret/later")
+        await root.api("update", "secret/data/later", {"data": {"value": "x"}})
+        await elsewhere(await root.other({"secret/data/db/*": "create"})).mkdir("secret/db")
+        assert [await root.read(f"secret/{name}") for name in ("db", "later")] == [b"x"] * 2
+
+    as_root(main)
+
+
+def test_a_removed_directory_returns_with_a_secret_and_leaves_no_name_without_its_history():
+    async def main(root):
+        await root.mkdir("secret/gone")
+        for name in "ab":
+            await root.write(f"secret/gone/{name}")
+            await root.unlink(f"secret/gone/{name}")
+        await root.rmdir("secret/gone")
+        await root.api("update", "secret/undelete/gone/a", {"versions": [1]})
+        await root.unlink("secret/gone/a")
+        assert stat.S_ISDIR((await root.stat("secret/gone")).mode)  # an editor is about to write it again
+        for name in "ab":
+            with pytest.raises(errors.NotFound):
+                await elsewhere(root).stat("secret/gone")
+            await root.api("delete", f"secret/metadata/gone/{name}")
+        assert not [key for key, _ in root.api.store.range(ENTRIES, ENTRIES_END) if b"gone" in key]
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "keys"])
+def test_beside_an_older_member_a_directory_stays_on_its_mount(mount, monkeypatch):
+    async def main(root):
+        revision = root.api.store.revision
+        await root.mkdir(f"{mount}/a")
+        assert (await root.names(mount), await elsewhere(root).names(mount)) == (["a"], [])
+        await root.rmdir(f"{mount}/a")
+        assert root.api.store.revision == revision
+
+    monkeypatch.setattr(MemoryStore, "is_only_member", False)
+    monkeypatch.setattr(MemoryStore, "level", 5)
+    as_root(main)
