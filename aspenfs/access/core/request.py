@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 
 JSON = Mapping[str, Any]
 NO_DATA: Final[JSON] = {}
+_MAKERS_MAX: Final = 32  # later ones keep no accessors, since a server may replace its own secret ID for ever
 
 
 class SecretsOperation(StrEnum):
@@ -70,7 +71,7 @@ class CallerIdentity:
     take it as an argument or return it. `remote` is the address of a network client. `certificates` is the
     chain that it has shown in TLS, as DER with its own first. `policies` are the token's or the user's
     own, which it can pass on; those of `person` count too. `scope` and `maker_policies` narrow a
-    personal token.
+    personal token. `makers` are the marks of those from whom its token descends, the first one first.
     """
 
     name: str
@@ -90,6 +91,7 @@ class CallerIdentity:
     maker_policies: Sequence[str] = ()
     stays_logged_in: bool = False  # see `CallerCredentials`
     created_ns: int = 0  # of its token
+    makers: Sequence[str] = ()
 
     @property
     def marks(self) -> list[str]:
@@ -99,6 +101,12 @@ class CallerIdentity:
         holder = f"name:{name}" if self.uid is None else f"uid:{self.uid}"
         holder = f"entity:{self.person.id}" if self.person.id else holder
         return [holder, f"token:{self.token}"] if self.token else [holder]
+
+    @property
+    def lineage(self) -> str:
+        """The marks, one a line, whose revocation ends a credential that this caller makes."""
+        kept = (one for at, one in enumerate(self.makers) if at < _MAKERS_MAX or not one.startswith("token:"))
+        return "\n".join(dict.fromkeys([*kept, *self.marks]))
 
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))

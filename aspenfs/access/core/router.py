@@ -343,7 +343,9 @@ class AccessCore:
         response = await opened.leases.begin(response, target.mount.path, path, identity)
         if not target.can_be_wrapped:
             return _unwrapped(response, wrap_ttl_s)
-        covered = await opened.wrapping.cover(response, wrap_ttl_s, path, entry.access.entity_id)
+        covered = await opened.wrapping.cover(
+            response, wrap_ttl_s, path, entry.access.entity_id, identity.makers
+        )
         warnings = response.warnings if covered is response else [*response.warnings, *covered.warnings]
         return replace(covered, warnings=warnings, mount_type=target.mount_type)
 

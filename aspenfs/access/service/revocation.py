@@ -19,7 +19,6 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, by_process, recorded
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity.index import UNIX
-from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.logins.approle import AppRoles
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import JSON, SecretsOperation
@@ -91,14 +90,12 @@ def identity_commands(core: AccessCore) -> Mapping[str, Command]:
 
 async def _tokens(core: AccessCore, holder: Holder, makers: Set[str] = frozenset()) -> list[StoredToken]:
     """Returns a holder's tokens, and those that it has made for others and that are disabled with it. It adds
-    those from the secret IDs that the marks `makers` have created.
+    those that descend, in any number of steps, from secret IDs that the marks `makers` have created.
     """
     return [
         one
         async for one, known in stored_tokens(core)
-        if holder.has(known)
-        or one.token.creator in holder.ids
-        or not makers.isdisjoint(one.token.maker_marks)
+        if holder.has(known) or one.token.creator in holder.ids or not makers.isdisjoint(known.makers)
     ]
 
 
@@ -129,7 +126,10 @@ class _Revocation:
 
     async def _end_keys_and_tokens(self) -> None:
         holder, opened = self._holder, self._opened
-        for mark in sorted(one for one in holder.marks if one.startswith(("entity:", "name:"))):
+        marks = sorted(holder.marks)
+        for mark in [
+            one for one in marks if not one.startswith("token:")
+        ] or marks:  # a name covers its tokens
             await opened.tokens.rows.void_unstored(mark)
         await self._end_secret_ids()
         tokens = await _tokens(self._core, holder, holder.marks)
@@ -141,10 +141,9 @@ class _Revocation:
             if isinstance(users, PasswordUsers) and await users.revoke_password(login.name):
                 command = f"aspen secrets write {login.mount.path}/users/{login.name}/password password"
                 await self._report(f"the password of {login}: `{command}` sets a new one")
-        entity = await opened.identities.get(ENTITY, holder.ids[0]) if holder.ids else None
-        for key in entity.ssh_keys if entity else ():
+        for entity, key in await opened.personal.keys_held(holder.ids[:1], holder.marks):
             with suppress(errors.NotFound):
-                await opened.personal.remove_key(holder.ids[0], key.fingerprint)
+                await opened.personal.remove_key(entity, key.fingerprint)
                 await self._report(f"SSH key {key.fingerprint} ({key.title})")
 
     async def _end_secret_ids(self) -> None:
@@ -189,13 +188,8 @@ class _Revocation:
             await self._report(text)
             if not store.is_only_member and store.level < REVOKED_HOLDERS:
                 self.left.append(f"{text}, at members with release 0.4.0 or older")
-        self.left += [f"SSH certificates of {path}/ for logins to hosts, until they expire" for path in ssh]
-        # These are not followed: a role that hands out credentials would take all its servers with it.
         self.left += [
-            f"the secret IDs and certificates that logins at {one.path}/ with its secret IDs have made in "
-            f"turn: `aspen identity revoke {one.path.removeprefix('auth/')}:ROLE` ends all of a role"
-            for one in mounts
-            if one.type == "approle"
+            f"SSH certificates of {path}/ for logins to hosts or as others, until they expire" for path in ssh
         ]
         if holder.uid is not None:
             self.left.append(f"the Unix account {holder.account}: lock it on each host")

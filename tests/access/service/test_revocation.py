@@ -7,21 +7,26 @@ import trio
 import trio.testing
 
 from aspenfs import errors
+from aspenfs.access.core.identity.ssh_keys import read_key
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service.revocation import identity_commands
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
-from tests.support.secrets.people import rule
+from tests.support.secrets.people import new_key, rule
 
 PASSWORD = "auth/userpass/users/ann/password"
 
 
 async def revoke(secrets, name):
-    async def item(_):
-        pass
+    ended = []
+    secrets.clock.advance_ms(1)
+
+    async def item(text):
+        ended.append(text)
 
     call = SimpleNamespace(uid=0, gid=0, pid=None, params={"name": name}, item=item)
-    return await identity_commands(secrets.core)["identity.revoke"].handler(call)
+    return {**await identity_commands(secrets.core)["identity.revoke"].handler(call), "ended": str(ended)}
 
 
 def test_a_stolen_token_that_is_setting_the_password_does_not_keep_it():
@@ -99,7 +104,129 @@ def test_the_secret_ids_that_somebody_has_made_end_with_their_tokens_and_those_o
         with pytest.raises(errors.AccessDenied, match="revoked"):
             await secrets("read", "auth/token/lookup-self", token=tokens["ann"])
         assert await secrets("read", "auth/token/lookup-self", token=tokens["bob"])
-        assert "`aspen identity revoke approle:ROLE`" in str(answer["left"])
         assert not answer["failed"]
+
+    run(main)
+
+
+class Chains(Secrets):
+    """Ann and bob, who may do everything, as may the roles ci and batch."""
+
+    async def start(self):
+        await self.init()
+        for path, data in {
+            "sys/auth/userpass": {"type": "userpass"},
+            "sys/auth/approle": {"type": "approle"},
+            "pki/root/generate/internal": {"common_name": "Root", "key_type": "ec", "ttl": "9h"},
+            "pki/roles/web": {"allow_any_name": True, "key_type": "ec", "ttl": "1h"},
+            "sys/policy/all": {"policy": rule("*", "create", "update")},
+            "auth/token/roles/other": {"allowed_entity_aliases": "other"},
+            "auth/approle/role/ci": {"role_id": "ci", "policies": "all"},
+            "auth/approle/role/batch": {"role_id": "batch", "policies": "all", "token_type": "batch"},
+            "auth/userpass/users/ann": {"password": "p", "policies": "all"},
+            "auth/userpass/users/bob": {"password": "p", "policies": "all"},
+        }.items():
+            await self("update", path, data)
+        return self
+
+    async def token(self, path, by=None, **data):
+        return (await self("update", path, data, caller=CallerCredentials(by))).auth["client_token"]
+
+    async def secret_id(self, token, role="ci", **data):
+        return (await self("update", f"auth/approle/role/{role}/secret-id", data, token=token)).data
+
+    async def log_in(self, made, role="ci"):
+        return await self.token("auth/approle/login", role_id=role, secret_id=made["secret_id"])
+
+    async def step(self, token, role="ci"):
+        """Returns a token from a spent secret ID."""
+        return await self.log_in(await self.secret_id(token, role, num_uses=1), role)
+
+    async def identity(self, token):
+        return await self.core.opened().tokens.authenticate(token)
+
+    async def is_valid(self, token):
+        try:
+            return bool(await self.identity(token))
+        except errors.AccessDenied:
+            return False
+
+
+@pytest.mark.parametrize("between", ["nothing", "a child", "another name", "a batch token"])
+def test_what_descends_from_a_secret_id_ends_as_if_its_creator_had_made_it(between):
+    async def make(name):
+        token = await secrets.step(await secrets.token(f"auth/userpass/login/{name}", password="p"))
+        first, opened = token, secrets.core.opened()
+        if between == "a child":
+            token = await secrets.token("auth/token/create", token)
+        elif between == "another name":
+            token = await secrets.token("auth/token/create/other", token, entity_alias="other")
+        elif between == "a batch token":
+            token = await secrets.step(token, "batch")
+        token = await secrets.step(token)
+        await secrets("update", "auth/token/revoke-self", token=first)  # no row is left of the first steps
+        who, key = await secrets.identity(token), read_key(new_key(), 0)
+        await opened.personal.add_key(who.person.id, key, who.makers)
+        personal = await opened.personal_tokens.create(who, [who.person.id], {}, {"name": name}, 0)
+        wrapped = await secrets.core.request(
+            CallerCredentials(token), SecretsOperation.UPDATE, "sys/wrapping/wrap", {"a": "b"}, wrap_ttl_s=60
+        )
+        issued = await secrets("update", "pki/issue/web", {"common_name": name}, token=token)
+        secret_id = await secrets.secret_id(token)
+        names = [who.token, key.fingerprint, personal.token.accessor, wrapped.wrap_info["accessor"]]
+        names += [issued.data["serial_number"], secret_id["secret_id_accessor"]]
+        return names, [token, personal.auth["client_token"], await secrets.step(token, "batch")]
+
+    async def main():
+        await secrets.start()
+        (anns, ended), (bobs, kept) = await make("ann"), await make("bob")
+        answer = await revoke(secrets, "ann")
+        assert [one for one in anns + bobs if one in answer["ended"]] == anns
+        assert [one for one in ended + kept if await secrets.is_valid(one)] == kept
+        assert not answer["failed"]
+        again = (await revoke(secrets, "ann"))["ended"]
+        assert not [one for one in anns if one in again]
+
+    secrets = Chains()
+    run(main)
+
+
+def test_a_token_under_another_name_does_not_hide_who_has_made_a_secret_id():
+    async def main():
+        secrets = await Chains().start()
+        ann = await secrets.token("auth/userpass/login/ann", password="p")
+        token = await secrets.step(await secrets.token("auth/token/create/other", ann, entity_alias="other"))
+        await revoke(secrets, "ann")
+        assert not await secrets.is_valid(token)
+
+    run(main)
+
+
+def test_a_server_that_keeps_replacing_its_secret_id_has_a_bounded_lineage_with_its_first_maker():
+    async def main():
+        secrets, sizes = await Chains().start(), []
+        first = token = await secrets.token("auth/userpass/login/ann", password="p")
+        for _ in range(40):
+            token = await secrets.step(token)
+            sizes.append(len((await secrets.identity(token)).makers))
+        assert sizes[-1] == sizes[-2]
+        batch = await secrets.step(token, "batch")
+        await revoke(secrets, (await secrets.identity(first)).token)
+        assert not await secrets.is_valid(token)
+        assert not await secrets.is_valid(batch)
+
+    run(main)
+
+
+def test_the_first_commit_of_a_revocation_stops_all_descendants_from_making_successors():
+    async def main():
+        secrets = await Chains().start()
+        ann = await secrets.token("auth/userpass/login/ann", password="p")
+        made = await secrets.secret_id(token := await secrets.step(ann))
+        secrets.clock.advance_ms(1)
+        await secrets.core.opened().tokens.rows.void_unstored((await secrets.identity(ann)).marks[0])
+        assert not await secrets.is_valid(token)
+        with pytest.raises(errors.InvalidArgument, match="invalid role or secret ID"):
+            await secrets.log_in(made)
 
     run(main)

@@ -4,15 +4,18 @@ The caller checks who may make them (docs/reference/access.md).
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import Final
+from urllib.parse import unquote
 
 from aspenfs import errors
+from aspenfs.access.core.identity.index import segment
 from aspenfs.access.core.identity.rows import ENTITY, IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.identity.ssh_keys import KEYS_MAX, PersonalKey
 
 _TEXT_BYTES_MAX: Final = 128  # of a name or address: both are in the name of one row, percent-encoded
+_MAKER: Final = "ssh-key-maker"
 _EMAIL: Final = re.compile(r"[^\s@<>,;:\"]+@[^\s@<>,;:\"]+")
 
 
@@ -36,8 +39,11 @@ class PersonalData:
             ),
         )
 
-    async def add_key(self, entity: str, key: PersonalKey) -> None:
-        """Adds a key. Raises AlreadyExists if any entity has it, and InvalidArgument for one too many."""
+    async def add_key(self, entity: str, key: PersonalKey, makers: Sequence[str] = ()) -> None:
+        """Adds a key. Raises AlreadyExists if any entity has it, and InvalidArgument for one too many.
+
+        `makers` are the caller's `CallerIdentity.makers`.
+        """
 
         def add(one: IdentitySubject) -> IdentitySubject:
             if owner := self._rows.index.key_owner(key.fingerprint):
@@ -47,7 +53,7 @@ class PersonalData:
                 raise errors.InvalidArgument(f"an account can have {KEYS_MAX} keys: remove one first")
             return replace(one, ssh_keys=(*one.ssh_keys, key))
 
-        await self._change(entity, add)
+        await self._change(entity, add, {_maker_row(key.fingerprint): "\n".join(makers).encode() or None})
 
     async def remove_key(self, entity: str, fingerprint: str) -> None:
         """Removes a key. Raises NotFound if the entity does not have it."""
@@ -58,13 +64,35 @@ class PersonalData:
                 raise errors.NotFound(f"this account has no key with the fingerprint {fingerprint[:60]!r}")
             return replace(one, ssh_keys=kept)
 
-        await self._change(entity, remove)
+        await self._change(entity, remove, {_maker_row(fingerprint): None})
 
-    async def _change(self, entity: str, changed: Callable[[IdentitySubject], IdentitySubject]) -> None:
+    async def keys_held(self, entities: Sequence[str], marks: Set[str]) -> list[tuple[str, PersonalKey]]:
+        """Returns owner and key for each key of `entities`, and each one that descends from `marks`."""
+        storage, made = self._rows.storage, set[str]()
+        for row in list(storage.walk(f"{_MAKER}/")):
+            if (entry := await storage.get(row)) and not marks.isdisjoint(entry.value.decode().splitlines()):
+                made.add(unquote(row.partition("/")[2]))
+        found = []
+        for id_ in sorted({*entities, *map(self._rows.index.key_owner, made)} - {""}):
+            keys = one.ssh_keys if (one := await self._rows.get(ENTITY, id_)) else ()
+            found += [(id_, key) for key in keys if id_ in entities or key.fingerprint in made]
+        return found
+
+    async def _change(
+        self,
+        entity: str,
+        changed: Callable[[IdentitySubject], IdentitySubject],
+        others: Mapping[str, bytes | None] = {},
+    ) -> None:
         async def edit(draft: IdentityEdit) -> None:
+            draft.others.update(others)
             draft.put(changed(_existing(await draft.get(ENTITY, entity))))
 
         await self._rows.change(edit)
+
+
+def _maker_row(fingerprint: str) -> str:
+    return f"{_MAKER}/{segment(fingerprint)}"
 
 
 def _existing(entity: IdentitySubject | None) -> IdentitySubject:

@@ -5,6 +5,7 @@ The other rows are empty: their names are an index, written in the same commit.
 All are sealed rows with the storage id 6. Parts of names are percent-encoded. `KIND` is `entity` or `group`.
 
 - `KIND/ID`: JSON of `IdentitySubject`: name, policies, metadata, aliases, and the groups that contain it.
+- `ssh-key-maker/FINGERPRINT`: the `CallerIdentity.makers`, one a line, of the caller who has added the key.
 - `name/ID/NAME`, `KIND-name/LOWER-CASE-NAME/ID`: empty, like all that follow.
 - `KIND-alias/ACCESSOR/KEY/ID`, `KIND-alias-id/ALIAS-ID/ID`: `KEY` is the alias in `unix` and `token`, else
   its HMAC.
@@ -230,6 +231,7 @@ class IdentityEdit:
         self._guards = {_EDITED: rows.revision_of(_EDITED)}
         self._read: dict[str, tuple[int, IdentitySubject | None]] = {}
         self._written: dict[str, IdentitySubject | None] = {}
+        self.others: dict[str, bytes | None] = {}  # further rows for the last commit
 
     def exclude_logins(self) -> None:
         """Makes the attempt fail also if a login changes any entity, as by joining a group."""
@@ -300,7 +302,7 @@ class IdentityEdit:
                 expected |= {name: 0 for name in new - old if "-alias-taken/" in name and not self._had(name)}
             changes |= given_up
         if changes:
-            await self._commit(changes, expected)
+            await self._commit(changes | self.others, expected)
 
     def _given_up(self, former: IdentitySubject, wanted: IdentitySubject | None) -> list[str]:
         """Returns the names that cease to denote an entity or group by a change."""

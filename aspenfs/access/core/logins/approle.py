@@ -310,6 +310,7 @@ class AppRoles:
             parameters=replace(role, token_bound_cidrs=secret.token_cidrs or role.token_bound_cidrs),
             metadata={**secret.metadata, "role_name": role.name},
             maker=maker,
+            made_ns=secret.created_ns,
         )
 
 

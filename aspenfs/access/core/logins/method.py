@@ -102,7 +102,7 @@ class Login:
     the mount's name in the token's. `renewal` is kept as `Token.login`, for `AuthMethod.renew`; it is never
     shown. `entity` is the name that tokens of AppRole have had since before identities. `groups_ttl_s` is
     how long `groups` count without another login; 0 means for ever. `issued_ns` is a certificate's start.
-    `maker` has the marks of a secret ID's creator, one a line.
+    `maker` is the `CallerIdentity.lineage` of a secret ID's creator, and `made_ns` the time of creation.
     """
 
     alias: str
@@ -118,6 +118,7 @@ class Login:
     groups_ttl_s: int = 0
     issued_ns: int | None = None
     maker: str = ""
+    made_ns: int = 0
 
 
 class LoginRefusal(errors.InvalidArgument):

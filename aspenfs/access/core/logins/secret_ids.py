@@ -2,8 +2,8 @@
 
 secret/ROLE/DIGEST          a secret ID
 secret-accessor/ROLE/ID     its digest, by its accessor, which may be listed
-maker/ROLE/ID               who has created it: `CallerIdentity.marks`, one a line. Releases up to 0.4.0
-                            neither write nor delete this row
+maker/ROLE/ID               who has created it: `CallerIdentity.lineage`. Releases up to 0.4.0 neither
+                            write nor delete this row
 expiry/SECONDS-ROLE/DIGEST  the index by expiry time, for `tidy`
 """
 
@@ -177,7 +177,7 @@ class SecretIds:
         # The role's row must be there still: else this would outlive it.
         expected = {row: 0, **self._revision(f"role/{role}")}
         changes = {row: _packed(secret), accessor: digest.encode(), **dict.fromkeys(others, b"")}
-        changes[maker] = "\n".join(request.caller.marks).encode()
+        changes[maker] = request.caller.lineage.encode()
         try:
             await self._storage.commit(changes, expected)
         except errors.Conflict:

@@ -12,7 +12,7 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.request import JSON, SecretsRequest
 from aspenfs.access.core.tokens.token_roles import TokenRole
-from aspenfs.access.core.tokens.token_rows import StoredToken, Token
+from aspenfs.access.core.tokens.token_rows import StoredToken, Token, descended_from
 
 META_MAX: Final = 64
 TEXT_MAX: Final = 512  # characters of a name or value of `meta`
@@ -61,6 +61,7 @@ def wanted(
         entity=alias or ("" if is_orphan else caller.entity),
         identity=identity,
         creator="" if is_independent else inherited or ("" if identity else person.id),
+        login=descended_from(() if is_independent else caller.makers),
         meta=_meta(data),
         role=role.name if role is not None else "",
         parent=parent.id if parent is not None and not is_orphan else "",

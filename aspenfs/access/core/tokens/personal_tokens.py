@@ -18,7 +18,7 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.mounts import Tuning
 from aspenfs.access.core.request import CallerIdentity
-from aspenfs.access.core.tokens.token_rows import StoredToken, Token
+from aspenfs.access.core.tokens.token_rows import StoredToken, Token, descended_from
 from aspenfs.access.core.tokens.tokens import CreatedToken, Tokens, Tuned
 from aspenfs.state_machine.retry import Retry
 
@@ -69,6 +69,7 @@ class PersonalTokens:
             entity=maker.entity,
             identity=maker.person.id,
             creator=own.creator if own else "",
+            login=descended_from(maker.makers),
             cidrs=own.cidrs if own else (),
             meta=dict(meta),
             ttl_s=ttl_s,

@@ -44,7 +44,9 @@ LAST_USE_S: Final = 60  # how long the request with the last use can still look 
 TOKENS_KEPT: Final = 10_000  # parsed ones
 ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generate-root; no cutoff applies
 FIRST_TOKEN: Final = "first"  # in `Token.login` of a repeated login
-MAKER: Final = "maker"  # in `Token.login` of an AppRole
+MAKER: Final = (
+    "maker"  # in `Token.login`: the `CallerIdentity.lineage` of the secret ID that it descends from
+)
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
 # Release 0.2.0 cannot read these fields, so a row has them only if they are set.
@@ -99,9 +101,14 @@ class Token:
     named_ns: int = 0
 
     @property
-    def maker_marks(self) -> list[str]:
-        """The `CallerIdentity.marks` of the creator of the secret ID with which it has logged in."""
-        return self.login.get(MAKER, "").splitlines()
+    def makers(self) -> list[str]:
+        """The `CallerIdentity.makers` of its user."""
+        return self.login.get(MAKER, "").splitlines() + ([f"entity:{self.creator}"] if self.creator else [])
+
+
+def descended_from(makers: Sequence[str]) -> dict[str, str]:
+    """Returns the `Token.login` of a token that is made by a caller with these `CallerIdentity.makers`."""
+    return {MAKER: "\n".join(dict.fromkeys(makers))} if makers else {}
 
 
 @dataclass(frozen=True, slots=True)

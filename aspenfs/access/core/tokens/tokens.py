@@ -146,11 +146,11 @@ class Tokens:
         if entry is not None:
             entry.identified(identity)
         check_enabled(identity.person)
+        marks = [*identity.makers]  # else a token could make its successor during a revocation
         if found.token.kind == "batch":
-            owners = (f"entity:{id_}" for id_ in (found.token.identity, found.token.creator) if id_)
-            marks = *identity.marks, *owners, *found.token.maker_marks[:1]
-            if found.token.created_ns <= await self._rows.voided_ns(*marks):
-                raise errors.AccessDenied(UNKNOWN_TOKEN)
+            marks += [*identity.marks, f"entity:{found.token.identity}"]
+        if marks and found.token.created_ns <= await self._rows.voided_ns(*marks):
+            raise errors.AccessDenied(UNKNOWN_TOKEN)
         if is_use:
             await self._rows.use(found)
         return identity
@@ -170,6 +170,7 @@ class Tokens:
             scope=token.scope,
             maker_policies=token.maker_policies,
             created_ns=token.created_ns,
+            makers=token.makers,
         )
 
     async def identity_in(self, data: JSON, name: str) -> CallerIdentity:

@@ -21,7 +21,7 @@ from aspenfs.access.core.request import (
     SecretsResponse,
 )
 from aspenfs.access.core.storage import EngineStorage
-from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.core.tokens.token_rows import Token, descended_from
 from aspenfs.access.core.tokens.tokens import Tokens
 from aspenfs.host import exact_json
 from aspenfs.seams import Clock
@@ -39,10 +39,10 @@ class Wrapping:
         self._storage, self._clock, self._tokens = storage, clock, tokens
 
     async def cover(
-        self, response: SecretsResponse, ttl_s: int, path: str, entity: str = ""
+        self, response: SecretsResponse, ttl_s: int, path: str, entity: str = "", makers: Sequence[str] = ()
     ) -> SecretsResponse:
         """Wraps the response to the full path `path` for `ttl_s` seconds. It cannot be unwrapped while the
-        entity with the id `entity` is disabled.
+        entity with the id `entity` is disabled. `makers` are the caller's.
 
         Returns it unchanged if `ttl_s` is 0, or if it is an error or already wrapped.
         """
@@ -52,10 +52,10 @@ class Wrapping:
             return response
         if response.errors or response.wrap_info is not None:
             return response
-        return await self._wrap(_packed(response), ttl_s, path, response.auth, entity)
+        return await self._wrap(_packed(response), ttl_s, path, response.auth, entity, makers)
 
     async def _wrap(
-        self, answer: bytes, ttl_s: int, path: str, auth: JSON | None, entity: str
+        self, answer: bytes, ttl_s: int, path: str, auth: JSON | None, entity: str, makers: Sequence[str]
     ) -> SecretsResponse:
         made, token, warnings = await self._tokens.create(
             Token(
@@ -68,6 +68,7 @@ class Wrapping:
                 explicit_max_ttl_s=ttl_s,
                 uses=1,
                 creator=entity,
+                login=descended_from(makers),
             )
         )
         try:
@@ -129,7 +130,9 @@ class Wrapping:
             response = _unpacked(entry.value)
         else:
             auth = _unpacked(entry.value).auth
-            response = await self._wrap(entry.value, token.ttl_s, token.path, auth, token.creator)
+            response = await self._wrap(
+                entry.value, token.ttl_s, token.path, auth, token.creator, token.makers
+            )
         return replace(response, accessor=token.accessor)
 
     async def exists(self, path: str) -> bool:

@@ -140,7 +140,7 @@ async def _add_key(requester: Requester, given: JSON) -> dict[str, Any]:
     key = replace(key, title=title or key.title)
     if not given.get("of"):
         await _check_usable(account)
-    await account.secrets.personal.add_key(account.entity.id, key)
+    await account.secrets.personal.add_key(account.entity.id, key, account.authorizer.identity.makers)
     return asdict(key)
 
 

@@ -63,7 +63,7 @@ class IssuanceContext(NamedTuple):
 
     @property
     def holder(self) -> str:
-        return "\n".join(self.caller.marks)
+        return self.caller.lineage
 
     def signer(self) -> CertificateSigner:
         issuer = self.issuer

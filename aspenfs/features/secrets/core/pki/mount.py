@@ -6,7 +6,7 @@ Rows that the parts of the engine keep:
     role/NAME                   `roles.py`
     cert/SERIAL                 a certificate, in DER
     expiry/TIME.SERIAL          finds what has expired without reading the rest (`tidy.py`). Its value is who
-                                has requested the certificate: `CallerIdentity.marks`, one a line
+                                has requested the certificate: `CallerIdentity.lineage`
     revoked/SERIAL, crl/...     `revocation.py`
     tidy                        `tidy.py`
     files/...                   `owned.py`
