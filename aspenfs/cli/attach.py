@@ -85,11 +85,16 @@ def attach(
     **login: Any,
 ) -> None:
     """Mount an export at DIR as a client, with the credentials on standard input or by a login."""
+    root = click.get_current_context().find_root()
+    if (
+        root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE
+    ):  # scripts give it to each command
+        click.echo("warning: attach ignores --state-dir; a client's own is -o state_dir=", err=True)
     with failures():
         given = _given(line, method, LoginOptions(**login))
         path = (file or _default_file(given, directory)).absolute()
         spec = given.cluster + ("" if subtree == "/" else f":/{subtree.lstrip('/')}")
-        words = [join_options([f"client={path}", *_state_option()]), *option_lists]
+        words = [join_options([f"client={path}"]), *option_lists]
         options = parse_mount(spec, os.path.abspath(directory), words, environ=os.environ, uid=os.geteuid())
         is_mounted = _is_mounted(given, path, options)
         skip_if(
@@ -126,13 +131,6 @@ def attach(
     else:
         again = ["mount.aspen", spec, options.mountpoint, "-o", join_options(options.words)]
         click.echo(f"  to mount it again: {shlex.join(again)}")
-
-
-def _state_option() -> list[str]:
-    """Returns the mount option for --state-dir. ASPEN_STATE_DIR is only for members."""
-    root = click.get_current_context().find_root()
-    is_given = root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE
-    return [f"state_dir={root.params['state_dir']}"] if is_given and root.params["state_dir"] else []
 
 
 def _given(line: str | None, method: str | None, options: LoginOptions) -> ClientCredentials:

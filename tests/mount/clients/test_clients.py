@@ -5,6 +5,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.features.client_mounts.core import credentials
+from aspenfs.host.paths import client_directory
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
@@ -225,12 +227,19 @@ def test_fstab_mounts_clients_that_the_commands_find_without_a_state_directory(
     assert [line for line in done.stderr.splitlines() if "sync FILE" not in line] == []
 
 
-def test_attach_uses_the_state_directory_of_the_global_option(member: Node, host: ClientHost) -> None:
-    line = add_client(member, "all", "placed").encode()
-    attach = "attach", str(host.mountpoint), "--file", host.credentials_file
-    assert "member" in host.refused("--state-dir", str(member.state), *attach, stdin=line)
-    host.attach(line.decode())
-    assert b"mounted already" in host.aspen("--state-dir", str(host.state), *attach, stdin=line)
+def test_attach_warns_that_it_ignores_the_global_state_directory(member: Node, host: ClientHost) -> None:
+    line, given = add_client(member, "all", "placed").encode(), ("--state-dir", str(member.state))
+    attach = str(BIN / "aspen"), *given, "attach", str(host.mountpoint), "--file", host.credentials_file
+    own = client_directory(os.geteuid(), str(host.mountpoint)).path
+    try:
+        done = host.run(*attach, stdin=line)
+        assert b"ignores --state-dir" in done.stderr
+        assert (host.mountpoint / "files").is_dir()
+        assert b"mounted already" in host.run(*attach, stdin=line).stdout
+    finally:
+        kill_with_keeper(own)
+        host.run("umount", "--lazy", str(host.mountpoint), check=False)
+        shutil.rmtree(own, ignore_errors=True)
 
 
 def test_a_mountpoint_chooses_the_member_that_serves_it(member: Node, host: ClientHost) -> None:
