@@ -6,6 +6,7 @@ import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -44,6 +45,10 @@ from aspenfs.console.progress import ProgressReporter
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.stored.reader import NO_OWNER, Entry
+
+_REVIVED: Final = (
+    "WARNING: all that was revoked since the backup is valid again: people, tokens, keys, grants"
+)
 
 
 @click.command(
@@ -137,6 +142,7 @@ def restore(
                 "backup": describe_backup(made.header, made.end, made.lost),
             }
         )
+        click.echo(_REVIVED, err=True)
     else:
         _print_result(made, directory.path, chunks, pause_hooks)
     if 0 < made.header.kept_until_ns < time.time_ns():
@@ -192,9 +198,7 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hoo
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; each begins with an empty directory")
     click.echo("  old nodes belong to the old cluster: do not mount them any more under this name")
-    click.echo(
-        "  WARNING: all that was revoked since the backup is valid again: people, tokens, keys, grants"
-    )
+    click.echo(f"  {_REVIVED}")
     click.echo("  repeat each revocation once it is unsealed, such as: aspen identity revoke NAME")
     if made.is_pruning_paused:
         click.echo("  it deletes no old snapshots and no expired trash until you run: aspen pruning resume")

@@ -7,6 +7,9 @@ import subprocess
 import threading
 from pathlib import Path
 
+from click.testing import CliRunner
+
+from aspenfs.cli.aspen import aspen
 from tests.support.mount.mounting import Mount
 from tests.support.mount.sample_tree import fill, tree
 
@@ -81,6 +84,10 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
     other = Mount()
     try:
         assert b"runs the hooks tell" in other.aspen("restore", str(target))
+        shutil.rmtree(other.state)
+        done = CliRunner().invoke(aspen, ["--state-dir", str(other.state), "restore", str(target), "--json"])
+        assert json.loads(done.stdout)["state_directory"] == str(other.state)
+        assert "revoked since the backup is valid again" in done.stderr
         shutil.rmtree(other.state)
         printed = other.aspen("restore", str(target), "--name", "demo2", "--pause-hooks")
         assert b"aspen pruning resume" in printed
