@@ -26,6 +26,21 @@ approvals = 1
 """
 
 
+def test_an_assignee_that_the_host_does_not_know_is_accepted_with_a_warning(mount: Mount) -> None:
+    says(mount, "forge create assigned")
+    for line, is_warned in (
+        ("create assigned Broken --assignee rooot --assignee root", True),
+        ("assign assigned 1 rooot --remove", False),
+        ("assign assigned 1 daemon", False),
+        ("assign assigned 1 rooot", True),
+    ):
+        printed = says(mount, f"issue {line} --json")
+        assert ("rooot" in json.loads(printed.splitlines()[-1])["assignees"]) == is_warned
+        assert (
+            printed.count("aspen: warning") == printed.count("warning: there is no rooot here") == is_warned
+        )
+
+
 def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
     says(mount, "forge create tracked")
     body = "Grüße\r\n\x1b[2J".encode("utf-16")

@@ -54,6 +54,8 @@ class TrackerClient:
             raise Failure(failure.message, exit_code=EXIT_COMPARE_FAILED, name="Stale") from None
 
     def print(self, result: Any, text: str) -> None:
+        for warning in result.get("warnings", ()) if isinstance(result, dict) else ():
+            click.echo(f"aspen: warning: {safe(warning)}", err=True)
         if self.as_json:
             print_json(result)
         else:

@@ -15,7 +15,7 @@ Concurrent changes are ordered as follows:
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -499,8 +499,8 @@ class Tracker(IssueStore):
                 {*former.requested_reviewers},
                 {*_names("reviewer", former.requested_reviewers, add, remove)},
             )
-            for name in sorted(new - old):
-                self._check_reviewer(name)
+            if doubts := self.doubts(new - old):
+                raise errors.InvalidArgument(f"reviewer: {doubts[0]}")
             events = [
                 self._event(action, who, reviewers=", ".join(sorted(names)))
                 for action, names in (("review-requested", new - old), ("review-unrequested", old - new))
@@ -512,14 +512,15 @@ class Tracker(IssueStore):
         await self._commit(who, build)
         return self.item(number)
 
-    def _check_reviewer(self, name: str) -> None:
-        """Refuses a mistyped name. One that exists only on another host has to be in the policy."""
+    def doubts(self, names: Iterable[str]) -> list[str]:
+        """Returns a text for each name that seems mistyped. One of another host has to be in the policy."""
         settings = self.repository.settings
         lists = [*(getattr(settings, role) for role in ROLES), *(rule.reviewers for rule in settings.rules)]
-        if self._is_known and not self._is_known(name) and not any(name in names for names in lists):
-            raise errors.InvalidArgument(
-                f"reviewer: there is no {name} here: check the name, or give it a role in {settings.name}"
-            )
+        return [
+            f"there is no {name} here: check the name, or give it a role in {settings.name}"
+            for name in sorted(names)
+            if self._is_known and not self._is_known(name) and not any(name in some for some in lists)
+        ]
 
     def counting(self, patch: TrackerItem) -> list[Review]:
         """Returns the reviews that count for an approval rule of the branch; without such a rule, those by
