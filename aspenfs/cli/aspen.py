@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from aspenfs.client.connection import TIMEOUT_SECONDS
-from aspenfs.console.options import USERS_COMMANDS, GlobalOptions, LazyGroup, json_option
+from aspenfs.console.options import USERS_COMMANDS, GlobalOptions, LazyGroup, absolute_state_dir, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, print_json
 from aspenfs.durations import parse_duration_s
 from aspenfs.features import records
@@ -136,6 +136,7 @@ Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and
     "--state-dir",
     metavar="DIR",
     envvar="ASPEN_STATE_DIR",
+    callback=absolute_state_dir,
     help="Where the node keeps its state. Default: $ASPEN_STATE_DIR, else for root /var/lib/aspenfs "
     "or the directory that the systemd unit names, else ~/.local/state/aspenfs.",
 )

@@ -152,8 +152,15 @@ def _extend(command: click.Command) -> None:
         )
 
 
+def absolute_state_dir(ctx: click.Context, param: click.Parameter, chosen: str | None) -> str | None:
+    """Resolves a relative --state-dir. The variable must be absolute, since other programs inherit it."""
+    is_variable = ctx.get_parameter_source("state_dir") is ParameterSource.ENVIRONMENT
+    return os.path.abspath(chosen) if chosen and not is_variable else chosen
+
+
 def _choose_state_dir(ctx: click.Context, param: click.Parameter, chosen: str | None) -> None:
     if chosen is not None and isinstance(ctx.obj, GlobalOptions):
+        chosen = absolute_state_dir(ctx, param, chosen)
         ctx.obj = GlobalOptions(chosen, ctx.obj.timeout_s, ctx.obj.is_for_users)
         root = ctx.find_root()
         root.params["state_dir"] = chosen

@@ -1,6 +1,7 @@
 """Commands as users of other programs type them, with wrong files, and with answers that get lost."""
 
 import json
+import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ import pytest
 
 from aspenfs.client import connection
 from tests.support.control.calling import REFUSED, UNREACHABLE, USAGE, Aspen
+from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, Mount
 from tests.support.mount.networks import free_port
 
@@ -176,3 +178,25 @@ def test_what_creates_something_can_be_repeated_and_says_whether_it_has_changed_
         f"init other {node.mountpoint}",
     ):
         aspen(f"{line} --if-missing", REFUSED)  # something else is in the way
+
+
+def test_a_relative_state_directory_serves_the_daemon_its_restart_and_the_commands():
+    mount = Mount()
+
+    def run(line, **more):
+        environment = {**os.environ, **mount.environment, "ASPEN_STATE_DIR": "", **more}
+        command = forked([str(BIN / "aspen"), *line.split()], environment)
+        return subprocess.run(command, cwd=mount.base, env=environment, capture_output=True, text=True)
+
+    try:
+        for line in (
+            f"--state-dir state init demo mnt --listen 127.0.0.1:{free_port()}",
+            "kv put a one --state-dir ./state",
+            "--state-dir mnt/../state restart",
+        ):
+            assert (done := run(line)).returncode == 0, done.stderr
+        assert run("--state-dir state kv get a").stdout == (mount.mountpoint / "kv/a").read_text() == "one"
+        # A variable reaches programs with other working directories.
+        assert "absolute path" in run("kv get a", ASPEN_STATE_DIR="state").stderr
+    finally:
+        mount.close()
