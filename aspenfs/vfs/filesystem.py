@@ -117,7 +117,9 @@ class FileSystem:
         one for a single caller, which runs no timers.
         """
         self.coherence = coherence or Coherence()
-        self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown, ledger=ledger)
+        self.inodes = MountInodes(
+            now_ns, self.coherence, self.new_handle, owners_shown=owners_shown, ledger=ledger
+        )
         self.fronts, self.names, self._changed = self.inodes.fronts, self.inodes.names, self.coherence.inodes
         host = value_host or host_without_loop(now_ns)
         self._changed.use(host.tasks, host.has_requests)
@@ -671,7 +673,7 @@ class FileSystem:
     async def _opened_value(
         self, tree: Tree, inode: int, target: ValueFile, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool]:
-        self.number(target)
+        target.handle = target.handle or self.new_handle()
         self._changed.drop_old_attributes(inode)
         handle = await self.values.open(inode, target, flags, caller)
         if flags & os.O_TRUNC and not handle.writes:
@@ -705,8 +707,11 @@ class FileSystem:
 
     def number(self, target: OpenFile) -> None:
         """Gives an open file a `handle` that no other one of this mount has."""
-        target.handle = self.next_handle
+        target.handle = self.new_handle()
+
+    def new_handle(self) -> int:
         self.next_handle += 1
+        return self.next_handle - 1
 
     def _keep_handle(self, tree: Tree, inode: int, target: OpenFile) -> int:
         fh = target.handle

@@ -124,6 +124,9 @@ class _TreeMount(Mount):
     def all_inherited_handles(self) -> Collection[int]:
         return set(self._inodes.handle_records)
 
+    def new_handle(self) -> int:
+        return self._inodes.new_handle()
+
     def inode_changed(self, ino: int) -> None:
         self._inodes.describe_again(self.base | ino)
         if self._fronts.holders:
@@ -141,14 +144,21 @@ class _TreeMount(Mount):
 
 
 class MountInodes:
-    """Maps the kernel's inode numbers to the trees of a mount, and keeps the lookup counts. The arguments are
-    those of `FileSystem`.
+    """Maps the kernel's inode numbers to the trees of a mount, and keeps the lookup counts. The arguments
+    come from `FileSystem`.
     """
 
     def __init__(
-        self, now_ns: int, coherence: Coherence, *, owners_shown: bool, ledger: Ledger | None = None
+        self,
+        now_ns: int,
+        coherence: Coherence,
+        new_handle: Callable[[], int],
+        *,
+        owners_shown: bool,
+        ledger: Ledger | None = None,
     ) -> None:
         self.coherence, self.owners_shown, self.ledger = coherence, owners_shown, ledger
+        self.new_handle = new_handle
         self.table: Tables = plain_table if ledger is None else ledger.table
         self.known: dict[int, int] = {} if ledger is None else ledger.known  # inode number -> lookup count
         self.names = KernelNames(coherence, self.knows, self.table)

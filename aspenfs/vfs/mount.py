@@ -67,6 +67,10 @@ class Mount:
         """Returns the handles that are open in any tree. For `Tree.adopt`."""
         return ()
 
+    def new_handle(self) -> int:
+        """Returns the `handle` for a value that is about to be opened, and needs a lock before that."""
+        return 0
+
     def inode_changed(self, ino: int) -> None:
         """Records `Tree.describe` of an inode again. Call it when the result changes, as by a rename."""
 

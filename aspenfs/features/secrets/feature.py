@@ -34,6 +34,7 @@ def _make(resources: Resources) -> SecretsTree:
     from aspenfs.features.secrets.tree.locks import SecretLocks, decode_names
     from aspenfs.features.secrets.tree.pki import PkiView
     from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
+    from aspenfs.features.secrets.tree.reservations import Reservations, decode_reservation
     from aspenfs.features.secrets.tree.ssh import SshView
     from aspenfs.features.secrets.tree.transit import TransitView
     from aspenfs.features.secrets.tree.tree import SecretsTree
@@ -55,7 +56,12 @@ def _make(resources: Resources) -> SecretsTree:
     mount = resources.mount
     locked = mount.table("secrets.locks", decode_names)
     locks = SecretLocks(files.locks(resources), locked, mount, partial(kv.lock_number, resources.store))
-    return SecretsTree(core, areas, resources.usage, mount.table, new_event=trio.Event, locks=locks)
+    reserved = Reservations(
+        locks.manager, mount.table("secrets.reserved", decode_reservation), mount.new_handle
+    )
+    return SecretsTree(
+        core, areas, resources.usage, mount.table, new_event=trio.Event, locks=locks, reservations=reserved
+    )
 
 
 def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:

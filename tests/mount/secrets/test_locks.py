@@ -96,6 +96,41 @@ def test_of_two_hosts_or_users_only_one_creates_a_lock_file(hosts, caller):
     assert wait_for(lambda: "flock" not in member.sh("cat cluster/locks").lower(), WAIT_S)
 
 
+@pytest.mark.parametrize("event", sized(["restart"], long=["restart", "crash"]))
+def test_an_open_lock_file_excludes_others_after_its_member_has_restarted(hosts, caller, event):
+    member, client, other = hosts
+    paths = [f"secrets/secret/{event}-{host.number}.lock" for host in (member, client)]
+    creates = [f"f = open({path!r}, O_WRONLY | O_CREAT | O_EXCL)" for path in paths]
+    holders = [caller(host, create, "put(f)") for host, create in zip((member, client), creates, strict=True)]
+    rival = caller(other)
+    getattr(member, event)()
+    assert rival(*creates) == "EEXIST EEXIST"
+    open_secrets(hosts.members)
+    assert holders[1]("put(f)") == "ok"
+    assert rival(*creates) == "EEXIST EEXIST"
+    assert holders[1]("close(f)") == "ok"
+    assert other.sh(f"cat {paths[1]}; rm {paths[1]}") == "new"
+    holders[0]("close(f)")
+    other.sh(f"rm -f {paths[0]}")
+    for create in creates:
+        assert wait_for(lambda create=create: rival(create) == "ok", WAIT_S)
+
+
+@long_only
+def test_a_client_stores_no_lock_file_that_another_host_has_had_in_its_absence(hosts, caller):
+    _, client, other = hosts
+    path = "secrets/secret/overtaken.lock"
+    create = f"f = open({path!r}, O_WRONLY | O_CREAT | O_EXCL)"
+    holder, rival = caller(client, create, "put(f)"), caller(other)
+    client.pause()
+    try:
+        assert wait_for(lambda: rival(create) == "ok", 90)
+        rival.prepare("close(f)", f"rename({path!r}, {path[:-5]!r})")
+    finally:
+        client.resume()
+    assert holder("fsync(f)", f"stat({path!r})") == "EIO ENOENT"
+
+
 @long_only
 def test_no_update_under_a_lock_directory_is_lost(hosts):
     member, client, other = hosts
@@ -298,11 +333,13 @@ def test_a_member_that_was_cut_off_stores_nothing_under_its_lost_locks(hosts, ca
         holders[-1].prepare(f"rename('{path}.tmp', '{path}')")
     paths += renamed
     draft = caller(member, f"f = open({paths[0]!r}, O_WRONLY | O_TRUNC)", "put(f)")
+    creator = caller(member, "f = open('secrets/secret/fenced.lock', O_WRONLY | O_CREAT | O_EXCL)", "put(f)")
     hosts.isolate(member)
     for path in paths:
         other.sh(f"flock {path} sh -c 'printf next > {path}'", timeout_s=90)
     hosts.mend()
     hosts.wait_healthy()
+    assert creator(f"rename('secrets/secret/fenced.lock', {paths[0]!r})", "fsync(f)") == "EIO EIO"
     assert [draft("fsync(f)"), *(one("put(f) or fsync(f)") for one in holders)] == ["EIO"] * 6
     assert draft(*(f"rename('{path}', '{path}.on')" for path in renamed)) == "EIO EIO"
     for path in paths[:2]:
@@ -327,6 +364,7 @@ def test_a_client_takes_its_locks_to_the_next_member_and_loses_them_by_an_evicti
         holder.prepare(create)
         second.kill()
         assert holder("fsync(f)") == "ok"
+        assert caller(other)(create) == "EEXIST"
         assert holder("close(n)", f"unlink('{path}.lock')", create) == "ok ok ok"  # reserved at the dead one
         assert is_locked(other, path)
         other.aspen("client", "evict", "moving")

@@ -794,6 +794,15 @@ class ClientCall:
             target = await known.scope.tree.restore_draft(known.ino, DraftCopy(*copy), is_removed=is_removed)
         flags &= ~os.O_TMPFILE
         await self._add(known, handle, flags & _OPEN_FLAGS, target, is_changed=False)
+        # An older client has given up its reservations by now, with `reclaimed`.
+        if flags & os.O_EXCL and self._session.locks_secrets and (tag := self._session.tag):
+            assert isinstance(target, SecretWriter)
+            known.scope.tree.set_client_id(tag, tag)
+            try:
+                await known.scope.tree.reserve_again(target)
+            except errors.AspenError:
+                await self._session.release(handle, stores=False)
+                raise
 
     async def create(
         self, reference: Reference, name: bytes | None, handle: int, mode: int, flags: int
@@ -804,7 +813,7 @@ class ClientCall:
         mode = self._new_mode(parent, mode)
         await self._check_store(parent.path.tree, flags)
         if isinstance(parent.scope, SecretsScope):
-            parent.scope.tree.set_client_id(self._session.tag or self._session.owner_of(0))
+            parent.scope.tree.set_client_id(self._session.tag or self._session.owner_of(0), self._session.tag)
         with self._session.opening():
             if name is None:
                 make = partial(tree.make_unnamed, parent.ino, mode, flags, self._user)

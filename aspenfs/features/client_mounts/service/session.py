@@ -294,6 +294,8 @@ class Session:
             filesystem.inodes.describe_held(inode)
             opened.fh = filesystem.add_handle(tree, inode, opened.target)
             self.member.records[self.key, handle] = opened.fh, opened.path, opened.number, opened.flags
+        elif opened.target.handle:
+            pass  # O_EXCL has taken a lock with it
         elif former is not None and not former.fh:  # a draft that is restored keeps its locks
             opened.target.handle, opened.pid, former.target.handle = former.target.handle, former.pid, 0
         else:

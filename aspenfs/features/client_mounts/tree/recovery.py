@@ -76,11 +76,11 @@ class Recovery:
             read_receipt(files, Receipt(*found.receipt[: len(Receipt._fields)]), self._in_doubt())
         missing = await self._find_missing(report, has_waited=bool(former[1]) or found.is_clustered)
         has_all_locks = await self._reclaim(missing, are_untagged=not former[1])
-        if former[1] not in (b"", found.name):
-            await self._ask({0: RemoteCall("reclaimed", ())})
         if report is None:
             await decide_truncations(files, self._in_doubt(), self._ask)
-        await self._restore_drafts(report, has_all_locks=has_all_locks)
+        await self._restore_drafts(report, has_all_locks=has_all_locks)  # with the reservations of O_EXCL
+        if former[1] not in (b"", found.name):
+            await self._ask({0: RemoteCall("reclaimed", ())})
         if report is not None:
             self._read_slots(report)
         self._replay(missing, has_all_locks=has_all_locks)
@@ -148,6 +148,8 @@ class Recovery:
                 sync.is_repeatable = report is None
                 if file.draft and (file.draft.is_changed or file.unanswered):
                     file.draft = None
+            if not files.slots or (sync and report and sync.order in report.done):
+                file.flags &= ~os.O_EXCL  # an older member may have reserved nothing, and a store ends that
             if file.draft and is_lacking and has_all_locks and file.end is None:
                 is_removed, fields = file.home == REMOVED, file.draft.fields()
                 place = file.inode if file.home is None or is_removed else (0, file.home)

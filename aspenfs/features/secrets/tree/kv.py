@@ -31,6 +31,8 @@ from aspenfs.features.secrets.tree.engine_view import (
     truncate_flags,
     value_file,
 )
+from aspenfs.features.secrets.tree.key_names import as_bytes
+from aspenfs.features.secrets.tree.locks import number_of
 from aspenfs.features.secrets.tree.readers import Repetition, VersionFile
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.host import exact_json
@@ -376,17 +378,28 @@ class KvSecretsView(EngineView, WrittenView):
         ).join(flags, newest)
 
     async def _create_exclusively(self, who: Authorizer, secret: str, flags: int) -> OpenFile:
-        reserve = self._writers.reserve
-        unreserve = await reserve(f"{self._mount}/{secret}", who) if reserve else None
+        reservations, handle = self._writers.reservations, 0
+        if reservations is not None:
+            handle = await reservations.reserve(await self._reserved_number(secret), who.identity.pid or 0)
         try:
             newest = await self.absent_since(secret)
         except BaseException:
-            if unreserve:
-                await unreserve()
+            if reservations is not None:
+                await reservations.free(handle)
             raise
         file = SecretWriter(self._writers, self._writing(who, secret, newest, newest, True))
-        file.unreserve = unreserve
+        file.handle = handle
         return file.join(flags, newest)
+
+    async def _reserved_number(self, secret: str) -> int:
+        assert self._core is not None
+        path = as_bytes(f"{self._mount}/{secret}")
+        return number_of(await self._core.opened().path_hashes.digest("\0reserved", path))
+
+    async def reserve_again(self, file: SecretWriter) -> None:
+        """Implements `Reservations.reclaim` for a restored draft."""
+        if (reservations := self._writers.reservations) is not None:
+            await reservations.reclaim(await self._reserved_number(file.writing.name), file.handle)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         secret = secret_of(path)
@@ -478,6 +491,9 @@ class KvSecretsView(EngineView, WrittenView):
             is_new = not await self.exists(secret) and self._writers.is_creating(self._mount, secret, who)
             if not is_new:
                 value, version = await self._read_stamped(who, secret)
+            for file in self._writers.of(self._mount, secret, who):
+                if file.writing.is_new:
+                    file.check_locks()  # or it would empty the target, and then store nothing
             source = None if is_new else (secret, version)
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._data(secret)):

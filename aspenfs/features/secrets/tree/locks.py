@@ -5,9 +5,6 @@ A lock belongs to the path, like an inode of this tree: it needs no stored secre
 replaces the secret. Its number is a keyed digest of the path, so `cluster/locks` confirms no guess of a name.
 A lock in secrets/keys/ is that of the key in kv/.
 
-A new secret is stored only at its close. So O_EXCL *reserves* its name until then, by a lock with another
-number. The daemon's successor drops that lock, since it belongs to no handle.
-
 The locks of this tree's open files follow a rename through this tree (`SecretLocks.moving`). They are copied
 to the new name before its commit, and released under the former one after it. The ledger has both names in
 between, so after a crash both stay locked until the file is unlocked or closed.
@@ -19,7 +16,6 @@ of their own, and end with an unlock or the last close of their open file, as OF
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -29,7 +25,7 @@ from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_table import END_MAX, Lock
+from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 
 _SECRETS: Final = 4 << 48  # above the numbers of files and keys
@@ -37,10 +33,6 @@ _SECRETS: Final = 4 << 48  # above the numbers of files and keys
 
 def number_of(digest: bytes) -> int:
     return _SECRETS | int.from_bytes(digest[:6], "big")
-
-
-async def _at_once() -> None:
-    """Needs no barrier: the former holder has stored its secret before the lock was granted."""
 
 
 class LockedFile(NamedTuple):
@@ -72,8 +64,6 @@ class SecretLocks:
     """The locks of one tree. `files` has the open files that have asked for one, by handle. `of_key` returns
     the manager's number for a key that exists.
     """
-
-    client_id = 0  # of a client's tree: the same at each member, and above all uids
 
     def __init__(
         self,
@@ -125,22 +115,6 @@ class SecretLocks:
                 first, *rest = self.files.get(handle, (file,))
                 self.files[handle] = first._replace(times_lost=self.manager.times_lost), *rest
                 return
-
-    async def reserve(self, number: int, uid: int, pid: int) -> Callable[[], Awaitable[None]] | None:
-        """Reserves a name, and returns the call that frees it. Raises AlreadyExists if another user or mount
-        has it. Returns None if this mount has no locks, or if a client repeats a call of its former member.
-        """
-        wanted = Lock(0, self.client_id or uid, True, True, 0, END_MAX, 0, pid, 0)
-        try:
-            await self.manager.lock(number, wanted, waits=False, readable=_at_once)
-        except errors.WouldBlock:
-            holder = self.manager.blocking_lock(number, wanted)
-            if self.client_id and holder and holder.owner == self.client_id:
-                return None
-            raise errors.AlreadyExists("another open file is creating this secret") from None
-        except errors.NoLocks:
-            return None
-        return partial(self.manager.unlock, number, wanted)
 
     async def test_lock(self, wanted: Lock, identify: Identify) -> Lock | None:
         file = await self._current(wanted.handle, identify)

@@ -61,13 +61,13 @@ from aspenfs.features.secrets.tree.readers import (
     VersionFile,
 )
 from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_request
+from aspenfs.features.secrets.tree.reservations import Reservations
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import (
     DRAFT,
     DraftCopy,
     OpenWriters,
     SecretWriter,
-    Unreserve,
     WrittenView,
 )
 from aspenfs.state_machine import scopes
@@ -131,6 +131,7 @@ class SecretsTree(Tree):
         *,
         new_event: Callable[[], Signal],
         locks: SecretLocks | None = None,
+        reservations: Reservations | None = None,
     ) -> None:
         self._locks, self._client = locks, client
         self._wait_for_login: LoginWait | None = None
@@ -146,7 +147,7 @@ class SecretsTree(Tree):
         self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.rows, _ATTRIBUTES_MAX)
         # By the period, the path, the uid and the gid: an allowed read, with the digest of its content.
         self._reads: RevisionCache[tuple[object, ...], tuple[Repetition, bytes]] = RevisionCache(core.rows)
-        self._writers = OpenWriters(new_event, locks.check if locks else None, self._reserve)
+        self._writers = OpenWriters(new_event, locks.check if locks else None, reservations)
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
@@ -170,7 +171,17 @@ class SecretsTree(Tree):
         if owner is not None:
             makes["", "pki"] = partial(ClientPkiView, owner)
         locks, new_event = self._locks and SecretLocks(self._locks.manager, {}), self._writers.new_event
-        return SecretsTree(self.core, makes, self._usage, table, client, new_event=new_event, locks=locks)
+        reserved = self._writers.reservations and self._writers.reservations.for_client()
+        return SecretsTree(
+            self.core,
+            makes,
+            self._usage,
+            table,
+            client,
+            new_event=new_event,
+            locks=locks,
+            reservations=reserved,
+        )
 
     def limit_to_fields(self, paths: Iterable[str]) -> None:
         """Hides the secrets at and below these paths NAME.d, which may show only the fields of NAME."""
@@ -561,6 +572,16 @@ class SecretsTree(Tree):
             file.lose_name()
         return self._attached(file, place)
 
+    async def reserve_again(self, file: SecretWriter) -> None:
+        """Goes on with the O_EXCL of a restored draft, once that has its handle. Raises LockLost."""
+        area, _ = await self._area(file.writing.mount)
+        if isinstance(area, KvSecretsView) and file.writing.is_new:
+            await area.reserve_again(file)
+
+    def set_client_id(self, number: int, tag: int) -> None:
+        if (reservations := self._writers.reservations) is not None:
+            reservations.client_id, reservations.tag = number, tag
+
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         """Policies say who may read a secret. So a writer's mode, owner and times are accepted and ignored:
         programs that copy them would otherwise fail, and some would remove their target.
@@ -693,16 +714,6 @@ class SecretsTree(Tree):
             raise errors.NoLocks("this key was removed")
         return LockedFile(ino, path, number, is_moved=bool(moved_to))
 
-    async def _reserve(self, path: str, who: Authorizer) -> Unreserve | None:
-        if self._locks is None:
-            return None
-        digest = await self.core.opened().path_hashes.digest("\0reserved", as_bytes(path))
-        return await self._locks.reserve(number_of(digest), who.identity.uid or 0, who.identity.pid or 0)
-
-    def set_client_id(self, number: int) -> None:
-        if self._locks is not None:
-            self._locks.client_id = number
-
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await self._lock_table().lock(wanted, partial(self._locked_file, ino, wanted.handle), waits=waits)
 
@@ -716,6 +727,13 @@ class SecretsTree(Tree):
         return self._locks is not None and self._locks.may_have(ino)
 
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
+        reservations = self._writers.reservations
+        if (
+            reservations
+            and handle in reservations.held
+            and all(one.handle != handle for one in self._writers)
+        ):
+            reservations.released(handle)
         return self._locks.release(ino, owner, handle) if self._locks else None
 
     async def renew(self, ino: int, file: OpenFile) -> None:

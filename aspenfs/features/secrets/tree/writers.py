@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.router import Authorizer
+from aspenfs.features.secrets.tree.reservations import Reservations
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tree import OpenFile
@@ -21,7 +22,6 @@ from aspenfs.vfs.values.draft_buffer import DraftBuffer
 from aspenfs.vfs.values.files import O_DRAFT, DraftFile
 
 DRAFT: Final = "draft"  # describes a file that is open for writing, which a successor lacks after a crash
-Unreserve = Callable[[], Awaitable[None]]
 
 
 class WrittenView(ABC):
@@ -99,10 +99,10 @@ class OpenWriters(list["SecretWriter"]):
         self,
         new_event: Callable[[], Signal],
         check_locks: Callable[[str, int], None] | None = None,
-        reserve: Callable[[str, Authorizer], Awaitable[Unreserve | None]] | None = None,
+        reservations: Reservations | None = None,
     ) -> None:
-        """`check_locks` is `SecretLocks.check`, and `reserve` is `SecretLocks.reserve` for a path."""
-        self.new_event, self.check_locks, self.reserve = new_event, check_locks, reserve
+        """`check_locks` is `SecretLocks.check`."""
+        self.new_event, self.check_locks, self.reservations = new_event, check_locks, reservations
         self._changing: dict[tuple[str, str], Signal] = {}
 
     def at(self, mount: str, name: str) -> list["SecretWriter"]:
@@ -143,8 +143,9 @@ class OpenWriters(list["SecretWriter"]):
             for key in keys:
                 del self._changing[key]
             done.set()
-        for one in [one for one in self if one.unreserve and not one.writing.is_new]:
-            await one.free_name()
+        if self.reservations and self.reservations.held:  # until a file is stored, renamed or removed
+            for handle in [one.handle for one in self if not one.writing.is_new]:
+                await self.reservations.free(handle)
 
     @asynccontextmanager
     async def adding(self, view: WrittenView, mount: str, name: str, who: Authorizer) -> AsyncIterator[int]:
@@ -185,7 +186,6 @@ class SecretWriter(DraftFile):
     version = -1  # the newest at its open, or the last that was stored from its buffer
     tail: bytes | None = None  # of a replacement: what other files have appended since the truncation
     former_buffer = 0  # identifies its buffer in the previous daemon
-    unreserve: Unreserve | None = None  # after O_EXCL, until it is stored, renamed or removed
 
     def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
         super().__init__(DraftBuffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
@@ -250,6 +250,8 @@ class SecretWriter(DraftFile):
             view.check_write(who, self.writing.name)
 
     def check_locks(self) -> None:
+        if self._writers.reservations is not None:
+            self._writers.reservations.check(self.handle)
         if self._writers.check_locks is not None:
             self._writers.check_locks(f"{self.writing.mount}/{self.writing.name}", self.handle)
 
@@ -362,12 +364,8 @@ class SecretWriter(DraftFile):
             await self.commit()
         finally:
             self._writers.remove(self)
-            await self.free_name()
-
-    async def free_name(self) -> None:
-        unreserve, self.unreserve = self.unreserve, None
-        if unreserve is not None:
-            await unreserve()
+            if self._writers.reservations is not None:
+                await self._writers.reservations.free(self.handle)
 
     # --- a client's change of members ---
 
