@@ -29,6 +29,7 @@ from aspenfs.access.core.policies.denials import SOURCE_PATHS, Denials
 from aspenfs.access.core.policies.policy import Acl, AclPolicy
 from aspenfs.access.core.policies.policy_store import PresentPath
 from aspenfs.access.core.request import (
+    DONE,
     JSON,
     NO_DATA,
     NOBODY,
@@ -216,6 +217,12 @@ class AccessCore:
         if self.seal.takeover is not None:
             await self.seal.takeover.wait()
         path = path if isinstance(path, ExactPath) else clean(path)
+        if (
+            path == "sys/seal"
+            and operation is SecretsOperation.UPDATE
+            and await self._seal_after_loss(caller)
+        ):
+            return DONE
         if path not in _SEALED:
             if barrier:
                 await self.store.barrier()  # to see revocations made on other nodes
@@ -240,6 +247,25 @@ class AccessCore:
             if details := rights_in(path, written, lambda one: self.opened().path_hashes.conceal(one)):
                 entry.add(details=details)
             return response
+
+    async def _seal_after_loss(self, caller: CallerCredentials) -> bool:
+        """Seals for root if the key process has died, or `unseal=` would open the secrets again. Returns
+        whether it has. Without keys, no other caller can be authorized.
+        """
+        seal = self.seal
+        if not (
+            self._is_host_root(caller) and seal.was_open and (seal.keys.has_exited or not seal.keys.term)
+        ):
+            return False
+        with self._entry(
+            caller, SecretsOperation.UPDATE, "sys/seal", audit=self.audit if self._has_room() else self.acts
+        ):
+            async with seal.keys.opening:  # after an attempt of `unseal=` that has begun
+                await self.close()
+        return True
+
+    def _is_host_root(self, caller: CallerCredentials) -> bool:
+        return caller.token is None and caller.uid in (0, self.owner)
 
     def _entry(
         self,
@@ -302,9 +328,8 @@ class AccessCore:
     async def _answer_sealed(
         self, caller: CallerCredentials, operation: SecretsOperation, path: str, data: JSON, wrap_ttl_s: int
     ) -> SecretsResponse:
-        is_root = caller.token is None and caller.uid in (0, self.owner)
         request = SecretsRequest(operation, path.removeprefix("sys/"), data, anonymous_identity(caller))
-        handler = partial(self._system().handle_sealed, is_host_root=is_root)
+        handler = partial(self._system().handle_sealed, is_host_root=self._is_host_root(caller))
         return _unwrapped(await _SEALED[path].fields(operation).answer(request, handler), wrap_ttl_s)
 
     async def _answer(

@@ -43,7 +43,7 @@ class AutoUnseal:
         self._checked: object = None  # the inputs of the last `check`
 
     async def run(self) -> None:
-        """Tries the file until the node is unsealed, by this file or in any other way."""
+        """Tries the file until the node is unsealed in any way, or is sealed by a request."""
         seal, self._checked = self._seal, None
         with trio.move_on_after(UNSEAL_MAJORITY_S):
             await self._wait_for_majority()
@@ -52,7 +52,7 @@ class AutoUnseal:
             self._settled.set()
             await self._wait_for_majority()
         tried: object = None
-        while not seal.is_open:
+        while not (seal.is_open or seal.is_sealed_by_request):
             inputs = await self._inputs()
             if self._seal.is_open:  # meanwhile
                 break
@@ -127,6 +127,8 @@ class AutoUnseal:
         """
         try:
             async with self._seal.keys.opening:
+                if self._seal.is_sealed_by_request:  # while this attempt waited
+                    return True
                 if not self._seal.is_open:  # by an init that came first
                     await open_by_file(self._core, self._path)
         except errors.AspenError as error:

@@ -10,6 +10,7 @@ import trio
 import trio.testing
 
 from aspenfs import errors
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
 from aspenfs.access.service.keyholder.client import KeyProcess
 from aspenfs.access.service.keyholder.files import FileKeyHolder
@@ -151,5 +152,26 @@ def test_the_file_unseals_again_after_the_key_process_was_killed(tmp_path, is_as
                 nursery.cancel_scope.cancel()
         await host.secrets("update", "secret/data/a", {"data": {"value": "one"}})
         await keys.end()
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_root_seals_after_the_key_process_was_killed_and_the_file_does_not_undo_that(tmp_path, is_noticed):
+    async def main():
+        host = Host(tmp_path / "key")
+        host.seal.keys = keys = KeyProcess()
+        await host.make_secrets()
+        await host.unseal.run()
+        keys._process.kill()
+        await trio.to_thread.run_sync(os.waitid, os.P_PID, keys._process.pid, os.WEXITED | os.WNOWAIT)
+        if is_noticed:
+            assert await host.seal.notice_loss()
+            for caller in (CallerCredentials(uid=1000, gid=1000), CallerCredentials("token", 0, 0)):
+                with pytest.raises(errors.Sealed):
+                    await host.secrets("update", "sys/seal", caller=caller)
+        await host.secrets("update", "sys/seal")
+        await host.unseal.run()
+        assert (host.seal.is_open, host.seal.is_sealed_by_request) == (False, True)
 
     trio.run(main)
