@@ -173,16 +173,22 @@ class Locks:
         """Whether any node may have a lock on the file, as far as the local state shows."""
         return self.may_have(ino) or bool(self.tables.rows(ino).records)
 
-    async def copy(self, ino: int, to: int, masks: Mapping[int, int]) -> None:
-        """Gives some handles their locks on another file too, as `LockCopy` does. `masks` has for each handle
-        the bits to invert in the owners. After an error, the handles may have the copies or not.
+    def while_unused(self, ino: int) -> list[Compare]:
+        """Returns the compares that fail a write once any node has asked for a lock on an unused file."""
+        return self.tables.rows(ino).compares()
+
+    def holders(self, ino: int) -> set[int]:
+        """Returns the handles of this node that hold a lock on the file, or rely on a lost one."""
+        return {one.handle for one in (*self.tables.recorded(ino), *self.losses.forfeited.get(ino, ()))}
+
+    async def copy(self, ino: int, to: int, handles: Collection[int]) -> None:
+        """Gives some handles their locks on another file too, as `LockCopy` does. After an error, they may
+        have the copies or not.
         """
 
         def copies() -> Table:
-            held = (
-                one for one in self.queues.foreseen(ino, self.tables.recorded(ino)) if one.handle in masks
-            )
-            return tuple(one._replace(owner=one.owner ^ masks[one.handle]) for one in held)
+            held = self.queues.foreseen(ino, self.tables.recorded(ino))
+            return tuple(one for one in held if one.handle in handles)
 
         await self.queues.do(to, change := LockCopy(copies))
         if change.error is not None:

@@ -13,7 +13,8 @@ T = TypeVar("T")
 class InodeTable(Generic[T]):
     """Numbers a tree's files and directories from a counter, and keeps them until the kernel forgets them.
 
-    Items with equal `key` share one inode, which keeps the first of them. A number is never reused.
+    Items with equal `key` share one inode, which keeps the first of them. A number is never reused. An
+    inode that has lost its key to another one (`move`) keeps its item.
     """
 
     def __init__(self, root: T, key: Callable[[T], Hashable] = lambda item: item) -> None:
@@ -32,16 +33,28 @@ class InodeTable(Generic[T]):
     def adopt(self, items: Mapping[int, T], last_ino: int) -> None:
         """Takes over the previous daemon's numbers, for `Tree.adopt`. New numbers are above `last_ino`.
 
-        Of items with equal keys, the one with the highest number is kept. The root stays as it is.
+        Of items with equal keys, the one with the highest number gets the key. The root stays as it is.
         """
         self._last = max(self._last, last_ino, *items)
         for ino in sorted(items, reverse=True):
-            if ino != ROOT_INO and self._numbers.setdefault(self._key(items[ino]), ino) == ino:
+            if ino != ROOT_INO:
+                self._numbers.setdefault(self._key(items[ino]), ino)
                 self._items[ino] = items[ino]
 
     def replace(self, ino: int, item: T) -> None:
         """Gives an inode another item with the same key."""
         self._items[ino] = item
+
+    def move(self, ino: int, item: T) -> None:
+        """Gives an inode an item with another key. If it had its former key, it takes over the new one."""
+        if self._free_key(ino):
+            self._numbers[self._key(item)] = ino
+        self._items[ino] = item
+
+    def _free_key(self, ino: int) -> bool:
+        if has_key := self._numbers.get(key := self._key(self._items[ino])) == ino:
+            del self._numbers[key]
+        return has_key
 
     def known(self, key: Hashable) -> int | None:
         """Returns the inode number for `key`, or None if it has none."""
@@ -60,4 +73,5 @@ class InodeTable(Generic[T]):
     def forget(self, ino: int) -> None:
         """Drops an inode other than the root, for `Tree.forgotten`."""
         if ino != ROOT_INO and ino in self._items:
-            del self._numbers[self._key(self._items.pop(ino))]
+            self._free_key(ino)
+            del self._items[ino]

@@ -59,9 +59,11 @@ def _make(resources: Resources) -> SecretsTree:
     reserved = Reservations(
         locks.manager, mount.table("secrets.reserved", decode_reservation), mount.new_handle
     )
-    return SecretsTree(
+    tree = SecretsTree(
         core, areas, resources.usage, mount.table, new_event=trio.Event, locks=locks, reservations=reserved
     )
+    tree.move_inodes(mount.inode_changed)
+    return tree
 
 
 def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:

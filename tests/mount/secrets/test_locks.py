@@ -280,6 +280,74 @@ def test_a_secret_that_is_renamed_while_it_is_open_for_writing_is_locked_by_its_
         assert is_locked(host, path)
 
 
+def test_closing_a_replaced_secret_leaves_the_lock_of_its_successor(hosts, caller):
+    for host in list(hosts)[:2]:
+        path = f"secrets/secret/successor-{host.number}"
+        holder = caller(host, f"f = new('{path}', mode=0o600)", "lockf(f, LOCK_EX)")
+        holder.prepare(f"g = new('{path}.tmp', mode=0o600)", f"rename('{path}.tmp', '{path}')")
+        holder.prepare("lockf(g, LOCK_EX | LOCK_NB)")
+        hosts[1].restart()
+        holder.prepare("close(f)")
+        assert caller(hosts[1])(f"lockf(open('{path}', O_RDWR), LOCK_EX | LOCK_NB)") == "EAGAIN"
+
+
+def test_a_waiter_for_a_renamed_secret_does_not_take_the_next_one_of_that_name_for_its_own(hosts, caller):
+    for host in list(hosts)[:2]:
+        path = f"secrets/secret/recheck-{host.number}"
+        holder = caller(host, f"f = new('{path}.tmp', mode=0o600)", "flock(f, LOCK_EX)")
+        waiter = caller(host, f"f = open('{path}.tmp', O_RDWR)").begin("flock(f, LOCK_EX)")
+        assert wait_for(lambda: "wait" in hosts[1].sh("cat cluster/locks"), WAIT_S)
+        holder.prepare(f"rename('{path}.tmp', '{path}')", f"g = new('{path}.tmp', mode=0o600)", "close(f)")
+        assert waiter.result() == "ok"
+        assert (
+            waiter(*(f"fstat(f).st_ino == stat('{path}{end}').st_ino" for end in ("", ".tmp")))
+            == "True False"
+        )
+        assert [is_locked(hosts[1], path + end) for end in ("", ".tmp")] == [True, False]
+        waiter.prepare("close(f)")
+
+
+@pytest.mark.parametrize("tree", ["secrets/secret", "secrets/keys", "kv"])
+def test_a_lock_that_is_granted_during_a_rename_follows_it(hosts, caller, tree):
+    member, _, other = hosts
+    mover, locker = caller(member), caller(member if tree == "secrets/secret" else other)
+    for number in range(sized(6, long=40)):
+        path = f"{tree}/racing-{len(tree)}-{number}"
+        mover.prepare(f"f = new('{path}.tmp', mode=0o600)")
+        locker.prepare(f"f = open('{path}.tmp', O_RDONLY)")
+        calls = [
+            (mover, f"rename('{path}.tmp', '{path}')"),
+            (locker, f"flock(f, LOCK_EX) or stat('{path}.tmp')"),
+        ]
+        for one, line in calls[:: 1 if number % 2 else -1]:
+            one.begin(line)
+        assert mover.result() == "ok"
+        if locker.result() not in ("ENOENT", "ENOLCK") or tree == "secrets/secret":
+            assert is_locked(other, path)
+        locker.prepare("close(f)")
+
+
+def test_a_client_keeps_the_locks_of_files_that_have_had_one_name_or_share_a_lock(hosts, caller):
+    member, client, other = hosts
+    path = "secrets/secret/reused"
+    member.aspen("secrets", "put", f"{path}-fields".removeprefix("secrets/"), "user=ann", "password=x")
+    holder = caller(client, f"old = new('{path}-f', mode=0o600)", "lockf(old, LOCK_EX)")
+    for file in "fgh":
+        holder.prepare(f"{file} = new('{path}.tmp', mode=0o600)", f"lockf({file}, LOCK_EX)")
+        if file != "h":
+            holder.prepare(f"rename('{path}.tmp', '{path}-{file}')")
+    for file, field in ("u", "user"), ("p", "password"):
+        holder.prepare(f"{file} = open('{path}-fields.d/{field}', O_RDONLY)", f"flock({file}, LOCK_SH)")
+    member.restart()
+    assert holder(*(f"put({file}) or fsync({file})" for file in "fgh")) == "ok ok ok"
+    holder.prepare("lockf(old, LOCK_UN)", "close(old)", "close(h)", "flock(p, LOCK_UN)")
+    trying = (f"lockf(open('{path}{end}', O_RDWR), LOCK_EX | LOCK_NB)" for end in ("-f", "-g", ".tmp"))
+    assert caller(other)(*trying) == "EAGAIN EAGAIN ok"
+    assert is_locked(other, f"{path}-fields")
+    holder.prepare("flock(u, LOCK_UN)")
+    assert not is_locked(other, f"{path}-fields")
+
+
 def test_a_refused_rename_leaves_the_lock_where_it_was(hosts, caller):
     member, _, other = hosts
     member.sh("echo a > secrets/secret/refused")
@@ -360,6 +428,9 @@ def test_a_client_takes_its_locks_to_the_next_member_and_loses_them_by_an_evicti
     with closing(ClientHost(6, hosts.network)) as client:
         client.attach(add_client(other, "all", "moving", second, first))
         holder = caller(client, f"f = new({path!r}, mode=0o600)", "flock(f, LOCK_EX)", "put(f)")
+        for file in "gh":
+            holder.prepare(f"{file} = new('{path}.tmp', mode=0o600)", f"lockf({file}, LOCK_EX)")
+            holder.prepare(f"rename('{path}.tmp', '{path}-{file}')")
         create = f"n = open('{path}.lock', O_WRONLY | O_CREAT | O_EXCL)"
         holder.prepare(create)
         second.kill()
@@ -367,6 +438,8 @@ def test_a_client_takes_its_locks_to_the_next_member_and_loses_them_by_an_evicti
         assert caller(other)(create) == "EEXIST"
         assert holder("close(n)", f"unlink('{path}.lock')", create) == "ok ok ok"  # reserved at the dead one
         assert is_locked(other, path)
+        trying = (f"lockf(open('{path}-{file}', O_RDWR), LOCK_EX | LOCK_NB)" for file in "gh")
+        assert caller(other)(*trying) == "EAGAIN EAGAIN"
         other.aspen("client", "evict", "moving")
         other.sh(f"flock {path} true")
         assert holder("put(f, b'late') or fsync(f)") == "EIO"

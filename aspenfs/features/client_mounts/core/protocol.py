@@ -59,7 +59,7 @@ ABILITIES: Final = (
     "edits",  # the calls store and check_attributes
     "pins",  # the notice REMOVED and the call keep
     "acls",  # with trust, ACLs are set and listed, and a user may have the bits that its umask has cleared
-    "secret locks",  # secrets take locks, and can be reopened for that; the call renew
+    "secret locks",  # secrets take locks, and can be reopened for that; the calls renew and lock_sharers
     "slots",  # the call recover_slots; a call that has run is sent again, and only answered
     "removed drafts",  # restore_draft with O_TMPFILE, for a secret that has lost its name
 )
@@ -334,6 +334,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "recover": _fields(_bytes(ID_BYTES), _U64, _bytes(ID_BYTES)),
     "recover_slots": _fields(_bytes(ID_BYTES), _U64, _bytes(ID_BYTES), _array(_U63, DOUBTS_MAX)),
     "settle": _fields(_HANDLE),
+    "lock_sharers": _fields(_array(_HANDLE, LOCKS_MAX)),
     "reclaim": _fields(_HANDLE, _array(_array(_fields(_HANDLE, _LOCK), LOCKS_MAX), 2)),
     "reclaimed": _fields(),
     "restore_directories": _fields(_array(_fields(_is_path, _is_path, _optional(_is_flag)), ENTRIES_MAX)),

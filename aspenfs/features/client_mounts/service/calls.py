@@ -675,6 +675,8 @@ class ClientCall:
             for moved in [(parent, name), (new_parent, new_name)][: 2 if flags == RENAME_EXCHANGE else 1]:
                 if (child := await self._child(*moved)) is not None and stat.S_ISDIR(child.mode):
                     await self._user.check(tree, child, WRITE)
+        if isinstance(tree, SecretsTree):  # an older client expects a secret's inode to keep its path
+            tree.move_inodes(self._cache.secret_moved if self._session.locks_secrets else None)
         rename = partial(tree.rename, parent.ino, name, new_parent.ino, new_name, flags, self._user)
         await self._change(partial(run_guarded, check, rename), (parent, name), (new_parent, new_name))
         await self._commit()
@@ -764,7 +766,11 @@ class ClientCall:
         """
         if (opened := self._session.handles.get(handle)) is not None:
             opened.is_resumed = True
-            kept = self._cache.keep(opened.path, opened.ino) if opened.fh else None
+            kept = (
+                self._cache.keep(opened.path, opened.ino)
+                if opened.fh or self._session.locks_secrets
+                else None
+            )
             return None if kept is None else (kept.number, kept.ticket)
         is_unnamed = flags & (os.O_TMPFILE | os.O_EXCL) == os.O_TMPFILE and flags & os.O_ACCMODE
         flags &= _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC) | O_EXEC
@@ -1094,15 +1100,31 @@ class ClientCall:
             raise errors.BadHandle("not a file of files/")
         return await settle_file(opened.target)
 
+    async def lock_sharers(self, handles: Sequence[int]) -> list[list[int]]:
+        """Groups open secrets by their lock, which a secret shares with its fields and with the files that it
+        has replaced. A reclaim must name all of them. Other handles are left out.
+        """
+        groups, tree = dict[int, list[int]](), self._session.scopes[SECRETS].tree
+        assert isinstance(tree, SecretsTree)
+        for handle in handles:
+            if (opened := self._session.handles.get(handle)) is not None and opened.path.tree == SECRETS:
+                with suppress(errors.NotFound):  # its engine is gone
+                    groups.setdefault(await tree.lock_number(opened.ino), []).append(handle)
+        return list(groups.values())
+
     async def reclaim(self, handle: int, choices: Sequence[Sequence[tuple[int, WireLock]]]) -> int | None:
         """Takes the first choice of locks on a file that the client still has anywhere. Returns its index."""
         session, (file, tree, _) = self._session, self._lock(handle, (0, False, False, 0, 0, 0))
         if not session.tag:
             raise errors.NoLocks("this session has not begun with a recovery")
+        sharers = list[int]()
+        if isinstance(tree, SecretsTree):
+            named = [handle, *{one for choice in choices for one, _ in choice}]
+            sharers = next((some for some in await self.lock_sharers(named) if handle in some), [])
 
         def checked(handle: int, fields: WireLock) -> Lock:
             opened, _, lock = self._lock(handle, fields)
-            if opened.number != file.number:
+            if opened.number != file.number and handle not in sharers:
                 raise errors.BadHandle("a handle of another file")
             _check_kind(opened, lock)
             opened.pid = fields[-1]
@@ -1112,13 +1134,19 @@ class ClientCall:
         session.check_lock_room()
         number = file.ino
         if isinstance(tree, SecretsTree):
-            number = await tree.reclaim_locks(file.ino, {lock.handle for table in tables for lock in table})
+            number = await tree.lock_number(file.ino)
+            for opened in map(self._file, sharers):
+                await tree.reclaim_locks(opened.ino, opened.target.handle)
         elif file.path.tree == KV:
             number = self._member.kv.tree.identify(file.ino)
         elif file.path.tree == SNAPSHOTS:
             return 0  # a snapshot never changes
         chosen = await self._member.files.tree.locks.reclaim(number, session.tag, tables)
-        session.note_locks(file, lambda _: () if chosen is None else tables[chosen])
+        held = () if chosen is None else tables[chosen]
+        inodes = {one.target.handle: one.number for one in map(self._file, sharers)}
+        for opened in (file, *map(self._file, sharers)):
+            own = tuple(one for one in held if inodes.get(one.handle, file.number) == opened.number)
+            session.note_locks(opened, partial(lambda table, _: table, own))
         return chosen
 
     async def restore_directories(self, items: Sequence[tuple[str, str, bool | None]]) -> None:

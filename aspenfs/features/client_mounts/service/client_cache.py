@@ -227,6 +227,12 @@ class ClientCache:
 
     # --- notices ---
 
+    def secret_moved(self, ino: int) -> None:
+        """Gives the inode of a renamed secret the ticket of its new path."""
+        if (known := self.known.get(SECRETS << TREE_SHIFT | ino)) is not None and known.is_inside():
+            known.ticket = self._ticket(known.path, known.scope.describe(ino))
+            self._notify((Notice.TICKET, known.number, known.ticket))
+
     def answered(self) -> None:
         """Records that the client has been sent an answer, or is about to get one."""
         self._invalidated.clear()

@@ -8,7 +8,7 @@ close(2). Its bytes are kept until their commit, for `recovery.py`. What that ca
 import errno
 import logging
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -319,8 +319,7 @@ class RemoteFiles:
             # A draft is restored later, and only if its locks are.
             needs_no_handle = file.draft and not (file.key in self.held and self.link.knows("secret locks"))
             if file.end is None and not (needs_no_handle and file.number in self.moved):
-                place = (0, file.home) if file.home else file.inode
-                call = RemoteCall("reopen", (place, file.number, file.flags), done=file.reopened)
+                call = RemoteCall("reopen", (file.inode, file.number, file.flags), done=file.reopened)
                 self.reopens.append(call)
                 self.link.start(call, is_first=True)
         for number in kept:
@@ -342,6 +341,21 @@ class RemoteFiles:
             self.note_loss("locks", file.inode)
 
     # --- locks ---
+
+    def twins(self, inode: RemoteInode) -> list[RemoteInode]:
+        """Returns the other open inodes with the path of a secret: one has replaced the other."""
+        others = self.by_inode if inode.table.tree == SECRETS else ()
+        return [one for one in others if one.ticket == inode.ticket and one is not inode]
+
+    def secret_renamed(self, movers: Mapping["RemoteFile", bytes], replaced: Sequence["RemoteFile"]) -> None:
+        """Records the effect of a rename on the locks, as in `SecretLocks.moving`. `movers` have their former
+        tickets. One that still has it was renamed at a member that was lost before it could report that.
+        """
+        for file in replaced if any(one.key in self.held for one in movers) else ():
+            self.change_locks(file, lambda _: ())
+        for file, ticket in movers.items():
+            if file.inode.ticket == ticket:
+                self.lose_locks(file)
 
     def _file(self, inode: RemoteInode, handle: int) -> "RemoteFile":
         for file in self.by_inode.get(inode, ()):
@@ -394,6 +408,8 @@ class RemoteFiles:
             if call.error is None:
                 _change(self.held, file.key, partial(with_lock, wanted=wanted._replace(handle=file.number)))
                 _change(self.forfeited, file.key, replaced)
+                for twin in self.twins(inode):  # the member has one table for both
+                    _change(self.held, (SECRETS, twin.ino), replaced)
                 self._wake_waiters()
             elif wanted.is_flock and isinstance(call.error, errors.WouldBlock):  # as on Linux
                 self.change_locks(file, replaced)

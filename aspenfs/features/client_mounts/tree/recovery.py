@@ -16,7 +16,7 @@ a session with a draft, and sends its client away.
 """
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from functools import partial
 from typing import TypeVar
 
@@ -235,22 +235,41 @@ class Recovery:
         """Returns False if a lock is lost. Those that were taken with release 0.3.0 get their tag here.
         It also undoes the grants whose answer was lost, since their waits may be interrupted.
         """
-        files, calls, releases = self._files, dict[RemoteInode, RemoteCall](), self._releases(missing)
+        files, releases = self._files, self._releases(missing)
         unheard = {call.arguments[0] for call in files.lock_waits if call.is_in_doubt} - files.moved.keys()
-        for inode, sharers in files.by_inode.items():
-            held = files.held.get(sharers[0].key, ())
-            waited = [file.number for file in sharers if file.number in unheard]
+        calls = dict[tuple[RemoteInode, ...], RemoteCall]()
+        for inodes in await self._sharing_locks(unheard):
+            tables = {one: files.held.get((one.table.tree, one.ino), ()) for one in inodes}
+            held = [lock for table in tables.values() for lock in table]
+            waited = [
+                file.number
+                for one in inodes
+                for file in files.by_inode.get(one, ())
+                if file.number in unheard
+            ]
             if waited or any(are_untagged or lock.handle in files.moved for lock in held):
-                choices = held, _after(releases.get(inode, ()), held)
-                wire = [[(lock.handle, lock_fields(lock)) for lock in table] for table in choices]
-                calls[inode] = RemoteCall("reclaim", (held[0].handle if held else waited[0], wire))
-        for inode, call in (await self._ask(calls)).items():
-            for file in files.by_inode.get(inode, ()):
+                rest = [lock for one in inodes for lock in _after(releases.get(one, ()), tables[one])]
+                wire = [[(lock.handle, lock_fields(lock)) for lock in table] for table in (held, rest)]
+                calls[inodes] = RemoteCall("reclaim", (held[0].handle if held else waited[0], wire))
+        for inodes, call in (await self._ask(calls)).items():
+            for file in [one for inode in inodes for one in files.by_inode.get(inode, ())]:
                 if call.result is None:
                     files.lose_locks(file)
                 elif call.result:
-                    files.change_locks(file, partial(_after, releases[inode]))
+                    files.change_locks(file, partial(_after, releases.get(file.inode, ())))
         return not any(lock.handle in files.moved for table in files.forfeited.values() for lock in table)
+
+    async def _sharing_locks(self, waiting: Set[int]) -> set[tuple[RemoteInode, ...]]:
+        """Returns the open inodes, grouped by the lock that they share. Only those of secrets share one."""
+        files = self._files
+        groups: dict[RemoteInode, tuple[RemoteInode, ...]] = {inode: (inode,) for inode in files.by_inode}
+        handles = waiting | {lock.handle for table in files.held.values() for lock in table}
+        secrets = {number: one.inode for number, one in files.by_number.items() if one.key[0] == SECRETS}
+        if len(asked := sorted(handles & secrets.keys())) > 1:
+            for some in (await self._ask({0: RemoteCall("lock_sharers", (asked,))}))[0].result or ():
+                inodes = tuple({secrets[handle] for handle in some})
+                groups.update(dict.fromkeys(inodes, inodes))
+        return set(groups.values())
 
     def _releases(
         self, missing: Mapping[RemoteInode, list[RemoteCall] | None]

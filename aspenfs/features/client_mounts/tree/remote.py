@@ -233,7 +233,8 @@ class RemoteExport:
         elif kind in (Notice.BEFORE, Notice.WRITING) and (kept := self.files.kept.get(inode)):
             (kept.before if kind == Notice.BEFORE else kept.writing)(value, *later)
         elif kind == Notice.TICKET:
-            table.set_ticket(inode, value)
+            for one in (*self.files.twins(inode), inode):  # at a new member, twins have one number
+                table.set_ticket(one, value)
         elif kind == Notice.REMOVED:
             self.pins.removed(inode)
         elif kind in (Notice.BOUND, Notice.UNBOUND):

@@ -552,12 +552,18 @@ class RemoteTree(Tree):
         moved, replaced = self._child(parent, name), self._child(new_parent, new_name)
         if moved is not None:
             self._files.before_link(moved)
-        done = partial(self._names_changed, [(source, name), (target, new_name)], [moved, replaced])
         arguments = source, _checked(name), target, _checked(new_name), flags
         movers, losers = (
             await self._secret_users(parent, name),
             await self._secret_users(new_parent, new_name),
         )
+        tickets = {file: file.inode.ticket for file in movers}
+
+        def done(call: RemoteCall) -> None:
+            self._names_changed([(source, name), (target, new_name)], [moved, replaced], call)
+            if call.error is None:
+                self._files.secret_renamed(tickets, losers)
+
         await self._remote.call_by_path("rename", *arguments, is_repeatable=False, check=_guards(), done=done)
         for file in (*losers, *movers):
             file.home = b"" if file in movers else REMOVED

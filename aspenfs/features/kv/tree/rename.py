@@ -123,6 +123,7 @@ async def _rename(
         TxnPart([], _moves(sources, replaced, now, moves_locks and store.level >= RENAMED_LOCKS)),
         _parents(space, parent, new_parent, sources[0], flags, now),
         guarding_locks(),
+        TxnPart([] if moves_locks else _unlocked(space, sources), []),
     )
     witness = sources[0].items[0][0]
     move = PendingRename(witness, moved(witness, sources[0]), partial(_follow, space, sources, replaced))
@@ -220,14 +221,28 @@ def _replacing(
     return TxnPart([compare_mod_revision(inode.key, EQUAL, record.mod_revision), *no_directory(prefix)], [])
 
 
+def _records(sources: Sequence[RenameSource]) -> list[Record]:
+    return [record for source in sources for key, record in source.items if key.startswith(KEYS)]
+
+
 def _moves_locks(space: KeySpace, sources: Sequence[RenameSource], replaced: Resolved | None) -> bool:
     """Whether the keys take their lock numbers along. All or none do, or an exchange could give two keys the
-    same one.
+    same one. Those of a directory always do, since a transaction has no room for all of `_unlocked`.
     """
-    records = [record for source in sources for key, record in source.items if key.startswith(KEYS)]
+    records = _records(sources)
+    if space.store.level >= RENAMED_LOCKS and any(source.directory for source in sources):
+        return True
     if not isinstance(replaced, tuple) and any(LOCK in record.attributes for record in records):
         return True
     return space.locks is not None and any(map(space.locks.locks.is_in_use, map(lock_number, records)))
+
+
+def _unlocked(space: KeySpace, sources: Sequence[RenameSource]) -> list[Compare]:
+    """Returns the compares that fail a rename which leaves the lock numbers behind, if a lock comes first."""
+    if space.locks is None or space.store.level < RENAMED_LOCKS:
+        return []
+    numbers = map(lock_number, _records(sources))
+    return [one for number in numbers for one in space.locks.locks.while_unused(number)]
 
 
 def _moves(

@@ -19,6 +19,7 @@ from aspenfs.features.secrets.core.kv.rows import Fence
 from aspenfs.features.secrets.tree.empty_directories import EmptyDirectories
 from aspenfs.features.secrets.tree.writers import OpenWriters
 from aspenfs.seams import Clock
+from aspenfs.state_machine.types import Compare
 from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import OpenFile
 
@@ -37,7 +38,7 @@ class ViewContext(NamedTuple):
     writers: OpenWriters
     core: AccessCore | None = None
     fence: Callable[[str], Fence] = lambda path: tuple  # for a write of the value at a path below secrets/
-    moving_number: Callable[[str], Awaitable[int]] | None = None  # see `SecretLocks.moving_number`
+    moving_number: Callable[[str], Awaitable[tuple[int, list[Compare]]]] | None = None  # of `SecretLocks`
 
 
 # Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to

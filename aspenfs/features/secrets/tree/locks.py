@@ -5,16 +5,13 @@ A lock belongs to the path, like an inode of this tree: it needs no stored secre
 replaces the secret. Its number is a keyed digest of the path, so `cluster/locks` confirms no guess of a name.
 A lock in secrets/keys/ is that of the key in kv/.
 
-The locks of this tree's open files follow a rename through this tree (`SecretLocks.moving`). They are copied
-to the new name before its commit, and released under the former one after it. The ledger has both names in
-between, so after a crash both stay locked until the file is unlocked or closed.
-
-A moved file keeps its inode, which also stands for the next file of the former name. And its process may have
-locked the replaced file too. A close(2) of either must not end the moved fcntl(2) locks. So those get owners
-of their own, and end with an unlock or the last close of their open file, as OFD locks do.
+A rename through this tree takes its open files along, with their inodes and locks (`SecretLocks.moving`). The
+locks are copied to the new name before its commit, and released under the former one after it. The ledger has
+both names in between, so after a crash both stay locked until the file is unlocked or closed. The open files
+of other mounts go on writing to the former name, so their locks stay there.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -37,23 +34,17 @@ def number_of(digest: bytes) -> int:
 
 class LockedFile(NamedTuple):
     """What an open file locks: its inode, its value's path below secrets/, and its number for the manager.
-    `times_lost` is the manager's count when it last took a lock. `is_moved` means that the path is not its
-    inode's. `mask` has the bits that are inverted in the owners of its locks.
+    `times_lost` is the manager's count when it last took a lock.
     """
 
     ino: int
     path: str
     number: int
     times_lost: int = 0
-    is_moved: bool = False
-    mask: int = 0
-
-    def own(self, lock: Lock) -> Lock:
-        return lock._replace(owner=lock.owner ^ self.mask)
 
 
 Names = tuple[LockedFile, ...]  # of one open file: the first takes its requests, and a rename adds another
-Identify = Callable[[str | None], Awaitable[LockedFile]]  # takes the path of a moved file
+Identify = Callable[[], Awaitable[LockedFile]]
 
 
 def decode_names(names: Iterable[Iterable[object]]) -> Names:
@@ -73,73 +64,62 @@ class SecretLocks:
         of_key: Callable[[bytes], int | None] = lambda _: None,
     ) -> None:
         self.manager, self.files, self._mount, self._of_key = manager, files, mount or Mount(), of_key
-        self._renames: dict[int, Signal] = {}  # that are under way, by handle
+        self.renames: dict[str, Signal] = {}  # that are under way, by both of their paths
 
     def key_number(self, path: str) -> int | None:
         """Returns the manager's number if a value's path below secrets/ is that of an existing key."""
         top, _, key = path.partition("/")
         return self._of_key(as_bytes(key)) if top == KEYS.path else None
 
-    def _moved_path(self, handle: int) -> str | None:
-        return names[0].path if (names := self.files.get(handle)) and names[0].is_moved else None
-
-    async def _current(self, handle: int, identify: Identify) -> LockedFile:
-        """Returns what an open file locks, once no rename is moving it."""
-        while True:
-            if handle in self._renames:
-                await self._renames[handle].wait()
-            file = await identify(path := self._moved_path(handle))
-            if handle not in self._renames and path == self._moved_path(handle):
-                names = self.files.get(handle)
-                if names and names[0].number == file.number:
-                    return names[0]
-                return file._replace(times_lost=self.manager.times_lost)
+    async def _wait_for_renames(self, paths: Callable[[], Iterable[str]]) -> None:
+        while busy := self.renames.keys() & paths():
+            await self.renames[busy.pop()].wait()
 
     async def lock(self, wanted: Lock, identify: Identify, *, waits: bool) -> None:
-        """Implements `Tree.lock`. It begins again if the file was renamed or a key was made anew while the
-        request waited, since its caller would trust the lock.
+        """Implements `Tree.lock`. It begins again if a rename has moved or replaced the file, or a key was
+        made anew, while the request ran: its caller would trust the lock.
         """
         handle = wanted.handle
 
+        def is_recorded(file: LockedFile) -> bool:
+            return any(one[:3] == file[:3] for one in self.files.get(handle, ())[:1])
+
         async def check() -> None:
             await self._mount.wait_invalidated(file.ino)
-            if (await self._current(handle, identify)).number != file.number:
+            if await identify() != file or not is_recorded(file):
                 raise errors.Conflict("this file has another lock now")
 
         while True:
-            file = await self._current(handle, identify)
-            if file not in self.files.get(handle, ())[:1]:
-                self._keep(handle, file)
+            if not is_recorded(file := await identify()):
+                self._keep(handle, file._replace(times_lost=self.manager.times_lost))
             with suppress(errors.Conflict):
-                await self.manager.lock(file.number, file.own(wanted), waits=waits, readable=check)
-                first, *rest = self.files.get(handle, (file,))
-                self.files[handle] = first._replace(times_lost=self.manager.times_lost), *rest
+                await self.manager.lock(file.number, wanted, waits=waits, readable=check)
+                rest = self.files.get(handle, ())[1:]
+                self.files[handle] = file._replace(times_lost=self.manager.times_lost), *rest
                 return
 
-    async def test_lock(self, wanted: Lock, identify: Identify) -> Lock | None:
-        file = await self._current(wanted.handle, identify)
-        return await self.manager.test_lock(file.number, file.own(wanted))
-
-    async def reclaim(self, handles: Collection[int], identify: Identify) -> int:
-        """Records that a client's open files get their locks back, and returns their number."""
-        file = await self._current(min(handles, default=0), identify)
-        for handle in handles:
-            self.files[handle] = (file._replace(times_lost=self.manager.times_lost, mask=0),)
-        return file.number
+    def reclaim(self, handle: int, file: LockedFile) -> None:
+        """Records that a client's open file gets its locks back."""
+        self.files[handle] = (file._replace(times_lost=self.manager.times_lost),)
 
     def _all(self) -> Iterator[LockedFile]:
         return (file for names in self.files.values() for file in names)
 
-    def _unmoved_numbers(self, ino: int) -> set[int]:
-        return {file.number for file in self._all() if file.ino == ino and not file.is_moved}
+    def _numbers(self, ino: int) -> set[int]:
+        """Returns the numbers under which an inode may have locks. A replaced one shares its number with its
+        successor, whose locks its close(2) or unlock must not end.
+        """
+        return {
+            file.number
+            for handle, names in self.files.items()
+            for file in names
+            if file.ino == ino and (len(names) > 1 or handle in self.manager.holders(file.number))
+        }
 
     async def unlock(self, ino: int, owner: Lock) -> None:
-        for number in () if self._moved_path(owner.handle) else self._unmoved_numbers(ino):
+        await self._wait_for_renames(lambda: (file.path for file in self._all() if file.ino == ino))
+        for number in self._numbers(ino):
             await self.manager.unlock(number, owner)
-        done = set[LockedFile]()  # a rename may add a name meanwhile
-        while left := {file for file in self.files.get(owner.handle, ()) if file.is_moved} - done:
-            done.add(file := left.pop())
-            await self.manager.unlock(file.number, file.own(owner))
 
     def may_have(self, ino: int) -> bool:
         return any(self.manager.may_have(file.number) for file in self._all() if file.ino == ino)
@@ -149,7 +129,7 @@ class SecretLocks:
         if handle:
             signals = self._keep(handle)
         else:
-            signals = [self.manager.closed(number, owner) for number in self._unmoved_numbers(ino)]
+            signals = [self.manager.closed(number, owner) for number in self._numbers(ino)]
         return next((signal for signal in signals if signal is not None), None)
 
     def _keep(self, handle: int, *names: LockedFile) -> list[Signal | None]:
@@ -171,35 +151,40 @@ class SecretLocks:
         """Whether an open file has asked for the lock of a value."""
         return bool(self._at(path))
 
-    async def moving_number(self, path: str) -> int:
-        """Returns the number that a key's rename must give its target so that its locks follow, or 0."""
+    async def moving_number(self, path: str) -> tuple[int, list[Compare]]:
+        """Returns the number that a key's rename must give its target so that its locks follow, or 0 and the
+        compares for that rename.
+        """
         store, number = self.manager.store, self.key_number(path)
         if number is None or not self.manager.is_in_use(number):
-            return 0
+            return 0, [] if number is None else self.manager.while_unused(number)
         if store.is_only_member:
             await store.require_level(RENAMED_LOCKS)
-        return number if store.level >= RENAMED_LOCKS else 0
+        return number if store.level >= RENAMED_LOCKS else 0, []
 
     @asynccontextmanager
-    async def moving(self, path: str, new_path: str, number: int | None, done: Signal) -> AsyncIterator[None]:
+    async def moving(
+        self, path: str, new_path: str, number: int | None, check_right: Callable[[], None], done: Signal
+    ) -> AsyncIterator[None]:
         """Surrounds the rename of a value, and sets `done` at its end. `number` is that of the new name, or
-        None for a key, which takes its number along. Raises LockLost.
+        None for a key, which takes its number along. `check_right` raises unless the caller may write the new
+        name, or anybody could lock any name. Raises LockLost.
         """
-        while busy := self._at(path).keys() & self._renames.keys():
-            await self._renames[busy.pop()].wait()
+        await self._wait_for_renames(lambda: (path, new_path))
         manager, fence = self.manager, self.fence(path)
-        fence()
+        if self.is_asked_for(path):
+            check_right()
+            fence()
         old = {handle: one for handle, one in self._at(path).items() if not self._has_lost(one)}
         before, new = {handle: self.files[handle] for handle in old}, dict[int, LockedFile]()
         for handle, one in old.items():
-            mask = 0 if number is None else handle
-            new[handle] = LockedFile(one.ino, new_path, number or one.number, manager.times_lost, True, mask)
+            new[handle] = LockedFile(one.ino, new_path, number or one.number, manager.times_lost)
             self.files[handle] = tuple(dict.fromkeys((*before[handle], new[handle])))
-            self._renames[handle] = done
+        held = {one.number for handle, one in old.items() if handle in manager.holders(one.number)}
+        self.renames[path] = self.renames[new_path] = done
         try:
             if number is not None and old:
-                masks = {handle: one.mask ^ handle for handle, one in old.items()}
-                await manager.copy(next(iter(old.values())).number, number, masks)
+                await manager.copy(next(iter(old.values())).number, number, old)
                 fence()
             yield
         except errors.AspenError as error:
@@ -208,13 +193,11 @@ class SecretLocks:
                     self._keep(handle, *before[handle])
             raise
         finally:
-            for handle in old:
-                del self._renames[handle]
+            del self.renames[path], self.renames[new_path]
             done.set()
-        signals = [
-            one for handle in old.keys() & self.files.keys() for one in self._keep(handle, new[handle])
-        ]
-        for signal in signals:
+        kept: dict[int, Names] = dict.fromkeys(self._at(new_path) if held else (), ())  # the replaced file's
+        kept |= {handle: (new[handle],) for handle in old.keys() & self.files.keys()}
+        for signal in [one for handle, names in kept.items() for one in self._keep(handle, *names)]:
             if signal is not None:
                 await signal.wait()
 

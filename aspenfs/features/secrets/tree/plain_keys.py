@@ -33,6 +33,7 @@ from aspenfs.features.secrets.tree.key_names import (
     target_of,
 )
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
+from aspenfs.state_machine.types import Compare
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
@@ -197,10 +198,12 @@ class PlainKeysView(EngineView, WrittenView):
         *,
         sends_cas: bool = True,
         source: Source | None = None,
-        lock_number: int = 0,
     ) -> int:
-        fields = SecretValue(RAW, content).fields().only_at(seen, source, self._fence(f"{self.mount}/{name}"))
-        fields.lock_number = lock_number
+        fields, fence = SecretValue(RAW, content).fields(), self._fence(f"{self.mount}/{name}")
+        unlocked = list[Compare]()
+        if source is not None and self._moving_number is not None:
+            fields.lock_number, unlocked = await self._moving_number(f"{self.mount}/{source[0]}")
+        fields.only_at(seen, source, lambda: [*fence(), *unlocked])
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         self._directories.note_stored(name)
         return response.version
@@ -270,11 +273,8 @@ class PlainKeysView(EngineView, WrittenView):
             if creator is None:
                 value = await self.content(who, key)
             seen = await self.absent_since(target) if flags else None
-            number = await self._moving_number(f"{self.mount}/{key}") if self._moving_number else 0
             with who.record(SecretsOperation.DELETE, self._policy_path(key)):
-                new_revision = await self.store(
-                    who, target, value, seen, source=(key, revision), lock_number=number
-                )
+                new_revision = await self.store(who, target, value, seen, source=(key, revision))
             self._directories.note_deleted(path, self._stays)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
 

@@ -21,6 +21,10 @@ of an inode with the caller, so two users who open one secret at the same moment
 Another user can still reach one, as through a bind mount, so each request goes by its caller and not by its
 inode (`vfs/guests.py`).
 
+An inode stands for its path, unless this tree renames it while it is open for writing or locking. Then it
+moves, as on a disk, so that a program which checks its inode after a lock does not take the next file of that
+name for its own. The inode that it replaces goes on showing the new name, but no lookup leads to it.
+
 An error from LOOKUP makes the kernel drop the name, and detach the mounts below it. So a sealed node answers
 a LOOKUP in `secrets/` itself with the inode that this user already has, without attributes and uncached. The
 GETATTR that the kernel sends before any use of that directory gives ENOKEY.
@@ -30,7 +34,7 @@ import logging
 import os
 import stat
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -135,6 +139,7 @@ class SecretsTree(Tree):
     ) -> None:
         self._locks, self._client = locks, client
         self._wait_for_login: LoginWait | None = None
+        self._report_move: Callable[[int], None] | None = None
         self._field_prefixes: tuple[str, ...] = ()
         self.core, self._makes, self._usage, self._table = core, makes, usage, table
         # All users share the root's inode.
@@ -196,6 +201,10 @@ class SecretsTree(Tree):
 
     def set_login_wait(self, wait: LoginWait | None) -> None:
         self._wait_for_login = wait
+
+    def move_inodes(self, report: Callable[[int], None] | None) -> None:
+        """Makes renames move inodes and report each, or with None ends that."""
+        self._report_move = report
 
     async def _as_client(self, action: Callable[[CallerCredentials], Awaitable[_Result]]) -> _Result:
         """Runs `action` with the client's token, and again with the next one if that was spent or had ended.
@@ -326,11 +335,11 @@ class SecretsTree(Tree):
             raise
         return await area.find(who, below)
 
-    def _attr(self, place: UserPath, found: ViewStat) -> Attr:
+    def _attr(self, place: UserPath, found: ViewStat, ino: int = 0) -> Attr:
         is_directory = stat.S_ISDIR(found.mode)
         times = (found.time_ns or self._changed_ns,) * 3
         mode = found.mode | 0o055 if not place.path else found.mode  # everybody may enter secrets/
-        ino = self._inodes.number(place)
+        ino = ino or self._inodes.number(place)
         (self.directories.add if is_directory else self.directories.discard)(ino)
         return Attr(
             ino,
@@ -368,9 +377,11 @@ class SecretsTree(Tree):
     def _cached(self, key: tuple[object, ...]) -> Attr | None:
         return self._attrs.get(key) if self.core.seal.is_open else None
 
-    def _keep(self, key: tuple[object, ...], revision: int, place: UserPath, found: ViewStat) -> Attr:
+    def _keep(
+        self, key: tuple[object, ...], revision: int, place: UserPath, found: ViewStat, ino: int = 0
+    ) -> Attr:
         """Returns the attributes for what was found since `revision`, and caches them if they last."""
-        attr = self._attr(place, found)
+        attr = self._attr(place, found, ino)
         if found.lasts and self._client is None:  # a client's token can be replaced without a commit
             self._attrs.keep(key, attr, revision)
             self._attrs.keep((key[0], attr.ino), attr, revision)
@@ -426,7 +437,7 @@ class SecretsTree(Tree):
         if attr := self._cached(key := (self.core.period(), ino)):
             return attr
         place, revision = self._inodes.item(ino), self.core.store.revision
-        return self._keep(key, revision, place, await self._find(place))
+        return self._keep(key, revision, place, await self._find(place), ino)
 
     async def prepare_listing(self, ino: int) -> None:
         place = self._inodes.item(ino)
@@ -587,7 +598,7 @@ class SecretsTree(Tree):
         programs that copy them would otherwise fail, and some would remove their target.
         """
         place = self._inodes.item(ino)
-        attr = self._attr(place, await self._find(place))
+        attr = self._attr(place, await self._find(place), ino)
         is_given = wanted.uid not in (None, attr.uid, caller.uid) or wanted.gid not in (
             None,
             attr.gid,
@@ -647,11 +658,32 @@ class SecretsTree(Tree):
         target, new_below = await self._area(new.path)
         if target is not area:
             raise errors.CrossTree("a rename cannot cross mounts of engines")
-        async with await self._moving_locks(area, who, old.path, new.path):
+        if not isinstance(area, KvSecretsView | PlainKeysView):
+            return await area.rename(who, below, new_below, flags)
+        _, _, path = await self._value_at(old.path)
+        _, name_after, new_path = await self._value_at(new.path)
+        locks = self._locks if path != new_path else None
+        number = None if isinstance(area, PlainKeysView) else await self._lock_number(new_path)
+        check, done = partial(area.check_write, who, name_after), self._writers.new_event()
+        async with locks.moving(path, new_path, number, check, done) if locks else nullcontext():
             retry = Retry()
             while retry.attempt():
                 with suppress(errors.Conflict):  # another host has changed the source
-                    return await area.rename(who, below, new_below, flags)
+                    await area.rename(who, below, new_below, flags)
+                    break
+            if locks is not None and (locks.is_asked_for(path) or self._writers_at(new_path)):
+                self._move(old.path, new.path, {one.writing.uid for one in self._writers_at(path)})
+
+    def _writers_at(self, path: str) -> list[SecretWriter]:
+        return [one for one in self._writers if f"{one.writing.mount}/{one.writing.name}" == path]
+
+    def _move(self, path: str, new_path: str, staying: Collection[int | None]) -> None:
+        """Moves the inodes of a renamed file, except those of users who still write to its former name."""
+        for ino, place in [one for one in self._inodes.items().items() if one[1].path == path]:
+            if self._report_move is not None and place.uid not in staying:
+                self._inodes.move(ino, place._replace(path=new_path))
+                self._report_move(ino)
+        self._attrs.clear()
 
     async def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Attr:
         new = self._child(parent, name, caller)
@@ -684,35 +716,26 @@ class SecretsTree(Tree):
     async def _lock_number(self, path: str) -> int:
         return number_of(await self.core.opened().path_hashes.digest("\0locks", as_bytes(path)))
 
-    async def _moving_locks(
-        self, area: EngineView, who: Authorizer, path: str, new_path: str
-    ) -> AbstractAsyncContextManager[None]:
-        """Returns the context in which a rename takes the locks of the open files along."""
-        locks = self._locks
-        if locks is None or not locks.files or not isinstance(area, KvSecretsView | PlainKeysView):
-            return nullcontext()
-        (_, _, path), (_, new_name, new_path) = await self._value_at(path), await self._value_at(new_path)
-        if path == new_path or not locks.is_asked_for(path):
-            return nullcontext()
-        area.check_write(who, new_name)  # or anybody could lock any name
-        number = None if isinstance(area, PlainKeysView) else await self._lock_number(new_path)
-        return locks.moving(path, new_path, number, self._writers.new_event())
-
-    async def _locked_file(self, ino: int, handle: int, moved_to: str | None) -> LockedFile:
-        """Returns what a lock through an open file is on. A new key is stored first, to get its number."""
-        area, name, path = await self._value_at(self._inodes.item(ino).path)
-        writings = (one.writing for one in self._writers if one.handle == handle != 0 and one.writing.name)
-        renamed = (at for one in writings if (at := f"{one.mount}/{one.name}") != path)
-        if moved_to := moved_to or next(renamed, None):
-            (area, name), path = await self._area(moved_to), moved_to
-        if not isinstance(area, PlainKeysView):
-            return LockedFile(ino, path, await self._lock_number(path), is_moved=bool(moved_to))
-        for writer in self._writers.at(area.mount, name):
-            if writer.handle == handle and area.keys.get(name) is None:
-                await writer.commit()
-        if (number := self._lock_table().key_number(path)) is None:
-            raise errors.NoLocks("this key was removed")
-        return LockedFile(ino, path, number, is_moved=bool(moved_to))
+    async def _locked_file(self, ino: int, handle: int) -> LockedFile:
+        """Returns what a lock through an open file is on, once no rename concerns that. A new key is stored
+        first, to get its number.
+        """
+        locks = self._lock_table()
+        while True:
+            area, name, path = await self._value_at((place := self._inodes.item(ino)).path)
+            if isinstance(area, PlainKeysView):
+                for writer in self._writers.at(area.mount, name):
+                    if writer.handle == handle and area.keys.get(name) is None:
+                        await writer.commit()
+            number = (
+                locks.key_number(path) if isinstance(area, PlainKeysView) else await self._lock_number(path)
+            )
+            if path in locks.renames:
+                await locks.renames[path].wait()
+            elif place is self._inodes.item(ino):
+                if number is None:
+                    raise errors.NoLocks("this key was removed")
+                return LockedFile(ino, path, number)
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await self._lock_table().lock(wanted, partial(self._locked_file, ino, wanted.handle), waits=waits)
@@ -721,7 +744,7 @@ class SecretsTree(Tree):
         await self._lock_table().unlock(ino, owner)
 
     async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
-        return await self._lock_table().test_lock(wanted, partial(self._locked_file, ino, 0))
+        return await self._lock_table().manager.test_lock(await self.lock_number(ino), wanted)
 
     def may_have_locks(self, ino: int) -> bool:
         return self._locks is not None and self._locks.may_have(ino)
@@ -761,12 +784,13 @@ class SecretsTree(Tree):
             raise errors.AccessDenied(place.path)
         return InheritedReader(ReaderRecord(place.uid, place.gid, 0, 0, b""), _read_nothing)
 
-    async def reclaim_locks(self, ino: int, handles: Collection[int]) -> int:
-        """Records that a client's open files get their locks back. Returns their number for the lock
-        manager.
-        """
-        identify = partial(self._locked_file, ino, min(handles, default=0))
-        return await self._lock_table().reclaim(handles, identify)
+    async def lock_number(self, ino: int) -> int:
+        """Returns the number by which the lock manager knows a file."""
+        return (await self._locked_file(ino, 0)).number
+
+    async def reclaim_locks(self, ino: int, handle: int) -> None:
+        """Records that a client's open file gets its locks back."""
+        self._lock_table().reclaim(handle, await self._locked_file(ino, handle))
 
     # --- takeover ---
 

@@ -54,6 +54,7 @@ CALLS = {
     "renew": (1,),
     "settle": (1,),
     "reclaim": (1, (((1, (1, False, True, 0, 9, 1)),),)),
+    "lock_sharers": ((1, 2),),
     "reclaimed": (),
     "wait_for_room": (),
     "forget": ((1, 2),),
