@@ -1,5 +1,6 @@
 """With the option `hard`, a member's programs wait through an outage instead of failing."""
 
+import json
 import subprocess
 from collections.abc import Iterator
 from functools import partial
@@ -40,8 +41,8 @@ def shared_cluster(network: Network) -> Iterator[Cluster]:
         yield cluster.start()
 
 
-def begin(node: Node, script: str) -> subprocess.Popen[str]:
-    user = "setpriv", "--reuid=1234", "--regid=1234", "--clear-groups", "env", "HOME=/nonexistent"
+def begin(node: Node, script: str, uid: int = 1234) -> subprocess.Popen[str]:
+    user = "setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", "env", "HOME=/nonexistent"
     command = *user, "bash", "-ec", f"cd {node.mountpoint}; {script}"
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd="/")
     node.left.append(process)
@@ -60,18 +61,24 @@ def test_programs_wait_through_a_cut_and_each_change_happens_once(cluster: Clust
         place: begin(node, f"cd {place}; n=0; until [ -e {stop} ]; do n=$((n + 1)); {step}; done; echo $n")
         for place, (step, _) in ROUNDS.items()
     }
+    node.aspen("topic", "create", topic := f"jobs-{leads}".lower())
+    loop = f"n=0; until [ -e {stop} ]; do n=$((n + 1)); echo $n > topics/{topic}/publish; done; echo $n"
+    publisher = begin(node, loop, uid=0)
     assert wait_for(lambda: (node.mountpoint / "files/tar/2").exists(), WAIT_S)
     cluster.isolate(node)
     node.wait_leaderless()
     cluster.wait_leader(but=node)
     other.sh("touch files/* files/log/log")  # it takes the delegations by force
     pause((PROPOSAL_TIMEOUT_MS + SESSION_TTL_MS) / 1000)
-    ended = [one.communicate()[0] for one in programs.values() if one.poll() is not None]
+    ended = [one.communicate()[0] for one in (*programs.values(), publisher) if one.poll() is not None]
     assert not ended, "".join(ended) + node.new_log()
     assert b"no quorum" in node.aspen("status", check=False)
     assert "quorum" in node.refused("kv", "put", "command", "x")
     stop.touch()
     cluster.mend()
+    count = publisher.communicate(timeout=WAIT_S)[0]
+    assert publisher.returncode == 0, count
+    assert json.loads(other.aspen("topic", "show", topic, "--json"))["messages"] == int(count)
     for place, program in programs.items():
         count = program.communicate(timeout=WAIT_S)[0]
         assert program.returncode == 0, count + node.new_log()

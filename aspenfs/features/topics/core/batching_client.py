@@ -2,7 +2,7 @@
 once.
 
 One batch is under way at a time, and the requests that arrive meanwhile share the next one. When the leader
-fails, the same batch goes to the next leader.
+fails, the same batch goes to the next leader. Each request times out by itself, unless its caller is patient.
 """
 
 from collections import deque
@@ -16,6 +16,7 @@ from aspenfs.features.topics.core.model import BATCH_BYTES_MAX
 from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.sequencer import GATHER_NS_MAX, BatchReply, Promise, RequestBatch, Sequencer
 from aspenfs.limits import MIB, PROPOSAL_TIMEOUT_MS
+from aspenfs.patience import PATIENCE, is_patient
 from aspenfs.seams import Clock, Entropy
 
 _REQUEST_BYTES: Final = 2_048  # added to the size of each request, which bounds their number too
@@ -29,7 +30,13 @@ class _QueuedRequest:
     size: int
     deadline_ns: int
     done: Done
-    is_abandoned: bool = False
+    is_abandoned: bool = False  # its caller has left, or has got the outcome
+    is_patient: bool = False
+
+    def finish(self, outcome: Any) -> None:
+        if not self.is_abandoned:
+            self.is_abandoned = True
+            self.done(outcome)
 
 
 class BatchingClient:
@@ -49,9 +56,13 @@ class BatchingClient:
 
         Raises NoQuorum if no majority confirms it in time; it may still take effect.
         """
-        promise = Promise(self._host.event())
+        promise = Promise(signal := self._host.event())
         letter = self.post(request, size, promise.keep)
         try:
+            letter.is_patient = PATIENCE.get().lasts()
+            while letter.is_patient:
+                await self._host.wait(signal, PROPOSAL_TIMEOUT_MS / 1000)
+                letter.is_patient = not letter.is_abandoned and is_patient()
             return await promise.outcome()
         finally:
             letter.is_abandoned = True
@@ -93,7 +104,7 @@ class BatchingClient:
             self._is_running = bool(self._queue)
             if self._is_running:
                 self._host.spawn(partial(self._run, []))
-            letter.done(outcome)
+            letter.finish(outcome)
 
         self._is_running = True
         if leader == self._node:
@@ -137,7 +148,7 @@ class BatchingClient:
                     outcomes = [error] * len(taken)
                 envelope, cause, self._is_quiet = None, "", len(taken) == 1 and not self._queue
                 for letter, outcome in zip(taken, outcomes, strict=False):
-                    letter.done(outcome)
+                    letter.finish(outcome)
                 del taken[: len(outcomes)]
                 if not taken and len(outcomes) + len(self._queue) > 2 and self._queue_bytes < BATCH_BYTES_MAX:
                     await self._gather(len(outcomes), self._clock.monotonic_ns() - began_ns)
@@ -156,7 +167,9 @@ class BatchingClient:
         self, envelope: RequestBatch, letters: Sequence[_QueuedRequest], cause: str
     ) -> BatchReply:
         host = self._host
-        while self._clock.monotonic_ns() < letters[-1].deadline_ns:
+        while True:
+            if letters[0].deadline_ns <= self._clock.monotonic_ns():  # the oldest request
+                self._time_out(letters, cause or "there is no leader")
             try:
                 if (leader := host.leader()) == self._node:
                     return await self._sequencer.submit(envelope)
@@ -165,8 +178,17 @@ class BatchingClient:
             except (errors.ClusterError, errors.Closed) as error:
                 cause = str(error)
             await host.wait(host.event(), _RETRY_S)
-        cause = cause or "there is no leader"
-        raise errors.NoQuorum(f"no quorum confirmed the request in time ({cause}); it may still take effect")
+
+    def _time_out(self, batch: Sequence[_QueuedRequest], cause: str) -> None:
+        """Fails the overdue requests, also queued ones. Raises NoQuorum if none of the batch is left."""
+        text = f"no quorum confirmed the request in time ({cause}); it may still take effect"
+        for letter in (*batch, *self._queue):
+            if letter.deadline_ns <= self._clock.monotonic_ns() and not letter.is_patient:
+                letter.finish(errors.NoQuorum(text))
+        self._queue = deque(letter for letter in self._queue if not letter.is_abandoned)
+        self._queue_bytes = sum(letter.size for letter in self._queue)
+        if all(letter.is_abandoned for letter in batch):
+            raise errors.NoQuorum(text)
 
 
 def _outcome(error_name: str, value: Any) -> Any:

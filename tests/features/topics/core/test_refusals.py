@@ -18,6 +18,7 @@ from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.feature import FEATURE
 from aspenfs.features.topics.service.rpc import topic_commands
 from aspenfs.limits import MIB, NAME_BYTES_MAX, PROPOSAL_TIMEOUT_MS
+from aspenfs.patience import PATIENCE, Patience
 from aspenfs.state_machine.types import delete, put
 from tests.support.topics.lone_node import Node, alone
 
@@ -152,6 +153,35 @@ async def test_refused_requests_do_not_fail_the_rest_of_their_envelope(node: Nod
     await topics.create("u")
     assert list(map(type, outcomes[1:])) == [errors.NotFound, errors.NotSupported]
     assert topics.names() == ["u"]
+
+
+@alone
+async def test_a_patient_publish_outlasts_an_outage_while_those_around_it_time_out(
+    node: Node, topics: Topics
+) -> None:
+    await topics.create("t")
+    outcomes: dict[str, Any] = {}
+
+    async def publish(name: str, patience: Patience | None = None) -> None:
+        PATIENCE.set(patience or PATIENCE.get())
+        try:
+            outcomes[name] = await topics.publish("t", [TopicMessage(payload=name.encode())])
+        except errors.NoQuorum:
+            outcomes[name] = None
+
+    vars(node)["leader"] = lambda: 0
+    node.nursery.start_soon(publish, "patient", Patience(lambda: True, lambda: True))
+    await trio.sleep(1)
+    node.nursery.start_soon(publish, "command")
+    node.nursery.start_soon(publish, "killed", Patience(lambda: True, lambda: False))
+    for _ in range(3):
+        await trio.sleep(PROPOSAL_TIMEOUT_MS / 1000)
+        node.clock.advance_ms(PROPOSAL_TIMEOUT_MS)
+    assert outcomes == {"command": None, "killed": None}
+    del vars(node)["leader"]
+    await trio.sleep(1)
+    assert outcomes["patient"] == [(0, 0)]
+    assert topics.describe("t")["messages"] == 1
 
 
 @alone
