@@ -253,10 +253,11 @@ class PathTracker:
 
     async def _refusal(self, caller: Caller, cause: str) -> errors.Stale:
         """Returns the error for a request. A hidden caller's repetition cannot be recognised, so it waits
-        here until the cause has aged.
+        here until the cause has aged, and so have the names that become outdated meanwhile.
         """
-        tasks, end = self._host.tasks, self._ageing.now + SHORT_TICKS
-        while not caller.pid and (self._ageing.now < end or self._ageing.step()):
+        tasks, ageing, outdated = self._host.tasks, self._ageing, self._names.outdated
+        end = ageing.now + SHORT_TICKS
+        while not caller.pid and (ageing.now < end + (SHORT_TICKS if outdated else 0) or ageing.step()):
             await tasks.wait(tasks.event(), SHARED_TIMEOUT_S / 10)
         return errors.Stale(f"another host has changed {cause}")
 

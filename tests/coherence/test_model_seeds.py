@@ -58,6 +58,8 @@ FOUND = {
     863776672: "after a crash a refused revalidation of an unknown name does not let a rename pass",
     418167752: "a hidden caller whose refused revalidation has waited does not pass a closed directory",
     418167790: "a hidden caller does not pass the sticky bit by an owner that the kernel has kept",
+    908922013: "a reconnection while a hidden caller's refusal waits does not refuse its repetition",
+    908922423: "a reader's fstat after an append does not wait for its own claim",
 }
 
 

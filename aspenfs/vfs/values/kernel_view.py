@@ -239,6 +239,10 @@ class KernelView(Generic[H]):
         """Waits before the attributes are dropped; see `show`."""
         await self.wait_for(_needs_quiet)
 
+    async def wait_to_tell(self, size: int, stored_size: int) -> None:
+        """Waits only while a reply with this size would drop them: its caller may have a claim too."""
+        await self.wait_for(lambda one: one.needs_quiet and size != self.shown_size(stored_size))
+
     def draft_ended(self, *, changes_permissions: bool = False) -> None:
         """Drops what the kernel and the clients have cached of the inode."""
         inodes = self._shared.inodes

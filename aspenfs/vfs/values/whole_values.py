@@ -272,8 +272,7 @@ class WholeValues:
             sizes.append(attr.size)
         # With several files open, a size that is too large gives a short read, and no value that is cut.
         size = max(sizes, default=attr.size)
-        if size != view.shown_size(attr.size):
-            await view.wait_until_quiet_ends()
+        await view.wait_to_tell(size, attr.size)
         view = self.views.get(inode, view)  # all files may have been closed meanwhile, and others opened
         shown, attr = view.shown_size(attr.size), _with_size(attr, size)
         if file is None and view.has_access_of(attr) and (attr.size != shown or set_by):

@@ -615,6 +615,12 @@ def test_sqlite_reads_what_another_connection_has_written_to_its_log(site, check
             one.executescript(f"pragma wal_checkpoint({checkpoint})")
 
 
+def read_mapped(mapping):
+    """A page fault of `mapping[:]` keeps the GIL, which the thread that relays a client's requests needs."""
+    with open(os.memfd_create("copy"), "rb") as copy:
+        return os.pread(copy.fileno(), os.write(copy.fileno(), mapping), 0)
+
+
 @on("member", "client")
 def test_a_reader_that_seeks_follows_the_edits_of_its_own_value_only(site):
     path = site.fresh(b"aaaa")
@@ -624,7 +630,7 @@ def test_a_reader_that_seeks_follows_the_edits_of_its_own_value_only(site):
             with mmap.mmap(file, 0, mmap.MAP_PRIVATE, mmap.PROT_READ) as mapping:
                 assert os.pread(file, 1, 1) == b"a"
                 os.pwrite(editor, b"bbbbbb", 0), path.chmod(0o600)
-                assert (mapping[:], os.pread(file, 1, 2)) == (b"bbbb", b"b")
+                assert (read_mapped(mapping), os.pread(file, 1, 2)) == (b"bbbb", b"b")
             site.put(path, b"ccc"), os.pwrite(editor, b"ccc", 3)
             assert os.pread(file, 1, 4) == b"b"
 
@@ -711,7 +717,7 @@ def test_edits_mappings_and_a_bind_mount_show_the_key(site, tmp_path):
         mapped.flush()
         assert site.history(path)[-1] == b"YbXdef"
         path.write_bytes(b"second")
-        assert wait_for(lambda: mapped[:] == b"second")
+        assert wait_for(lambda: read_mapped(mapped) == b"second")
     with opened(path, os.O_RDWR | os.O_TRUNC) as file:
         os.ftruncate(file, 3)
         with mmap.mmap(file, 3) as mapped:
