@@ -343,9 +343,10 @@ class KvSecretsView(EngineView, WrittenView):
         """Whether a directory, even a hidden one, keeps a file from having this name."""
         return path in self._empty or self._has_below(path) or await self._is_stored(path)
 
-    async def _changeable(self, path: str) -> str:
+    async def _changeable(self, who: Authorizer, path: str) -> str:
         """Returns the secret that a file stands for. Raises if `path` is a directory or a field."""
         if await self._is_taken(path):
+            self.check_write(who, path)  # or the error would confirm a guessed name
             raise errors.IsADirectory(path)
         if await self._field(path) is not None:
             raise errors.AccessDenied("a field is read-only: write the whole secret")
@@ -365,7 +366,7 @@ class KvSecretsView(EngineView, WrittenView):
         sees it.
         """
         await self._keep_fields(path)
-        secret = await self._changeable(path)
+        secret = await self._changeable(who, path)
         newest = await self.newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
         if flags & os.O_EXCL:
@@ -461,7 +462,7 @@ class KvSecretsView(EngineView, WrittenView):
         self._empty.pop(path, None)
 
     async def remove(self, who: Authorizer, path: str) -> None:
-        secret = await self._changeable(path)
+        secret = await self._changeable(who, path)
         async with self._writers.changing(self._mount, secret):
             await who.request(SecretsOperation.DELETE, self._data(secret))
             self._directories.note_deleted(secret, self._stays)
@@ -469,7 +470,7 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         await self._keep_fields(new_path)
-        secret, target = await self._changeable(path), await self._changeable(new_path)
+        secret, target = await self._changeable(who, path), await self._changeable(who, new_path)
         async with self._writers.adding(self, self._mount, target, who) as seen:
             await self.write(who, target, (await self.read(who, secret))[0], seen)
 
@@ -481,6 +482,7 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.InvalidArgument("flags of renameat2(2)")
         secret, target = secret_of(path), secret_of(new_path)
         if await self._is_taken(path) or await self._is_taken(new_path):
+            self.check_write(who, target)
             raise errors.NotSupported("directories of secrets cannot be renamed")
         who.require(SecretsOperation.DELETE, self._data(secret))
         await self._keep_fields(new_path)

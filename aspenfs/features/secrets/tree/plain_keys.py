@@ -261,6 +261,7 @@ class PlainKeysView(EngineView, WrittenView):
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
+            self.check_write(who, key_of(new_path))  # or the error would confirm a guessed name
             raise errors.NotSupported("directories of keys are renamed in kv/")
         key, target = key_of(path), key_of(new_path)
         who.require(SecretsOperation.DELETE, self._policy_path(key))

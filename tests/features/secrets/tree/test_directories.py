@@ -124,3 +124,19 @@ def test_beside_an_older_member_a_directory_stays_on_its_mount(mount, monkeypatc
     monkeypatch.setattr(MemoryStore, "is_only_member", False)
     monkeypatch.setattr(MemoryStore, "level", 5)
     as_root(main)
+
+
+@pytest.mark.parametrize("mount", ["secret", "keys"])
+def test_a_refused_write_does_not_reveal_a_directory(mount):
+    async def main(root):
+        await root.mkdir(f"{mount}/private")
+        await root.mkdir(f"{mount}/filled")
+        await root.write(f"{mount}/filled/a")
+        await root.write(own := f"{mount}/own")
+        user = await root.other({"secret/data/own": "read update delete", "keys/own": "read update delete"})
+        for name in ("private", "filled", "missing"):
+            for call, *paths in ((user.write,), (user.link, own), (user.rename, own)):
+                with pytest.raises(errors.AccessDenied):
+                    await call(*paths, f"{mount}/{name}")
+
+    as_root(main)
