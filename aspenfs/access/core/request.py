@@ -108,6 +108,11 @@ class CallerIdentity:
         kept = (one for at, one in enumerate(self.makers) if at < _MAKERS_MAX or not one.startswith("token:"))
         return "\n".join(dict.fromkeys([*kept, *self.marks]))
 
+    @property
+    def is_traced(self) -> bool:
+        """Whether the `lineage` of all its token's descendants has that token's accessor."""
+        return len(self.lineage.splitlines()) <= _MAKERS_MAX
+
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))
 

@@ -10,6 +10,7 @@ identity.revoke
     result  {name, left: what it cannot end, failed: what it has failed to end, notes}
 """
 
+import shlex
 from collections.abc import Mapping, Set
 from contextlib import suppress
 from typing import Any, Final, Protocol, runtime_checkable
@@ -24,13 +25,22 @@ from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import StoredToken
-from aspenfs.access.service.holders import Holder, HolderLogin, Resolved, resolve, stored_tokens, unknown_name
+from aspenfs.access.service.holders import (
+    Holder,
+    HolderLogin,
+    Resolved,
+    known_as,
+    resolve,
+    stored_tokens,
+    unknown_name,
+)
 from aspenfs.access.service.rights.credentials import token_label
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.state_machine.levels import REVOKED_HOLDERS
 
 _PASSES_MAX: Final = 10  # a credential can make another before it ends, so the last pass must find none
+_UNNAMED: Final = frozenset({"root", "token"})  # the names of tokens that have no holder of their own
 
 
 @runtime_checkable
@@ -73,7 +83,7 @@ def identity_commands(core: AccessCore) -> Mapping[str, Command]:
 
     async def revoke(call: Call) -> JSON:
         holder, notes, _ = await resolved(call, "auth/token/revoke-accessor")
-        if holder.uid in (0, core.owner) or holder.names & {"root", "token"}:  # unnamed ones are "token"
+        if holder.uid in (0, core.owner) or holder.names & _UNNAMED:
             raise errors.InvalidArgument(
                 "root's tokens and those without a name are revoked by their accessors"
             )
@@ -90,7 +100,7 @@ def identity_commands(core: AccessCore) -> Mapping[str, Command]:
 
 async def _tokens(core: AccessCore, holder: Holder, makers: Set[str] = frozenset()) -> list[StoredToken]:
     """Returns a holder's tokens, and those that it has made for others and that are disabled with it. It adds
-    those that descend, in any number of steps, from secret IDs that the marks `makers` have created.
+    those that descend, in any number of steps, from credentials that the marks `makers` have created.
     """
     return [
         one
@@ -109,16 +119,19 @@ class _Revocation:
         self._ended = 0
 
     async def run(self) -> None:
+        if not (self._holder.ids or self._holder.names):
+            await self._name_the_rest_of_a_token()  # while its row exists
         for _ in range(_PASSES_MAX):
             before = self._ended
             await self._end_keys_and_tokens()
+            await self._end_certificates()
             if self._ended == before:
                 break
         else:
             self.failed.append(
                 "it keeps getting new tokens: run `aspen identity disable`, and then this again"
             )
-        await self._end_certificates()
+        self.left, self.failed = list(dict.fromkeys(self.left)), list(dict.fromkeys(self.failed))
         if self._holder.ids or self._holder.names:
             await self._name_the_rest()
         elif not (self._holder.is_known or self._ended or self.failed):
@@ -126,10 +139,8 @@ class _Revocation:
 
     async def _end_keys_and_tokens(self) -> None:
         holder, opened = self._holder, self._opened
-        marks = sorted(holder.marks)
-        for mark in [
-            one for one in marks if not one.startswith("token:")
-        ] or marks:  # a name covers its tokens
+        named = {one for one in holder.marks if not one.startswith("token:")}
+        for mark in sorted(named or holder.marks):  # a name covers its tokens
             await opened.tokens.rows.void_unstored(mark)
         await self._end_secret_ids()
         tokens = await _tokens(self._core, holder, holder.marks)
@@ -168,6 +179,31 @@ class _Revocation:
                     "not store, or that release 0.4.0 or older has issued"
                 )
 
+    async def _name_the_rest_of_a_token(self) -> None:
+        """Lists what does not record the accessor by which the holder is given.
+
+        Raises InvalidArgument if the descendants of its logins do not either.
+        """
+        tokens = self._opened.tokens
+        for accessor in self._holder.accessors:
+            if (stored := await tokens.rows.by_accessor(accessor)) is None:
+                continue
+            known = await tokens.identity_of(stored.token)
+            owner = known.person.name or known.marks[0].partition(":")[2]
+            owner = (await known_as(self._core, [(owner, known.person.id)])).get(owner, owner)
+            advice = f"`aspen identity revoke {shlex.quote(owner)}` ends them, with all that {owner} holds"
+            if not known.is_traced:
+                raise errors.InvalidArgument(
+                    "nothing has ended: this token descends from so many logins that its own descendants do "
+                    f"not record its accessor. {advice}; auth/token/revoke-accessor ends the token alone"
+                )
+            self.left += [
+                "the personal tokens and SSH keys that it has made, and the credentials from its child tokens"
+                + ("" if owner in _UNNAMED else f": {advice}"),
+                "the credential with which it has logged in, its orphan tokens, and the secrets that it has "
+                "read: `aspen audit search` shows these requests",
+            ]
+
     async def _name_the_rest(self) -> None:
         """Reports what has ended without a row of its own, and lists what no revocation here can end."""
         holder, store = self._holder, self._core.store
@@ -195,8 +231,8 @@ class _Revocation:
             self.left.append(f"the Unix account {holder.account}: lock it on each host")
         self.left.append(
             "its orphan tokens, the secret IDs that it has created at release 0.4.0 or older, the tokens "
-            "that those releases have given for its secret IDs, and the secrets that it has read: "
-            "`aspen audit search` shows these requests"
+            "that those releases have given for its secret IDs and certificates, and the secrets that it "
+            "has read: `aspen audit search` shows these requests"
         )
 
     async def _send(self, operation: str, path: str, data: JSON) -> JSON:

@@ -1,5 +1,6 @@
 """`identity.revoke` beside requests that are under way."""
 
+import ssl
 from types import SimpleNamespace
 
 import pytest
@@ -228,5 +229,89 @@ def test_the_first_commit_of_a_revocation_stops_all_descendants_from_making_succ
         assert not await secrets.is_valid(token)
         with pytest.raises(errors.InvalidArgument, match="invalid role or secret ID"):
             await secrets.log_in(made)
+
+    run(main)
+
+
+class Certificates(Chains):
+    """With logins by the certificates of pki/, as the roles service and batch."""
+
+    async def start(self):
+        await super().start()
+        await self("update", "sys/auth/cert", {"type": "cert"})
+        root = (await self("read", "pki/cert/ca")).data["certificate"]
+        for kind in ("service", "batch"):
+            role = {"certificate": root, "policies": "all", "token_type": kind}
+            await self("update", f"auth/cert/certs/{kind}", role)
+        return self
+
+    async def certificate(self, token):
+        issued = await self("update", "pki/issue/web", {"common_name": "web"}, token=token)
+        return ssl.PEM_cert_to_DER_cert(issued.data["certificate"])
+
+    async def show(self, certificate, role="service"):
+        caller = CallerCredentials(certificates=(certificate,))
+        return (await self("update", "auth/cert/login", {"name": role}, caller=caller)).auth["client_token"]
+
+
+def test_the_logins_of_a_certificate_end_with_its_requester_and_those_of_a_namesake_stay():
+    async def make(name):
+        made = await secrets.certificate(await secrets.token(f"auth/userpass/login/{name}", password="p"))
+        token = await secrets.show(made)
+        later = await secrets.show(await secrets.certificate(token))
+        return [token, later, await secrets.step(token), await secrets.show(made, "batch")]
+
+    async def main():
+        await secrets.start()
+        ended, kept = await make("ann"), await make("bob")
+        accessors = [(await secrets.identity(one)).token for one in ended[:3]]
+        answer = await revoke(secrets, "ann")
+        assert [one for one in ended + kept if await secrets.is_valid(one)] == kept
+        assert all(one in answer["ended"] for one in accessors)
+        assert len(set(answer["left"])) == len(answer["left"])
+        secrets.clock.advance_ms(1)
+        await secrets("update", PASSWORD, {"password": "p"})
+        assert all([await secrets.is_valid(one) for one in await make("ann")])  # although they are backdated
+
+    secrets = Certificates()
+    run(main)
+
+
+def test_a_certificate_that_logs_in_during_a_revocation_keeps_no_token():
+    async def main():
+        secrets, tokens = await Certificates().start(), []
+        made = await secrets.certificate(await secrets.token("auth/userpass/login/ann", password="p"))
+        pki = secrets.core.opened().mounts.engine((await secrets.core.opened().mounts.find("pki/ca"))[0])
+        requested_by = pki.requested_by
+
+        async def log_in_first(marks):
+            secrets.clock.advance_ms(1)
+            if not tokens:
+                tokens.extend([await secrets.show(made), await secrets.show(made, "batch")])
+            return await requested_by(marks)
+
+        pki.requested_by = log_in_first
+        await revoke(secrets, "ann")
+        assert [await secrets.is_valid(one) for one in tokens] == [False, False]
+
+    run(main)
+
+
+@pytest.mark.parametrize("steps", [29, 30])
+def test_a_revocation_by_accessor_ends_all_descendants_or_is_refused_with_a_name_that_does(steps):
+    async def main():
+        secrets = await Chains().start()
+        token = await secrets.token("auth/userpass/login/ann", password="p")
+        for _ in range(steps):
+            token = await secrets.step(token)
+        last = await secrets.step(await secrets.step(token))
+        accessor = (await secrets.identity(token)).token
+        if steps == 30:
+            with pytest.raises(errors.InvalidArgument, match="`aspen identity revoke approle:ci`"):
+                await revoke(secrets, accessor)
+            await revoke(secrets, "approle:ci")
+        else:
+            assert "child tokens" in str((await revoke(secrets, accessor))["left"])
+        assert [await secrets.is_valid(one) for one in (token, last)] == [False, False]
 
     run(main)

@@ -123,7 +123,7 @@ class Logins:
             auth["identity"] = person.id
             if login.maker:  # `Token.login` needs the same feature level as an entity
                 if login.made_ns <= await self._tokens.rows.voided_ns(*login.maker.splitlines()):
-                    raise LoginRefusal("the secret ID is older than a revocation of its creator", login)
+                    raise LoginRefusal("the credential is older than a revocation of its creator", login)
                 auth["login"] = {**login.renewal, MAKER: login.maker}
         wanted = SecretsResponse(auth=auth, warnings=login.warnings)
         response = await self._tokens.login(wanted, path)

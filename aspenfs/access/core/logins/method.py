@@ -102,7 +102,8 @@ class Login:
     the mount's name in the token's. `renewal` is kept as `Token.login`, for `AuthMethod.renew`; it is never
     shown. `entity` is the name that tokens of AppRole have had since before identities. `groups_ttl_s` is
     how long `groups` count without another login; 0 means for ever. `issued_ns` is a certificate's start.
-    `maker` is the `CallerIdentity.lineage` of a secret ID's creator, and `made_ns` the time of creation.
+    `maker` is the `CallerIdentity.lineage` of the credential's creator. A revocation of that creator since
+    `made_ns` refuses the login.
     """
 
     alias: str

@@ -44,9 +44,7 @@ LAST_USE_S: Final = 60  # how long the request with the last use can still look 
 TOKENS_KEPT: Final = 10_000  # parsed ones
 ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generate-root; no cutoff applies
 FIRST_TOKEN: Final = "first"  # in `Token.login` of a repeated login
-MAKER: Final = (
-    "maker"  # in `Token.login`: the `CallerIdentity.lineage` of the secret ID that it descends from
-)
+MAKER: Final = "maker"  # in `Token.login`: the `Login.maker` of the login that it descends from
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
 # Release 0.2.0 cannot read these fields, so a row has them only if they are set.

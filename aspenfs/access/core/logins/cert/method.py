@@ -122,6 +122,7 @@ class CertLogins:
         wanted = fields.text(request.data, "name", "").lower()
         if not request.caller.certificates:
             raise errors.InvalidArgument("client certificate must be supplied, to the HTTPS address")
+        checked_ns = self._context.clock.time_ns()  # a certificate's own start is backdated
         name, role, path = await self._match(request.caller.certificates, wanted, self._context.login_work)
         metadata = role.metadata(name, path[0])
         chain = " ".join(base64.b64encode(one.public_bytes(Encoding.DER)).decode() for one in path)
@@ -134,6 +135,8 @@ class CertLogins:
             # A batch token is never renewed, and has no room for a chain.
             renewal={} if role.kind(self._context.tuned()) == "batch" else {"name": name, "chain": chain},
             issued_ns=int(path[0].not_valid_before_utc.timestamp()) * 10**9,
+            maker=await self._revocations.requester(path[0]),
+            made_ns=checked_ns,
         )
 
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:

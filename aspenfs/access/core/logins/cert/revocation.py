@@ -23,6 +23,7 @@ class Authority(Protocol):
     """What the engine of a mount of type `pki` offers to this method."""
 
     async def has_revoked(self, certificate: x509.Certificate) -> bool: ...
+    async def requester(self, certificate: x509.Certificate) -> str: ...
     async def issuer_certificates(self) -> list[x509.Certificate]: ...
 
 
@@ -39,13 +40,20 @@ class Revocations:
             entry = await self._storage.get(row)
             if entry is not None and any(serial in entry.value for serial in serials):
                 return True
-        mounts = self._context.mounts
-        engines = [mounts.engine(one) for one in (await mounts.table()).values() if one.type == "pki"]
-        pkis = cast(list[Authority], engines)
+        pkis = await self._pkis()
         for certificate in path[:-1]:
             if await _is_revoked(pkis, certificate):
                 return True
         return await _is_revoked_upward(pkis, path[-1:])
+
+    async def requester(self, certificate: x509.Certificate) -> str:
+        """Returns the marks, one a line, whose revocation ends a certificate of this cluster."""
+        return "\n".join(filter(None, [await pki.requester(certificate) for pki in await self._pkis()]))
+
+    async def _pkis(self) -> list[Authority]:
+        mounts = self._context.mounts
+        engines = [mounts.engine(one) for one in (await mounts.table()).values() if one.type == "pki"]
+        return cast(list[Authority], engines)
 
     async def handle(self, name: str, request: SecretsRequest) -> SecretsResponse:
         """Handles `crls` and `crls/NAME`."""

@@ -192,6 +192,12 @@ async def requested_by(mount: PkiMount, marks: Set[str]) -> list[str]:
     return [serial_text(serial) for serial in found if not mount.storage.stat(f"revoked/{serial}")]
 
 
+async def requester(mount: PkiMount, certificate: x509.Certificate) -> str:
+    """Returns the `CallerIdentity.lineage` of a certificate's requester, or "" if the mount has none."""
+    entry = await mount.storage.get(_expiry_row(certificate)) if certificate.serial_number > 0 else None
+    return entry.value.decode() if entry else ""
+
+
 async def retry_on_conflict(attempt: Callable[[], Awaitable[T]]) -> T:
     """Runs `attempt`, and retries it on Conflict."""
     retry = Retry("somebody else has changed it")
@@ -201,11 +207,14 @@ async def retry_on_conflict(attempt: Callable[[], Awaitable[T]]) -> T:
 
 
 def certificate_rows(certificate: x509.Certificate, holder: str = "") -> dict[str, bytes | None]:
-    serial = serial_path(certificate.serial_number)
     return {
-        f"cert/{serial}": certificate.public_bytes(Encoding.DER),
-        f"expiry/{expiry_s(certificate):010x}.{serial}": holder.encode(),
+        f"cert/{serial_path(certificate.serial_number)}": certificate.public_bytes(Encoding.DER),
+        _expiry_row(certificate): holder.encode(),
     }
+
+
+def _expiry_row(certificate: x509.Certificate) -> str:
+    return f"expiry/{expiry_s(certificate):010x}.{serial_path(certificate.serial_number)}"
 
 
 def serial_path(serial: int) -> str:
