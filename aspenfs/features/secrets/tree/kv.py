@@ -424,7 +424,7 @@ class KvSecretsView(EngineView, WrittenView):
         if is_secret:  # the caller has only rights below it, and must not learn of it
             return await self.show_directory(who, path)
         with who.record(SecretsOperation.CREATE, self._directory(path)):
-            await self._stored.make(path)
+            await self._stored.make(path, who.identity)
         self._directories.note_stored(f"{path}/")
 
     async def show_directory(self, who: Authorizer, path: str) -> None:
@@ -451,7 +451,8 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.DirectoryNotEmpty(path)
         data = self._data(path)
         may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
-        if not (may_make or who.may_all(SecretsOperation.DELETE, f"{data}/")):
+        is_own = may_make and (not is_stored or await self._stored.is_made_by(path, who.identity))
+        if not (is_own or who.may_all(SecretsOperation.DELETE, f"{data}/")):
             who.require(SecretsOperation.DELETE, data)
         if is_stored:
             with who.record(SecretsOperation.DELETE, self._directory(path)):

@@ -229,7 +229,7 @@ class PlainKeysView(EngineView, WrittenView):
                 return self._directories.make(path)
             if self._stays(path) or await self.exists(as_text(prefix[:-1])):
                 raise errors.AlreadyExists(path)
-            await self._stored.make(_row_path(path))
+            await self._stored.make(_row_path(path), who.identity)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
         listing = self._listing_path(target_of(path).directory or b"")

@@ -93,6 +93,18 @@ def test_a_directory_needs_the_right_to_create_and_hides_no_secret():
     as_root(main)
 
 
+def test_without_the_right_to_delete_only_its_maker_removes_a_directory():
+    async def main(root):
+        maker, other = [await root.other({"secret/*": "create list"}) for _ in range(2)]
+        await maker.mkdir("secret/lock")
+        with pytest.raises(errors.AccessDenied):
+            await other.rmdir("secret/lock")
+        await elsewhere(maker).rmdir("secret/lock")
+        await other.mkdir("secret/lock")
+
+    as_root(main)
+
+
 def test_a_removed_directory_returns_with_a_secret_and_leaves_no_name_without_its_history():
     async def main(root):
         await root.mkdir("secret/gone")

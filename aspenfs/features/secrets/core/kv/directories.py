@@ -1,6 +1,6 @@
 """The directories that mkdir(2) has made in an engine, which all hosts see. Vault's API shows none of them.
 
-    o/<path>/   an empty row from mkdir(2) until rmdir(2)
+    o/<path>/   who has made it, as the first of `CallerIdentity.marks`, until rmdir(2)
     r/<path>    an empty row after that, if deleted secrets below the path keep their history
 
 The second row hides the directory that this history would imply. Without it, a lock directory that has held
@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.request import CallerIdentity
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.state_machine import slots
@@ -36,12 +37,16 @@ class StoredDirectories:
     def is_removed(self, path: str) -> bool:
         return self._storage.stat(_REMOVED + path) is not None
 
-    async def make(self, path: str) -> None:
+    async def is_made_by(self, path: str, who: CallerIdentity) -> bool:
+        entry = await self._storage.get(f"{_MADE}{path}/")
+        return entry is not None and entry.value == _holder(who)
+
+    async def make(self, path: str, who: CallerIdentity) -> None:
         """Raises AlreadyExists in all but one of the calls that race."""
         row = f"{_MADE}{path}/"
         try:
             with slots.completing():
-                await self._storage.commit({row: b"", _REMOVED + path: None}, {row: 0})
+                await self._storage.commit({row: _holder(who), _REMOVED + path: None}, {row: 0})
         except errors.Conflict:
             raise errors.AlreadyExists(path) from None
 
@@ -65,3 +70,7 @@ class StoredDirectories:
             if self.is_removed(path) and not any(islice(self._storage.walk(f"{METADATA}{path}/"), 1, 2)):
                 changes[_REMOVED + path] = None
         return changes
+
+
+def _holder(who: CallerIdentity) -> bytes:
+    return who.marks[0].encode(errors="surrogatepass")
