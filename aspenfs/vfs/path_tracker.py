@@ -91,17 +91,19 @@ class _Call(Record):
         """Whether a request can be the last of the repeated walk, which looks up what it acts on."""
         return not (self.walked and request.isdisjoint(self.walked | self.request))
 
-    def may_have_restarted(self, names: Sequence[Name]) -> bool:
+    def may_have_restarted(self, names: Sequence[Name], above: Sequence[Entry]) -> bool:
         """Whether a call with two paths may have walked both again. After ESTALE for a name on the way, the
-        kernel repeats only that path, and the call keeps its own repetition.
+        kernel repeats only that path, and the call keeps its own repetition. A last name may have been
+        refused in the directory to which its path has formerly led.
         """
-        return not self.refused.isdisjoint((None, *names))
+        last = {name[1] for name in names if name in self.renewed} - {one.name[1] for one in above}
+        return any(one is None or one in names or one[1] in last for one in self.refused)
 
     def has_missed(self, above: Sequence[Entry], *, unused: set[Entry]) -> bool:
         """Whether it has found a name absent through which its request has come, as the target of a rename
         can be. A repeated walk would have ended there.
         """
-        found = self.renewed.values()
+        found = {*self.renewed.values(), *self.walked}
         return any(
             self.renewed.get(one.name) == 0 for one in above if not (one in unused or one.inode in found)
         )
@@ -329,7 +331,7 @@ class PathTracker:
             has_other_target = call.target and call.target.isdisjoint(self._target(inode, names))
             if has_other_target or not call.may_end_with(request):
                 call.refused_at = None
-            if len(request) > 1 and not call.may_have_restarted(names):
+            if len(request) > 1 and not call.may_have_restarted(names, self._names.above(reached)):
                 call.refused_at, call.renewed = None, {}
         symlinks = call.symlinks if call else ()
         # A repeated walk looks up all that it uses, which is nothing above a working directory.

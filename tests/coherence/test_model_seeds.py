@@ -60,6 +60,7 @@ FOUND = {
     418167790: "a hidden caller does not pass the sticky bit by an owner that the kernel has kept",
     908922013: "a reconnection while a hidden caller's refusal waits does not refuse its repetition",
     908922423: "a reader's fstat after an append does not wait for its own claim",
+    908923461: "a rename whose source was refused in a replaced directory is not refused again",
 }
 
 
