@@ -75,13 +75,14 @@ def choose_plan(random: Random) -> Plan:
     members, clients = random.choice([*layouts, (1, 2), (2, 0), (3, 0)])
     visibilities = random.choice((*[(VISIBLE,)] * 4, (HIDDEN,), (OPAQUE,), (VISIBLE, OPAQUE, HIDDEN)))
     faults = random.choice(((), (), (RESTART,), (CRASH,), (CUT,), (RESTART, CRASH, CUT)))
+    needs_cached_names = workload == "mounts"  # docs/reference/posix.md, "mounts inside the mount"
     return Plan(
         workload=workload,
         members=members,
         clients=clients,
-        consistency="strict" if random.random() < 0.08 else "open",
+        consistency="strict" if random.random() < 0.08 and not needs_cached_names else "open",
         nowsync=members > 1 and CRASH not in faults and workload != "absences" and random.random() < 0.15,
-        visibilities=(VISIBLE,) if workload == "mounts" else visibilities,  # as the manual demands
+        visibilities=(VISIBLE,) if needs_cached_names else visibilities,
         faults=tuple(fault for fault in faults if clients or fault != CUT),
         thread_s=random.choice((0.0002, 0.002, 0.01)),
         network_s=random.choice((0.001, 0.01, 0.05)),
