@@ -86,7 +86,9 @@ class Scene:
         with tempfile.TemporaryDirectory() as base:
             places = {tree: f"{tree}/busy" for tree in TREES}
             defers = losses.DEFERS if column == OWN_CRASH else []
-            job = residents.Job(1, str(self.host.mountpoint), places, base, defers, [*BUSY, "mapper"])
+            # A lost lock stops the renames and removals below its directory.
+            names = [name for name in BUSY if column != DISMISSAL or not name.startswith("renamer")]
+            job = residents.Job(1, str(self.host.mountpoint), places, base, defers, [*names, "mapper"])
             with residents.running(job, self.host.left, WAIT_S) as told:
                 begun = time.monotonic()
                 yield
@@ -178,11 +180,12 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     assert found == {
         **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
         "written": "new ok ok",
-        "closed": "ok ok",
+        "closed": "ok ok" if has_locks else "ok EIO",
         "unlinked": "old ok" if keeps_unlinked else "ESTALE ESTALE",
         **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_locks else "EIO EIO EIO"),
     }, tree
-    expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written", "closed.1"), "new")
+    closed = "closed.1" if has_locks else "closed"
+    expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written", closed), "new")
     expected |= dict.fromkeys(("flocked", "ranged"), "new" if has_locks else "old")
     stored = scene.other.sh(f"cd {tree}; grep '' {' '.join(expected)}")
     assert dict(line.split(":") for line in stored.split()) == expected, tree
@@ -190,6 +193,7 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
         assert scene.is_locked(f"{tree}/flocked")
     else:
         assert caller("flock(flocked, LOCK_EX)", "put(flocked)", "fsync(flocked)") == "ok ok ok"
+        assert caller("close(ranged)", "rename('closed', 'closed.1')").endswith(" ok")
 
 
 def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> None:
@@ -384,16 +388,25 @@ def test_the_only_member_loses_no_change_that_has_returned(loses_power: bool) ->
 
 
 @long_only
-def test_a_write_is_not_replayed_over_a_later_one_and_every_descriptor_reports_that(scene: Scene) -> None:
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_an_unsynced_write_lands_late_unless_its_lock_is_lost(scene: Scene, is_locked: bool) -> None:
+    """Then every descriptor reports the loss."""
+    scene.host.sh("mkdir files/locks")
     caller = scene.caller(scene.host, "files").prepare(
-        "f = new('a')", "g = open('a', O_RDWR)", "h = new('b')"
+        "f = new('a')", "g = open('a', O_RDWR)", "h = new('b')", "lock = new('locks/lock')"
     )
+    if is_locked:
+        caller.prepare("flock(lock, LOCK_EX)")
     scene.pause()
     caller.prepare("put(f)", "put(h)")
     scene.host.pause()
     scene.kill()
-    scene.other.sh("printf two | tee files/a files/b")
+    assert wait_for(lambda: not scene.is_locked("files/locks/lock"), WAIT_S)
+    scene.other.sh("printf two | flock files/locks/lock tee files/a files/b")
     scene.host.resume()
+    if not is_locked:
+        assert caller("fsync(g)", "get(g)", "close(h)") == "ok new ok"
+        return
     assert caller("fsync(g)", "fsync(g)", "get(g)") == "EIO ok two"
     assert caller("put(f)", "put(f)", "put(f)", "fsync(f)", "fsync(f)") == "EIO EIO ok EIO ok"
     assert caller("close(dup(h))", "close(h)", "rename('b', 'c')") == "EIO EIO EIO"

@@ -212,7 +212,8 @@ class Recovery:
             doubtful = [
                 one for one in self._in_doubt() if one.name in WRITES and self._inode_of(one) is inode
             ]
-            if calls is None or (lacking - waiting and not has_all_locks):
+            has_returned = any(one.name != "write" or one not in waiting for one in lacking)
+            if calls is None or (has_returned and not has_all_locks):
                 for file in sharers:
                     if file.is_unsynced:
                         file.lose_changes()
