@@ -528,9 +528,13 @@ class Engine:
 
         return end
 
-    def leases(self) -> list[tuple[int, int, int]]:
-        """Returns (id, ttl_ms, remaining_ms) of every lease, ordered by id."""
-        return [(one.lease, one.ttl_ms, self.remaining_ms(one)) for one in leases.all_leases(self.overlay)]
+    def leases(self, *, of_users: bool = False) -> list[tuple[int, int, int]]:
+        """Returns (id, ttl_ms, remaining_ms) of every lease, or only of the users' ones, ordered by id."""
+        return [
+            (one.lease, one.ttl_ms, self.remaining_ms(one))
+            for one in leases.all_leases(self.overlay)
+            if not of_users or leases.is_of_user(self.overlay, one.lease)
+        ]
 
     def remaining_ms(self, lease: Lease) -> int:
         return max(0, self._end_ns(lease) - self.log_clock.now_ns()) // _NS_PER_MS

@@ -127,8 +127,8 @@ class MemoryStore:
     async def lease_revoke(self, lease: int) -> None:
         self._run_command(self.engine.revoke_command(lease))
 
-    def leases(self) -> list[tuple[int, int, int]]:
-        return self.engine.leases()
+    def leases(self, *, of_users: bool = False) -> list[tuple[int, int, int]]:
+        return self.engine.leases(of_users=of_users)
 
     async def compact(self, revision: int) -> None:
         self._repeat(self.engine.compact_command(revision))

@@ -172,7 +172,7 @@ class Store(Protocol):
     async def lease_revoke(self, lease: int) -> None:
         """Ends a lease and deletes its keys. Raises LeaseNotFound."""
 
-    def leases(self) -> list[tuple[int, int, int]]:
+    def leases(self, *, of_users: bool = False) -> list[tuple[int, int, int]]:
         """Returns (id, ttl_ms, remaining_ms in log time) of every lease."""
 
     async def compact(self, revision: int) -> None:

@@ -413,9 +413,9 @@ class NodeStore:
     async def lease_revoke(self, lease: int) -> None:
         await self._writer.execute(self.engine.revoke_command(lease))
 
-    def leases(self) -> list[tuple[int, int, int]]:
+    def leases(self, *, of_users: bool = False) -> list[tuple[int, int, int]]:
         self.health.check_sound()
-        return self.engine.leases()
+        return self.engine.leases(of_users=of_users)
 
     async def _execute_for_int(self, command: Command) -> int:
         result = await self._writer.execute(command)

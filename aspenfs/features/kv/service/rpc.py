@@ -19,7 +19,6 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.tree.attributes import stamp
-from aspenfs.file_locks.keys import SESSION_PREFIX
 from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_PAGE_BYTES,
@@ -33,7 +32,6 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine import types
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.levels import LARGE_TXNS
-from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.store import REVISION, Dedup, Store
 from aspenfs.state_machine.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.types import Compare, Event, Operation, Record, TxnResult
@@ -522,9 +520,7 @@ class _Leases:
         which users must not end.
         """
         await self._store.barrier(REVISION)
-        mounts = {row.lease for _, row in self._store.range(SESSION_PREFIX, types.prefix_end(SESSION_PREFIX))}
-        mounts |= {row.lease for _, row in self._store.range(writers.PREFIX, writers.END)}
-        leases = sorted(lease for lease in self._store.leases() if lease[0] not in mounts)
+        leases = self._store.leases(of_users=True)
         for first in range(0, len(leases), CONTROL_PAGE_KEYS):
             await call.item(leases[first : first + CONTROL_PAGE_KEYS])
         return {"count": len(leases)}
