@@ -194,6 +194,9 @@ def test_the_locks_and_nameless_files_of_a_killed_daemon_end_with_its_session(cl
         first.kill()
         with running(second, "hold", "fcntl", "files/f") as waiter:
             assert says(waiter) == "locked"
+        if isinstance(first, FleetClient):  # its session lasts for days
+            assert orphans(second) == 1
+            first.served_by.aspen("client", "evict", first.name)
         assert wait_for(lambda: orphans(second) == 0, ORPHANS_S)
 
 
