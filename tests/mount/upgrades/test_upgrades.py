@@ -100,7 +100,9 @@ def write(node: Node, path: str, **data: str) -> dict:
 
 def fill(node: Node) -> str:
     """More than the 1 MiB of log that a node alone keeps for others; the digest of it all."""
-    node.sh("mkdir -p kv/much; for i in 1 2 3; do head -c 1000000 /dev/urandom > kv/much/$i; done")
+    # One write for each key: release 0.1.0 stores each, and a single node raises its level to compact them.
+    write_once = "dd if=/dev/urandom of=kv/much/$i bs=1000000 count=1 iflag=fullblock"
+    node.sh(f"mkdir -p kv/much; for i in 1 2 3; do {write_once}; done")
     return node.sh("cat kv/much/* | md5sum")
 
 
