@@ -49,8 +49,11 @@ Host n{number}
 PROLOGUE: Final = """
 exec 2>&1 </dev/null
 on() { local state=STATE$1; shift; aspen --state-dir "${!state}" "$@"; }
-as() { export HOME=$TOP/$1 ASPEN_STATE_DIR=$TOP/none GIT_SSH_COMMAND="ssh -F $TOP/config -i $TOP/$1/${2:-id}";
-cd; } ssh() { command $GIT_SSH_COMMAND "$@"; }
+as() {
+    export HOME=$TOP/$1 ASPEN_STATE_DIR=$TOP/none GIT_SSH_COMMAND="ssh -F $TOP/config -i $TOP/$1/${2:-id}"
+    cd
+}
+ssh() { command $GIT_SSH_COMMAND "$@"; }
 page() {
     local url=URL$1 ca=CA$1 path=$2; shift 2
     curl -sSL --cacert ${!ca} -b ~/cookies -c ~/cookies -H 'Sec-Fetch-Site: same-origin' "$@" "${!url}$path"
