@@ -200,8 +200,7 @@ def test_a_forgotten_inode_and_a_removed_empty_directory_are_not_served():
         user.tree.forgotten(ino)
         assert await user.read(PATH) == b"one"
         await root.mkdir("secret/empty")
-        await root.mkdir("secret/emptied")
-        await root.write("secret/emptied/one", b"1")
+        await root.api("update", "secret/data/emptied/one", {"data": {}})  # so its rmdir takes no commit
         await root.unlink("secret/emptied/one")
         for path in ("secret/empty", "secret/emptied"):
             assert stat.S_ISDIR((await root.stat(path)).mode)
