@@ -452,11 +452,14 @@ class KvSecretsView(EngineView, WrittenView):
         data = self._data(path)
         may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
         is_own = may_make and (not is_stored or await self._stored.is_made_by(path, who.identity))
-        if not (is_own or who.may_all(SecretsOperation.DELETE, f"{data}/")):
-            who.require(SecretsOperation.DELETE, data)
+        delete = SecretsOperation.DELETE
+        may_delete = who.may(delete, data) or who.may_all(delete, f"{data}/")
+        if not (is_own or may_delete):
+            who.require(delete, data)
         if is_stored:
             with who.record(SecretsOperation.DELETE, self._directory(path)):
-                await self._stored.remove(path, has_history=has_history)
+                only_of = None if may_delete else who.identity
+                await self._stored.remove(path, has_history=has_history, only_of=only_of)
             self._directories.note_deleted(path, self._stays)
         elif has_history:
             self._directories.hide(path)

@@ -6,7 +6,9 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
+from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.features.secrets.tree.user import AREAS, User, as_root
@@ -101,6 +103,47 @@ def test_without_the_right_to_delete_only_its_maker_removes_a_directory():
             await other.rmdir("secret/lock")
         await elsewhere(maker).rmdir("secret/lock")
         await other.mkdir("secret/lock")
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("kind", ["service", "batch"])
+def test_tokens_without_a_name_are_different_makers(kind, monkeypatch):
+    async def main(root):
+        rules = 'path "secret/*" { capabilities = ["create", "list"] }'
+        await root.api("update", "sys/policies/acl/locker", {"policy": rules})
+        maker, other = [await root.other({}) for _ in range(2)]
+        tokens = {}
+        for user in (maker, other):
+            root.api.clock.advance_ms(1)
+            made = await root.api("update", "auth/token/create", {"policies": ["locker"], "type": kind})
+            tokens[user.uid] = CallerCredentials(token=made.auth["client_token"])
+        authorizer = root.api.core.authorizer  # as for the users of two clients
+        monkeypatch.setattr(root.api.core, "authorizer", lambda one: authorizer(tokens.get(one.uid, one)))
+        await maker.mkdir("secret/lock")
+        with pytest.raises(errors.AccessDenied):
+            await other.rmdir("secret/lock")
+        await maker.rmdir("secret/lock")
+
+    as_root(main)
+
+
+def test_a_maker_does_not_remove_the_directory_that_another_has_made_meanwhile(monkeypatch):
+    async def main(root):
+        maker, other = [await root.other({"secret/*": "create list"}) for _ in range(2)]
+        await maker.mkdir("secret/lock")
+        remove = StoredDirectories.remove
+
+        async def late(*arguments, **options):
+            monkeypatch.undo()
+            await elsewhere(root).rmdir("secret/lock")
+            await elsewhere(other).mkdir("secret/lock")
+            await remove(*arguments, **options)
+
+        monkeypatch.setattr(StoredDirectories, "remove", late)
+        with pytest.raises(errors.AccessDenied):
+            await maker.rmdir("secret/lock")
+        assert await elsewhere(root).names("secret") == ["lock"]
 
     as_root(main)
 

@@ -1,6 +1,6 @@
 """The directories that mkdir(2) has made in an engine, which all hosts see. Vault's API shows none of them.
 
-    o/<path>/   who has made it, as the first of `CallerIdentity.marks`, until rmdir(2)
+    o/<path>/   who has made it, as one of `CallerIdentity.marks`, until rmdir(2)
     r/<path>    an empty row after that, if deleted secrets below the path keep their history
 
 The second row hides the directory that this history would imply. Without it, a lock directory that has held
@@ -18,6 +18,7 @@ from aspenfs.state_machine import slots
 
 _MADE: Final = "o/"
 _REMOVED: Final = "r/"
+_UNNAMED: Final = ("name:", "name:token")  # the holder of every token that has no name
 
 
 class StoredDirectories:
@@ -50,10 +51,16 @@ class StoredDirectories:
         except errors.Conflict:
             raise errors.AlreadyExists(path) from None
 
-    async def remove(self, path: str, *, has_history: bool = False) -> None:
-        """Raises NotFound if another call has removed the directory."""
+    async def remove(
+        self, path: str, *, has_history: bool = False, only_of: CallerIdentity | None = None
+    ) -> None:
+        """Raises NotFound if another call has removed the directory, and AccessDenied if `only_of` has not
+        made the one that is there now.
+        """
         row = f"{_MADE}{path}/"
-        while (found := self._storage.stat(row)) is not None:
+        while (found := await self._storage.get(row)) is not None:
+            if only_of is not None and found.value != _holder(only_of):
+                raise errors.AccessDenied(f"permission denied: somebody else has made {path}")
             try:
                 with slots.completing():
                     changes = {row: None, _REMOVED + path: b"" if has_history else None}
@@ -73,4 +80,7 @@ class StoredDirectories:
 
 
 def _holder(who: CallerIdentity) -> bytes:
-    return who.marks[0].encode(errors="surrogatepass")
+    mark = who.marks[0]
+    if mark in _UNNAMED:
+        mark = f"token:{who.token or who.created_ns}"  # a batch token has no accessor
+    return mark.encode(errors="surrogatepass")
