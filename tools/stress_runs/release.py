@@ -33,6 +33,8 @@ GRACE_S: Final = 90  # for an interrupted step to remove its mounts
 PACKAGES: Final = [
     "systemd-container command -v systemd-nspawn",
     "debootstrap test -x /usr/sbin/debootstrap",
+    "podman command -v podman",
+    "runc command -v runc",
     "postgresql ls /usr/lib/postgresql/*/bin/initdb",
     "etcd-server command -v etcd",
     "prometheus command -v promtool",
