@@ -818,6 +818,7 @@ class FileSystem:
         tree, ino = self._locking(inode)
         if value := self._value(wanted.handle):
             await value.before_lock()
+            await self.values.wait_for_late()  # a RELEASE for which it has waited may take its turn now
         await retry_refusal(self.coherence, partial(tree.lock, ino, wanted, waits=waits))
         if wanted.handle in self.handles:
             if value:

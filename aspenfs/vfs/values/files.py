@@ -72,6 +72,11 @@ class ValueFile(OpenFile):
         """The size of a secret's copy that this file has for writing, whether it is stored or not."""
         return 0
 
+    @property
+    def is_removed(self) -> bool:
+        """Whether it writes a secret that was removed or replaced. A successor has the same inode."""
+        return False
+
     async def load(self) -> Value:
         """Returns the value that this open file reads. For a `KeyFile` that is the newest one."""
         raise NotImplementedError

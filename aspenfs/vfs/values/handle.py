@@ -237,9 +237,13 @@ class ValueHandle(OpenFile):
         self.target.check_locks()
 
     async def before_lock(self) -> None:
-        """A lock would create a new key empty, so it waits for another file's draft of the first value."""
+        """Waits for the locks of closed files to end. A lock would create a new key empty, so it also waits
+        for another file's draft of the first value.
+        """
         if not self.is_written:
             self.end_claim()
+        while self.view.unlocking:
+            await self.view.wait_changed()
         if self.is_key and any(one.is_written for one in self.view.handles):
             tree, ino = self.shared.inodes.locate(self.view.inode)
             if not (await tree.getattr(ino)).size:

@@ -47,10 +47,11 @@ class KernelView(Generic[H]):
     """The open files of one inode, oldest first, and the calls that wait for their claims.
 
     The kernel's size is at least `raised_to`. `access` is the mode and owner that it has last been allowed to
-    keep. `stored_count` counts the drafts that its files have stored.
+    keep. `stored_count` counts the drafts that its files have stored, and `unlocking` the closed files whose
+    locks last until another one's draft is stored.
     """
 
-    raised_to = stored_count = 0
+    raised_to = stored_count = unlocking = 0
     access: tuple[int, int, int] | None = None
     has_old_pages = _is_deferring = _is_showing = False
     _signal: Signal | None = None

@@ -202,7 +202,11 @@ class WholeValues:
             is_late = handle.may_store
             await (self.run_late(handle.finish) if is_late else handle.finish())
         if handle.lock_owner is not None:
-            await handle.before_unlock()
+            handle.view.unlocking += 1
+            try:
+                await handle.before_unlock()
+            finally:
+                handle.view.unlocking -= 1
         self._remove(handle)
         return is_late
 
@@ -262,7 +266,8 @@ class WholeValues:
             if isinstance(handle, ValueHandle):
                 await handle.follow()
                 sizes += [] if handle.size is None else [handle.size]
-                sizes += [attr.size] if is_by_path and handle.draft_size is None else []
+                is_named_draft = handle.draft_size is not None and not handle.target.is_removed
+                sizes += [attr.size] if is_by_path and not is_named_draft else []
             if isinstance(handle, WriterHandle) and handle.thread == thread != 0:
                 handle.end_truncation()
         set_by = [

@@ -511,6 +511,11 @@ FOUND = [
         *(opening("b", REPLACE), ("unlink", "b"), opening("c", REPLACE, 1), ("unlink", "c")),
         *(("flock", descriptor, fcntl.LOCK_EX) for descriptor in (0, 1)),
     ),
+    found_sequence(opening("c", EXCLUSIVE), ("rename", "c", "b", 0), ("rename", "a", "b", 0), ("stat", "b")),
+    found_sequence(
+        *(opening("a", os.O_RDONLY), opening("a", os.O_RDONLY, 1), ("flock", 0, fcntl.LOCK_EX)),
+        *(opening("a", REPLACE, 2), ("write", 2, A), ("close", 0), ("flock", 1, fcntl.LOCK_EX)),
+    ),
 ]
 
 

@@ -26,6 +26,10 @@ class RemoteValue(RemoteFile, ValueFile):
     def label(self) -> str:
         return f" inode={self.inode.table.mount.inode_of(self.inode.ino)}"
 
+    @property
+    def is_removed(self) -> bool:
+        return self.home == REMOVED
+
     async def _resize(self, size: int) -> None:
         await self._run_change(self._change("setattr", (self.inode, tuple(SetAttr(size=size)))))
 

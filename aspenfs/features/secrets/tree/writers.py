@@ -273,6 +273,10 @@ class SecretWriter(DraftFile):
             one.buffer, one.version, one.tail, one._is_changed = buffer, newest, None, False  # noqa: SLF001 – of this class
             one.writing = one.writing._replace(name=name, seen=newest, emptied_at=None, is_new=False)
 
+    @property
+    def is_removed(self) -> bool:
+        return not self.writing.name
+
     def lose_name(self) -> None:
         self.writing = self.writing._replace(name="", is_new=False)
 
