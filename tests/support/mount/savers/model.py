@@ -436,6 +436,7 @@ class Model:
             if (own.writes and not is_held) or own.has_locked:
                 files.add(own.file)
                 own.file.lockers.clear()
+                own.is_emptied &= is_held  # a child that goes on with it edits the stored value
         if call.kind == "exit":
             del self.tables[process]
         return files
