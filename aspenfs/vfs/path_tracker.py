@@ -511,12 +511,12 @@ class PathTracker:
         return False
 
     def check_gone(self, inode: int, caller: Caller) -> None:
-        """Checks a GETATTR of an inode that is gone. Raises Stale if the walk may have used a cached name,
+        """Checks a GETATTR of an inode that is gone. Raises Stale if a recent walk may have used a name,
         which can lead to another inode by now. A repetition passes, such as one in a removed directory.
         """
         if (call := self.calls.get(caller.pid)) is not None and call.gone == inode:
             return
-        if any(one.state in (CACHED, OUTDATED) for one in (self._unknown, *self._names.above([inode]))):
+        if self.follows_crash or self._names.above([inode]):
             self.note_refused(caller).gone = inode
             raise errors.Stale(f"another host has removed or replaced inode {inode}")
 
