@@ -493,10 +493,10 @@ class PathTracker:
         elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller, name)
         elif former and attr.nlink == 1 and not is_repeated:
-            for one in former:
-                if not one.change and names.get(one.name) is one:  # now it is certain
+            for one in [one for one in former if names.get(one.name) is one]:
+                if not one.change:  # now it is certain
                     names.outdate(one, self._ageing.next_change())
-                    names.invalidate(one.name)
+                names.invalidate(one.name)  # again, since the first may have ended with the previous daemon
             if self._host.callers.is_renaming(caller.pid) is False:  # its lock would only hold that up
                 return False
             if not await self._changed.wait_queued():

@@ -62,6 +62,7 @@ FOUND = {
     908922423: "a reader's fstat after an append does not wait for its own claim",
     908923461: "a rename whose source was refused in a replaced directory is not refused again",
     433563920: "a file that is replaced between an uncached lookup and a reconnection is not missing",
+    642873468: "a job is claimed once although a restart interrupts a hidden caller's refusal",
 }
 
 
