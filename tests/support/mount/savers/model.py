@@ -18,6 +18,7 @@ PROCESSES, DESCRIPTORS = 3, 4  # the first process is the parent of the others
 DRAFT, WRITERS, READER, LINK = "a draft", "two writers", "an open reader", "link(2)"
 REPLACED = "a replaced key"
 MODE, NAME, UNNAMED = "a secret's mode", "a secret's name", "O_TMPFILE"
+LARGER = "a larger size"  # that part of the row READER
 
 LOOKS = {"cat", "stat", "list", "read", "fstat"}
 _WRITES = {"write", "pwrite", "ftruncate"}
@@ -127,6 +128,7 @@ class Open:
     may_begin: bool = False
     has_locked: bool = False
     has_namesake: bool = False  # another file has had its name since
+    later_name: str = ""  # to which it has followed a rename
     first_s: float | None = None
 
     @property
@@ -260,7 +262,10 @@ class Model:
             return DRAFT
         if kind == "cat" and len(drafts) == 1 and drafts[0].is_written:
             return None if self.has_keys or drafts[0].is_shown_to(call.process) else DRAFT
-        return DRAFT if drafts and (kind in LOOKS or kind == "seek_end") else None
+        if drafts and (kind in LOOKS or kind == "seek_end"):
+            return DRAFT
+        has_replaced = any(one.later_name == call.subject and one.file is not file for one in self.opens())
+        return LARGER if kind == "stat" and has_replaced and not self.has_keys else None
 
     def _namesakes(self, file):
         """Returns the open files that a rename has replaced by this one, or the reverse."""
@@ -452,6 +457,7 @@ class Model:
             may_stay = call.kind == "rename" and one.has_draft and not one.may_be_written
             one.note_stored()
             one.has_draft = may_stay
+            one.later_name = target if call.kind == "rename" else one.later_name
         if call.kind == "rename":
             file.keys |= self.names.get(target, file).keys
             self.names[target] = self.names.pop(call.subject)

@@ -27,7 +27,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.features.secrets.core.kv.rows import SecretValue
 from aspenfs.vfs.values.kernel_view import WAIT_NS_MAX
 from tests.support.mount.savers import actor
-from tests.support.mount.savers.model import LOOKS, MODE, NAMES, PROCESSES, Call, Model
+from tests.support.mount.savers.model import LARGER, LOOKS, MODE, NAMES, PROCESSES, Call, Model
 from tests.support.waiting import DEADLINE_S
 
 _SEED_WITH_ONE_FILE = 0
@@ -165,6 +165,8 @@ class Saver:
         if not model.has_keys and isinstance(right, tuple) and isinstance(tried, tuple):
             self.counts[f"exempt: {MODE}"] += 1
             right, tried = right[0], tried[0]
+        if exemption == LARGER and not (isinstance(tried, int) and tried > right):
+            exemption = None
         has_given_up = call.kind == "cat" and time.monotonic() - began_s > WAIT_NS_MAX / 1e9
         if right != tried and not (exemption or has_given_up):
             raise self._difference(f"a disk returns {_short(right)}, and the mount {_short(tried)}")
