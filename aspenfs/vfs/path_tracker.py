@@ -493,10 +493,10 @@ class PathTracker:
         elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller, name)
         elif former and attr.nlink == 1 and not is_repeated:
-            for one in [one for one in former if names.get(one.name) is one]:
-                if not one.change:  # now it is certain
+            for one in former:
+                if not one.change and names.get(one.name) is one:  # now it is certain
                     names.outdate(one, self._ageing.next_change())
-                names.invalidate(one.name)  # again, since the first may have ended with the previous daemon
+                    names.invalidate(one.name)
             if self._host.callers.is_renaming(caller.pid) is False:  # its lock would only hold that up
                 return False
             if not await self._changed.wait_queued():
@@ -810,11 +810,13 @@ class PathTracker:
             entry.expires_ns = 1  # its timeout may end at any moment
             tree, parent = locate(name[0])
             names.cache(entry, LONG_TICKS if is_long else WALK_TICKS)
+            # `check_renamed` relies on the invalidation of a changed file's name, which may be unfinished.
+            is_changed = numbers.get(step := (*name, inode)) and inode not in directories
             with suppress(errors.AspenError):  # a damaged state: every cache is invalidated after its repair
-                if not tree.entry_is(parent, name[1], locate(inode)[1]):
+                if is_changed or not tree.entry_is(parent, name[1], locate(inode)[1]):
                     self._coherence.kernel.invalidate_entry(*name)
                     names.changed(name)
-            if (step := (*name, inode)) in numbers:  # no invalidation, which would detach mounts inside
+            if step in numbers:  # no invalidation, which would detach mounts inside
                 names.contend(entry)
                 names.outdate(entry, numbers[step])
         for inode, name in directories.items():
