@@ -35,6 +35,7 @@ _FIRST_PID_NAMESPACE: Final = "pid:[4026531836]"  # PID_NS_INIT_INO in linux/nsf
 _CAP_SYS_PTRACE: Final = 19
 
 _FAMILY: Final = re.compile(rb"Name:\t(.*?)\n.*?\nTgid:\t(\d+)\n.*?\nPPid:\t(\d+)\n", re.DOTALL)
+_DAC_CAPABILITIES: Final = 0b110  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH
 _GROUPS: Final = re.compile(rb"\nGroups:(.*)")
 _SIGNALS: Final = re.compile(
     rb"\nSigPnd:\t(\w+)\nShdPnd:\t(\w+)\nSigBlk:\t(\w+)\nSigIgn:\t(\w+)\nSigCgt:\t(\w+)"
@@ -149,6 +150,11 @@ class Callers:
         """Returns a thread's supplementary groups."""
         found = _GROUPS.search(self._status(thread))
         return None if found is None else tuple(map(int, found[1].split()))
+
+    def overrides_modes(self, thread: int) -> bool | None:
+        """Whether a thread has a capability by which it may open files that their modes deny."""
+        held = self._status(thread).partition(b"\nCapEff:")[2][:17]
+        return bool(int(held, 16) & _DAC_CAPABILITIES) if held else None
 
     def pending_signals(self, thread: int) -> tuple[set[int], set[int]] | None:
         """Returns the signals that a thread is about to get, and those of them that will end it."""

@@ -443,7 +443,9 @@ class FileSystem:
             change = partial(tree.setattr, ino, at_once, caller)
         try:
             if by_path and wanted.size is not None:
-                attr = await self._changing(caller, change, inode=inode)
+                attr = await self._changing(
+                    caller, partial(self._truncate, inode, caller, change), inode=inode
+                )
             else:
                 attr = await retry_refusal(self.coherence, change)
             return self.for_kernel(tree, inode, self.inodes.timeouts(tree, ino), attr)
@@ -455,6 +457,10 @@ class FileSystem:
             raise
         finally:
             self._announce_inode(inode, wanted.size is not None, permissions=wanted.changes_permissions)
+
+    async def _truncate(self, inode: int, caller: Caller, change: Callable[[], Awaitable[Attr]]) -> Attr:
+        await self.paths.check_mode(inode, os.W_OK, caller)
+        return await change()
 
     async def _attr_of_open(self, inode: int, caller: Caller) -> Attr:
         tree, ino = self.inodes.locate(inode)
@@ -643,6 +649,8 @@ class FileSystem:
         self, tree: Tree, ino: int, inode: int, flags: int, caller: Caller, is_repeated: bool = False
     ) -> tuple[int, OpenFile, bool]:
         if tree.shows_store:
+            if inode in self._changed.unsure_modes:
+                await self.paths.check_mode(inode, kernel_access_of(flags), caller)
             self.inodes.doubtful.discard(inode)
             if not self._changed.is_quiet(inode):
                 await self._wait_invalidated(inode)

@@ -86,6 +86,8 @@ class KernelInodes:
         self._all, self.permissions_until = Record(), 0
         # Written past their pages since the last open. A page that was read meanwhile lacks those bytes.
         self.bypassed: set[int] = set()
+        # While the kernel writes to these it may keep former permissions. False: a change is not certain.
+        self.unsure_modes: dict[int, bool] = {}
         self._timed: set[_Inode] = set()
         self._getattrs: dict[int, list[int]] = {}  # under way: the steps at which they began
         self._step, self._is_stepping = 0, False
@@ -161,11 +163,13 @@ class KernelInodes:
         self.permissions_until = self._ageing.now + SHORT_TICKS
         record = self._mark(inode)
         record.permissions, record.is_unasked = (self._ageing.next_change(), self.permissions_until), True
+        self.unsure_modes[inode] = True
         self.hold(inode, SETTLING, _BRIEF_STEPS)
 
     def all_changed(self, known: Iterable[int], opened: Iterable[int]) -> None:
         """Invalidates all inodes. A reader of an `opened` one may be waiting for its first GETATTR."""
         for inode in opened:
+            self.unsure_modes.setdefault(inode, False)
             self.hold(inode, SETTLING)
         for inode in [inode for inode, record in self._records.items() if record.holds]:
             self.changed(inode, True)
@@ -201,6 +205,7 @@ class KernelInodes:
     def forgotten(self, inode: int) -> None:
         self._unrecorded.discard(inode)
         self.bypassed.discard(inode)
+        self.unsure_modes.pop(inode, None)
         if (record := self._records.get(inode)) is not None:
             record.is_resized = False
             self._ageing.drop(record)

@@ -561,10 +561,29 @@ class PathTracker:
 
     def doubts_permissions(self, inode: int, uid: int) -> bool:
         """Whether the kernel may have admitted a user to an inode by outdated permissions."""
+        if uid and inode in self._changed.unsure_modes:
+            return True
         if not (uid and self._has_new_permissions and self.covers(self._inodes.locate(inode)[0])):
             return False
         passed = inode, *(one.name[0] for one in self._names.above([inode]))
         return any(self._permissions_change(one) is not None for one in passed)
+
+    async def check_mode(self, inode: int, access: int, caller: Caller) -> None:
+        """Raises AccessDenied for an open or truncation that the kernel has allowed by former permissions. It
+        discards all attributes during a local write or truncation, so repeating the call would not help. A
+        hidden caller counts as having no capabilities, so only a certain change of an open file denies it.
+        """
+        unsure, is_open = self._changed.unsure_modes, inode in self._inodes.open_counts
+        if inode not in unsure or not caller.uid:
+            return
+        tree, ino = self._inodes.locate(inode)
+        overrides = self._host.callers.overrides_modes(caller.pid)
+        is_judged = overrides is False or (overrides is None and is_open and unsure[inode])
+        is_judged = is_judged and self.covers(tree) and self._inodes.owners_shown
+        if is_judged and await seems_denied(tree, ino, access, caller, in_any_group=overrides is None):
+            raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
+        if not is_open and self._permissions_change(inode) is None:
+            unsure.pop(inode, None)
 
     async def _check_permissions(
         self,

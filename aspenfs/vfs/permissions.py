@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from aspenfs import errors
 from aspenfs.host.callers import CALLERS
-from aspenfs.host.local_user import LocalUser
+from aspenfs.host.local_user import GROUP, LocalUser
 from aspenfs.vfs import acl
 from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree, TreeXattrs
 
@@ -47,16 +47,21 @@ async def access_acl(tree: TreeXattrs, ino: int) -> acl.Acl:
         return []
 
 
-async def seems_denied(tree: Tree, ino: int, wanted: int, caller: Caller) -> bool:
+async def seems_denied(
+    tree: Tree, ino: int, wanted: int, caller: Caller, *, in_any_group: bool = False
+) -> bool:
     """Whether the stored mode or ACL of an inode denies the caller one of the `wanted` bits. The kernel may
-    still allow it, by a capability or by a group that /proc does not show.
+    still allow it, by a capability or by a group that /proc does not show; `in_any_group` tries those too.
     """
     try:
         attr, entries = await tree.getattr(ino), await access_acl(tree, ino)
     except (errors.NotFound, errors.Stale):
         return False  # the request reports it
-    user = LocalUser.of(caller.uid, caller.gid, *(() if caller.uid == attr.uid else groups_of(caller.pid)))
-    return not user.may(wanted, attr.mode, attr.uid, attr.gid, entries)
+    choices = [() if caller.uid == attr.uid else groups_of(caller.pid)]
+    if in_any_group:
+        choices.append((attr.gid, *(id_ for tag, _, id_ in entries if tag == GROUP)))
+    users = (LocalUser.of(caller.uid, caller.gid, *groups) for groups in choices)
+    return not any(user.may(wanted, attr.mode, attr.uid, attr.gid, entries) for user in users)
 
 
 def maker_of(caller: Caller) -> bytes:

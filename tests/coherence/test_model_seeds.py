@@ -64,6 +64,7 @@ FOUND = {
     433563920: "a file that is replaced between an uncached lookup and a reconnection is not missing",
     642873468: "a job is claimed once although a restart interrupts a hidden caller's refusal",
     135758934: "a lookup of a file's new name does not hold up an invalidation for which it waits",
+    568040553: "a local truncation does not let an open pass after its permission is withdrawn",
 }
 
 

@@ -2,8 +2,10 @@
 
 import ctypes
 import os
+import subprocess
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 
 import pytest
@@ -12,7 +14,9 @@ from aspenfs.host.local_user import GROUP_OBJ, MASK, OTHER, USER, USER_OBJ
 from aspenfs.vfs import acl
 from tests.support.mount.clients import make_export
 from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.forking.confinement import CALLERS
 from tests.support.sizes import long_only
+from tests.support.waiting import pause
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -160,3 +164,32 @@ def test_a_removal_right_after_a_change_obeys_the_sticky_bit(fleet, tree):
             LIBC.setfsuid(0)
             os.close(start)
     assert results == {"Operation not permitted": 4 * ROUNDS}
+
+
+@pytest.mark.parametrize("delay_s", [0, 3])
+def test_a_local_writer_does_not_keep_a_former_mode_in_force(fleet, delay_s):
+    """The kernel discards each reply with attributes while a write extends the file."""
+    fleet.extend()
+    results, name = Counter(), f"files/written-{delay_s}"
+    (fleet[1].mountpoint / name).mkdir()
+    paths = [f"{name}/{number}" for number in range(4)]
+    with ExitStack() as stack:
+        for path in paths:
+            (fleet[1].mountpoint / path).touch()
+            (fleet[1].mountpoint / path).chmod(0o644)
+            output = stack.enter_context((fleet[2].mountpoint / path).open("r+b"))
+            writer = subprocess.Popen(["dd", "if=/dev/zero", "bs=16", "status=none"], stdout=output)
+            stack.enter_context(writer)
+            stack.callback(writer.kill)
+        for path in paths:
+            assert opened(None, fleet[2].mountpoint / path) == "opened"
+            (fleet[1].mountpoint / path).chmod(0o600)
+        pause(delay_s)
+        for path in paths * 5:
+            results[opened(None, fleet[2].mountpoint / path)] += 1
+        if not CALLERS:
+            backup = (
+                "setpriv --reuid 4002 --inh-caps +dac_read_search --ambient-caps +dac_read_search head -c1"
+            )
+            subprocess.run([*backup.split(), fleet[2].mountpoint / paths[0]], check=True)
+    assert results.keys() == {DENIED}, results

@@ -234,6 +234,9 @@ class ModelCallers(callers.Callers):
     def groups(self, thread: int) -> tuple[int, ...] | None:
         return self._find(thread) and ()
 
+    def overrides_modes(self, thread: int) -> bool | None:
+        return self._find(thread) and False
+
     def is_killed(self, thread: int) -> bool | None:
         found = self._find(thread)
         return found and found.is_killed
