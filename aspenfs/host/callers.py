@@ -32,10 +32,9 @@ _BLOCK_BYTES: Final = 1 << 14
 _RUNNING_READS_MAX: Final = 20  # a thread shows no system call until it has left its CPU
 _NO_LOGIN: Final = 0xFFFF_FFFF
 _FIRST_PID_NAMESPACE: Final = "pid:[4026531836]"  # PID_NS_INIT_INO in linux/nsfs.h
-_CAP_SYS_PTRACE: Final = 19
+_CAP_DAC_OVERRIDE, _CAP_DAC_READ_SEARCH, _CAP_SYS_PTRACE = 1, 2, 19
 
 _FAMILY: Final = re.compile(rb"Name:\t(.*?)\n.*?\nTgid:\t(\d+)\n.*?\nPPid:\t(\d+)\n", re.DOTALL)
-_DAC_CAPABILITIES: Final = 0b110  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH
 _GROUPS: Final = re.compile(rb"\nGroups:(.*)")
 _SIGNALS: Final = re.compile(
     rb"\nSigPnd:\t(\w+)\nShdPnd:\t(\w+)\nSigBlk:\t(\w+)\nSigIgn:\t(\w+)\nSigCgt:\t(\w+)"
@@ -151,10 +150,15 @@ class Callers:
         found = _GROUPS.search(self._status(thread))
         return None if found is None else tuple(map(int, found[1].split()))
 
-    def overrides_modes(self, thread: int) -> bool | None:
-        """Whether a thread has a capability by which it may open files that their modes deny."""
-        held = self._status(thread).partition(b"\nCapEff:")[2][:17]
-        return bool(int(held, 16) & _DAC_CAPABILITIES) if held else None
+    def overrides_mode(self, thread: int, access: int, uid: int, gid: int) -> bool | None:
+        """Whether a capability gives a thread this access to a file of these owners. Anybody can have all
+        capabilities in a user namespace, but they count only for the ids that it maps.
+        """
+        if not (field := self._status(thread).partition(b"\nCapEff:")[2][:17]):
+            return None
+        held = int(field, 16)
+        is_capable = held >> _CAP_DAC_OVERRIDE & 1 or (access == os.R_OK and held >> _CAP_DAC_READ_SEARCH & 1)
+        return bool(is_capable) and _maps(thread, "uid_map", uid) and _maps(thread, "gid_map", gid)
 
     def pending_signals(self, thread: int) -> tuple[set[int], set[int]] | None:
         """Returns the signals that a thread is about to get, and those of them that will end it."""
@@ -262,6 +266,13 @@ class Callers:
 
 
 CALLERS: Final = Callers()
+
+
+def _maps(thread: int, name: str, id_: int) -> bool:
+    """Whether a thread's user namespace maps one of our ids. Our own map shows those of the parent."""
+    text = _read(f"{thread}/{name}")
+    ranges = (map(int, line.split()) for line in text.splitlines())
+    return text == _read(f"self/{name}") or any(first <= id_ < first + count for _, first, count in ranges)
 
 
 def same_process(thread: int, other: int) -> bool:

@@ -577,11 +577,14 @@ class PathTracker:
         if inode not in unsure or not caller.uid:
             return
         tree, ino = self._inodes.locate(inode)
-        overrides = self._host.callers.overrides_modes(caller.pid)
-        is_judged = overrides is False or (overrides is None and is_open and unsure[inode])
-        is_judged = is_judged and self.covers(tree) and self._inodes.owners_shown
-        if is_judged and await seems_denied(tree, ino, access, caller, in_any_group=overrides is None):
-            raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
+        is_certain, is_judged = is_open and unsure[inode], self.covers(tree) and self._inodes.owners_shown
+        if is_judged and await seems_denied(tree, ino, access, caller):
+            attr = await tree.getattr(ino)
+            overrides = self._host.callers.overrides_mode(caller.pid, access, attr.uid, attr.gid)
+            if overrides is None and is_certain:
+                overrides = not await seems_denied(tree, ino, access, caller, in_any_group=True)
+            if overrides is False:
+                raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
         if not is_open and self._permissions_change(inode) is None:
             unsure.pop(inode, None)
 

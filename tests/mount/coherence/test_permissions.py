@@ -7,6 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from itertools import product
 
 import pytest
 
@@ -22,6 +23,7 @@ pytestmark = pytest.mark.mount
 SMALL_LOG = True
 UID, ROUNDS, DENIED, LIBC = 4001, 20, "Permission denied", ctypes.CDLL(None)
 WITHOUT_USER = acl.pack([(USER_OBJ, 7, 0), (USER, 0, UID), (GROUP_OBJ, 7, 0), (MASK, 7, 0), (OTHER, 7, 0)])
+READER = "--inh-caps +dac_read_search --ambient-caps +dac_read_search"
 # What is closed, how, and what the user then opens.
 CASES = {
     "chmod": ("d/f", lambda path: path.chmod(0), "d/f", os.O_RDONLY),
@@ -187,9 +189,14 @@ def test_a_local_writer_does_not_keep_a_former_mode_in_force(fleet, delay_s):
         pause(delay_s)
         for path in paths * 5:
             results[opened(None, fleet[2].mountpoint / path)] += 1
-        if not CALLERS:
-            backup = (
-                "setpriv --reuid 4002 --inh-caps +dac_read_search --ambient-caps +dac_read_search head -c1"
-            )
-            subprocess.run([*backup.split(), fleet[2].mountpoint / paths[0]], check=True)
+        if not CALLERS:  # capabilities count only for the access and the owners that they cover
+            assert run_as_user(f"{READER} head -c1", fleet[2].mountpoint / paths[0]) == "opened"
+            for path, command in product(paths * 2, ("unshare -Ur head -c1", f"{READER} tee -a")):
+                results[run_as_user(command, fleet[2].mountpoint / path)] += 1
     assert results.keys() == {DENIED}, results
+
+
+def run_as_user(command, path):
+    words = ["setpriv", "--reuid", str(UID), "--regid", str(UID), "--clear-groups", *command.split(), path]
+    done = subprocess.run(words, input="", capture_output=True, text=True, check=False)
+    return done.stderr.rpartition(": ")[2].strip() or "opened"

@@ -234,7 +234,7 @@ class ModelCallers(callers.Callers):
     def groups(self, thread: int) -> tuple[int, ...] | None:
         return self._find(thread) and ()
 
-    def overrides_modes(self, thread: int) -> bool | None:
+    def overrides_mode(self, thread: int, access: int, uid: int, gid: int) -> bool | None:
         return self._find(thread) and False
 
     def is_killed(self, thread: int) -> bool | None:

@@ -294,7 +294,8 @@ class Model:
             return any(one.writes for one in self.opens(self.names[call.subject]))
         if own and (own.is_overtaken or (own.is_outdated and not self.has_keys)):
             return True
-        edits = [one for one in drafts if not (self.has_keys or one.is_creator or one.flags & os.O_TRUNC)]
+        creators = [one for one in drafts if one.is_creator and one.file.is_unstored]
+        edits = [one for one in drafts if not (self.has_keys or one in creators or one.flags & os.O_TRUNC)]
         return edits or any(one.may_be_written or not call.flags & os.O_TRUNC for one in drafts)
 
     # --- the rule for revisions ---
