@@ -349,6 +349,8 @@ class FileSystem:
         """
         if self.values.storing_late:
             operation = partial(self._after_late, operation)
+        if self.values.writers and caller is not None:
+            self.values.end_walk(caller.pid)
         if self.fronts.are_used and names:
             tree = self.inodes.locate(names[0][0])[0]
             changed = [(self.inodes.locate(parent)[1], name) for parent, name in names]

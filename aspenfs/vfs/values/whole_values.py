@@ -288,6 +288,11 @@ class WholeValues:
             self._sizes.note(inode, attr.size)
         return UNCACHED, attr
 
+    def end_walk(self, thread: int) -> None:
+        """Notes that a thread's LOOKUPs were for a change of names, so that its next GETATTR is fstat(2)."""
+        for writer in self.writers:
+            writer.view.end_walk(thread)
+
     async def linked_number(self, inode: int) -> int | None:
         """Returns the inode number for the reply to a GETATTR, if that must show a link (`links.py`). The
         kernel is made to forget a foreign one, which /proc would show for its descriptors.

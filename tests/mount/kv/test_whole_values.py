@@ -511,6 +511,7 @@ FOUND = [
         *(opening("b", REPLACE), ("unlink", "b"), opening("c", REPLACE, 1), ("unlink", "c")),
         *(("flock", descriptor, fcntl.LOCK_EX) for descriptor in (0, 1)),
     ),
+    found_sequence(opening("a", REPLACE), ("unlink", "a"), ("fstat", 0)),
     found_sequence(opening("c", EXCLUSIVE), ("rename", "c", "b", 0), ("rename", "a", "b", 0), ("stat", "b")),
     found_sequence(
         *(opening("a", os.O_RDONLY), opening("a", os.O_RDONLY, 1), ("flock", 0, fcntl.LOCK_EX)),
