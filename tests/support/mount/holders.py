@@ -113,6 +113,7 @@ def hold_keys(node, here, stack, opened, *, keeps_unlinked=True):
     (here / "covered").mkdir()
     subprocess.run(["mount", "--bind", here / "new", here / "covered"], check=True)
     stack.callback(subprocess.run, ["umount", "-l", here / "covered"], check=True)
+    opened(here / "next", os.O_PATH)  # a client numbers a key anew once the kernel has forgotten it
     numbers = {path: path.lstat().st_ino for path in here.rglob("*")}
     yield
     (here / "unlinked").write_text("another")
