@@ -739,6 +739,7 @@ class Administration:
         self.may = self.tried()
 
 
+@pytest.mark.timeout(850)  # a release check gives its twelve rounds a part of a core
 def test_random_commands_do_what_they_print_and_what_the_reports_say(site, monkeypatch):
     outcomes = set()
     for path in SECRETS:
