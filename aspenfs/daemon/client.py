@@ -95,6 +95,7 @@ class Client:
             time.time_ns(),
             coherence,
             trio.lowlevel.checkpoint,
+            view=self._overrides.view,
             page_bytes=mmap.PAGESIZE,
             ledger=self._ledger,
             value_host=value_host(

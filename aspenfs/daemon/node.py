@@ -212,7 +212,7 @@ class Node:
             clock.time_ns(),
             coherence,
             trio.lowlevel.checkpoint,
-            owners_shown=self.overrides.shows_owners,
+            view=self.overrides.view,
             page_bytes=mmap.PAGESIZE,
             ledger=ledger,
             value_host=value_host(

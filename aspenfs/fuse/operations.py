@@ -74,9 +74,8 @@ class AttributeOverrides(NamedTuple):
     sync: bool = False
 
     @property
-    def shows_owners(self) -> bool:
-        """Whether the kernel gets owners and modes as they are stored."""
-        return (self.uid, self.gid, self.umask) == (None, None, 0)
+    def view(self) -> MountView:
+        return MountView(uid=self.uid, gid=self.gid, umask=self.umask)
 
 
 def errors_to_errno(method: Method) -> Method:
@@ -268,8 +267,7 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any) -> Any:
-        view = MountView(False, self.show.uid, self.show.gid, self.show.umask)
-        inode, timeouts, attr = await self.fs.link(inode, new_parent_inode, new_name, ctx, view)
+        inode, timeouts, attr = await self.fs.link(inode, new_parent_inode, new_name, ctx)
         await self._done(inode)
         return self.attributes(inode, timeouts, attr)
 
@@ -506,7 +504,7 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
         try:
-            return await self.fs.getxattr(inode, name)
+            return await self.fs.getxattr(inode, name, ctx)
         except errors.NoAttribute:
             # After ENODATA, `ls -l` asks again for each entry. So say which attributes cannot be set at all.
             is_acl = name in (ACCESS, DEFAULT) and not self.enable_acl

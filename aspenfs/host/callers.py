@@ -93,9 +93,15 @@ def abilities() -> Abilities:
         sees_all = os.readlink("/proc/self/ns/pid") == _FIRST_PID_NAMESPACE
     except FileNotFoundError:  # a kernel without PID namespaces has no such link
         has_proc = sees_all = os.path.exists("/proc/self/status")
-    held = int(_read("self/status").partition(b"\nCapEff:")[2][:17] or b"0", 16)
+    held = _capabilities(_read("self/status")) or 0
     sees_children = os.path.exists("/proc/thread-self/children")
     return Abilities(has_proc, sees_all, bool(held >> _CAP_SYS_PTRACE & 1), sees_children)
+
+
+def _capabilities(status: bytes) -> int | None:
+    """Returns the bits of the effective capabilities in a thread's status file."""
+    field = status.partition(b"\nCapEff:")[2][:17]
+    return int(field, 16) if field else None
 
 
 class Callers:
@@ -154,9 +160,8 @@ class Callers:
         """Whether a capability gives a thread this access to a file of these owners. Anybody can have all
         capabilities in a user namespace, but they count only for the ids that it maps.
         """
-        if not (field := self._status(thread).partition(b"\nCapEff:")[2][:17]):
+        if (held := _capabilities(self._status(thread))) is None:
             return None
-        held = int(field, 16)
         is_capable = held >> _CAP_DAC_OVERRIDE & 1 or (access == os.R_OK and held >> _CAP_DAC_READ_SEARCH & 1)
         return bool(is_capable) and _maps(thread, "uid_map", uid) and _maps(thread, "gid_map", gid)
 

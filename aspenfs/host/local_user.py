@@ -67,16 +67,21 @@ class MountView(NamedTuple):
     def is_read_only(self) -> bool:
         return self.read_only or self.is_remounted_read_only()
 
+    @property
+    def shows_owners(self) -> bool:
+        """Whether the kernel gets owners and modes as they are stored."""
+        return (self.uid, self.gid, self.umask) == (None, None, 0)
+
     def allows(self, user: LocalUser, wanted: int, stored: Ownership) -> bool:
         """Whether the kernel would grant `wanted` on a file of this mount."""
-        return not (wanted & _WRITE and self.is_read_only) and user.may(wanted, *self._shown(stored))
+        return not (wanted & _WRITE and self.is_read_only) and user.may(wanted, *self.shown(stored))
 
     def allows_removal(self, user: LocalUser, directory: Ownership, file: Ownership) -> bool:
         """Whether the kernel would let the user unlink `file`, by the rules of may_delete in Linux."""
-        passes = user.passes_sticky_bit(directory.mode, self._shown(directory).uid, self._shown(file).uid)
+        passes = user.passes_sticky_bit(directory.mode, self.shown(directory).uid, self.shown(file).uid)
         return passes and self.allows(user, _WRITE | _SEARCH, directory)
 
-    def _shown(self, stored: Ownership) -> Ownership:
+    def shown(self, stored: Ownership) -> Ownership:
         return Ownership(
             stored.mode & ~self.umask,
             stored.uid if self.uid is None else self.uid,

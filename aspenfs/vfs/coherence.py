@@ -157,7 +157,7 @@ class Coherence:
         self._clients_until: float = WALK_TICKS if facts.get("has writing clients") else 0
         # A successor starts as alone while the kernel may have long timeouts, and so notices the others.
         self.alone = facts["has long timeouts"] = facts.get("has long timeouts") or self._is_only_writer
-        self.inodes = KernelInodes(self.kernel, self.ageing, pause)
+        self.inodes = KernelInodes(self.kernel, self.ageing, pause, table)
         # Whether an OPENDIR, or the OPEN of a file that may be written, was answered so that the kernel
         # leaves out OPENDIR (FLUSH) from then on. It does so until the unmount.
         self.opendir_omitted, self.flush_omitted = "opendir omitted" in facts, "flush omitted" in facts

@@ -105,20 +105,20 @@ class FileSystem:
         coherence: Coherence | None = None,
         yield_to_loop: Callable[[], Awaitable[None]] | None = None,
         *,
-        owners_shown: bool = True,
+        view: MountView | None = None,
         page_bytes: int = PAGE_BYTES,
         ledger: Ledger | None = None,
         value_host: ValueHost | None = None,
     ) -> None:
         """Each of `makers` is passed on to `add_tree` at once. `coherence` defaults to that of a single node
         without a kernel. `yield_to_loop` is awaited between the steps of long work, so that other tasks can
-        run. `owners_shown` means that the mount reports owners and modes as the trees do. `page_bytes` is the
-        kernel's page size. `ledger` records the mount for the daemon's successor. `value_host` defaults to
-        one for a single caller, which runs no timers.
+        run. `view` has the options that change the owners and modes which the kernel gets. `page_bytes` is
+        the kernel's page size. `ledger` records the mount for the daemon's successor. `value_host` defaults
+        to one for a single caller, which runs no timers.
         """
         self.coherence = coherence or Coherence()
         self.inodes = MountInodes(
-            now_ns, self.coherence, self.new_handle, owners_shown=owners_shown, ledger=ledger
+            now_ns, self.coherence, self.new_handle, view=view or MountView(), ledger=ledger
         )
         self.fronts, self.names, self._changed = self.inodes.fronts, self.inodes.names, self.coherence.inodes
         host = value_host or host_without_loop(now_ns)
@@ -504,14 +504,8 @@ class FileSystem:
         return self._made(tree, ino, name, attr)
 
     async def link(
-        self,
-        inode: int,
-        parent: int,
-        name: bytes,
-        caller: Caller | None = None,
-        view: MountView | None = None,
+        self, inode: int, parent: int, name: bytes, caller: Caller | None = None
     ) -> tuple[int, CacheTimeouts, Attr]:
-        """`view` has the options by which the kernel checks permissions."""
         tree, ino = self.inodes.locate(inode)
         new_tree, new_parent = self.inodes.locate(parent)
         if tree is not new_tree:
@@ -519,7 +513,7 @@ class FileSystem:
 
         async def link() -> Attr:
             if tree.has_keys and caller is not None:
-                check_source(await tree.getattr(ino), caller, view or MountView())
+                check_source(await tree.getattr(ino), caller, self.inodes.view)
             return await tree.link_by(ino, new_parent, name, caller)
 
         if tree.has_values:
@@ -585,12 +579,17 @@ class FileSystem:
         tree, ino = self.inodes.locate(inode)
         return tree.has_default_acl(ino)
 
-    async def getxattr(self, inode: int, name: bytes) -> bytes:
+    async def _check_xattr(self, inode: int, name: bytes, access: int, caller: Caller | None) -> None:
+        if caller is not None and name.startswith(b"user."):  # the mode does not govern the other namespaces
+            await self.paths.check_mode(inode, access, caller)
+
+    async def getxattr(self, inode: int, name: bytes, caller: Caller | None = None) -> bytes:
         if self.values.storing_late:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         await self.confirm(inode)
         await self.coherence.strict_barrier(tree, ino)
+        await self._check_xattr(inode, name, os.R_OK, caller)
         return await tree.getxattr(ino, name)
 
     async def listxattr(self, inode: int) -> Sequence[bytes]:
@@ -602,12 +601,14 @@ class FileSystem:
     async def setxattr(self, inode: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
+        await self._check_xattr(inode, name, os.W_OK, caller)
         await retry_refusal(self.coherence, partial(tree.setxattr, ino, name, value, caller))
         self._announce_inode(inode, False, permissions=name == acl.ACCESS)
 
     async def removexattr(self, inode: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
+        await self._check_xattr(inode, name, os.W_OK, caller)
         await retry_refusal(self.coherence, partial(tree.removexattr, ino, name, caller))
         self._announce_inode(inode, False, permissions=name == acl.ACCESS)
 

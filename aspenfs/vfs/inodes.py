@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.host.local_user import MountView
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.fronts import Fronts
 from aspenfs.vfs.kernel_names import KernelNames
@@ -73,7 +74,7 @@ class _TreeMount(Mount):
 
     def __init__(self, inodes: "MountInodes", base: int) -> None:
         self._inodes, self._coherence, self.base = inodes, inodes.coherence, base
-        self.owners_shown, self._fronts = inodes.owners_shown, inodes.fronts
+        self.owners_shown, self._fronts = inodes.view.shows_owners, inodes.fronts
 
     @property
     def sends_flush(self) -> bool:
@@ -154,10 +155,10 @@ class MountInodes:
         coherence: Coherence,
         new_handle: Callable[[], int],
         *,
-        owners_shown: bool,
+        view: MountView,
         ledger: Ledger | None = None,
     ) -> None:
-        self.coherence, self.owners_shown, self.ledger = coherence, owners_shown, ledger
+        self.coherence, self.view, self.ledger = coherence, view, ledger
         self.new_handle = new_handle
         self.table: Tables = plain_table if ledger is None else ledger.table
         self.known: dict[int, int] = {} if ledger is None else ledger.known  # inode number -> lookup count

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from aspenfs.vfs.ageing import SHORT_TICKS, Ageing, Record
+from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tasks import Tasks
 
 # The holders besides threads. Holds of the first kind and of threads end by themselves.
@@ -78,7 +79,7 @@ class KernelInodes:
     """`pause` sleeps for about as long as one invalidation takes. Without it nothing waits or is timed."""
 
     def __init__(
-        self, kernel: KernelCache, ageing: Ageing, pause: Callable[[], Awaitable[None]] | None
+        self, kernel: KernelCache, ageing: Ageing, pause: Callable[[], Awaitable[None]] | None, table: Tables
     ) -> None:
         self._kernel, self._ageing, self._pause = kernel, ageing, pause
         self._records: dict[int, _Inode] = {}
@@ -87,7 +88,7 @@ class KernelInodes:
         # Written past their pages since the last open. A page that was read meanwhile lacks those bytes.
         self.bypassed: set[int] = set()
         # While the kernel writes to these it may keep former permissions. False: a change is not certain.
-        self.unsure_modes: dict[int, bool] = {}
+        self.unsure_modes: dict[int, bool] = table("unsure modes")
         self._timed: set[_Inode] = set()
         self._getattrs: dict[int, list[int]] = {}  # under way: the steps at which they began
         self._step, self._is_stepping = 0, False

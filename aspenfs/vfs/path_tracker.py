@@ -23,7 +23,7 @@ from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STALE, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel_names import CACHED, OUTDATED, Entry, Name
 from aspenfs.vfs.ledger import REFUSED
-from aspenfs.vfs.permissions import seems_denied
+from aspenfs.vfs.permissions import seems_denied, shown_by
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.whole_values import LeftToSuccessorError
@@ -218,10 +218,8 @@ class PathTracker:
             self._names.cache(entry, LONG_TICKS)
 
     def all_permissions_changed(self) -> None:
-        """Records that such changes may have been missed. Where mount options replace the owners, that would
-        refuse every call, so it is left to the invalidations.
-        """
-        if self._inodes.owners_shown and not self._coherence.alone:
+        """Records that changes of permissions may have been missed."""
+        if not self._coherence.alone:
             self._all_permissions_until = self._ageing.now + SHORT_TICKS
 
     # --- refusals ---
@@ -350,7 +348,7 @@ class PathTracker:
                     is_doubted = self._has_new_permissions or (removes and not tree.is_remote)
                 else:  # each walk gets current modes, but the sticky bit may be judged by a former owner
                     is_doubted = self._is_walk_late(caller) or (removes and self._has_new_permissions)
-                if is_doubted and caller.uid and (checks_permissions or self._inodes.owners_shown):
+                if is_doubted and caller.uid:
                     await self._check_permissions(caller, call, inode, access, names, removes=removes)
                     if tree.is_remote:  # a name that has become outdated meanwhile is not sent as cached
                         outdated += await self._outdated(reached, symlinks, None, moved, only_reads=True)
@@ -569,20 +567,20 @@ class PathTracker:
         return any(self._permissions_change(one) is not None for one in passed)
 
     async def check_mode(self, inode: int, access: int, caller: Caller) -> None:
-        """Raises AccessDenied for an open or truncation that the kernel has allowed by former permissions. It
-        discards all attributes during a local write or truncation, so repeating the call would not help. A
-        hidden caller counts as having no capabilities, so only a certain change of an open file denies it.
+        """Raises AccessDenied for an access that the kernel has allowed by former permissions. It discards
+        all attributes during a local write or truncation, so repeating the call would not help. A hidden
+        caller counts as having no capabilities, so only a certain change of an open file denies it.
         """
         unsure, is_open = self._changed.unsure_modes, inode in self._inodes.open_counts
         if inode not in unsure or not caller.uid:
             return
         tree, ino = self._inodes.locate(inode)
-        is_certain, is_judged = is_open and unsure[inode], self.covers(tree) and self._inodes.owners_shown
-        if is_judged and await seems_denied(tree, ino, access, caller):
-            attr = await tree.getattr(ino)
-            overrides = self._host.callers.overrides_mode(caller.pid, access, attr.uid, attr.gid)
+        is_certain, view = is_open and unsure[inode], self._inodes.view
+        if self.covers(tree) and await seems_denied(tree, ino, access, caller, view):
+            _, uid, gid = shown_by(view, await tree.getattr(ino))
+            overrides = self._host.callers.overrides_mode(caller.pid, access, uid, gid)
             if overrides is None and is_certain:
-                overrides = not await seems_denied(tree, ino, access, caller, in_any_group=True)
+                overrides = not await seems_denied(tree, ino, access, caller, view, in_any_group=True)
             if overrides is False:
                 raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
         if not is_open and self._permissions_change(inode) is None:
@@ -617,9 +615,9 @@ class PathTracker:
                 continue
             if repeated and change <= repeated.renewed_at.get(one, repeated.refused_at or 0):
                 continue
-            if not self._inodes.owners_shown or await seems_denied(*self._inodes.locate(one), bits, caller):
+            if await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
                 denied.append(one)
-        if removes and not repeated and self._inodes.owners_shown:
+        if removes and not repeated:
             for name in names:
                 if (child := await self._sticky_child(name, caller)) is None:
                     continue
@@ -652,7 +650,8 @@ class PathTracker:
             return None  # the request reports it
         if not directory.mode & stat.S_ISVTX or (child := await self._look_up(*name)) is None:
             return None
-        if LocalUser.of(caller.uid, caller.gid).passes_sticky_bit(directory.mode, directory.uid, child.uid):
+        owners = (shown_by(self._inodes.view, one).uid for one in (directory, child))
+        if LocalUser.of(caller.uid, caller.gid).passes_sticky_bit(directory.mode, *owners):
             return None
         return self._inodes.inode_of(tree, child.ino)
 
@@ -669,11 +668,11 @@ class PathTracker:
         open that would be denied by an inode which its path no longer names.
         """
         coherence, tasks, search = self._coherence, self._host.tasks, os.X_OK * stat.S_ISDIR(attr.mode)
-        inode = self._inodes.inode_of(tree, attr.ino)
+        inode, view = self._inodes.inode_of(tree, attr.ino), self._inodes.view
 
         async def is_denied(bits: int) -> bool:
-            is_plain = self._inodes.owners_shown and (search or attr.mode & 0o111 or not bits & os.X_OK)
-            return bits != 0 and (not is_plain or await seems_denied(tree, attr.ino, bits, caller))
+            is_plain = search or attr.mode & 0o111 or not bits & os.X_OK
+            return bits != 0 and (not is_plain or await seems_denied(tree, attr.ino, bits, caller, view))
 
         async def pass_barrier() -> None:
             with suppress(errors.AspenError):

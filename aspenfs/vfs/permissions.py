@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from aspenfs import errors
 from aspenfs.host.callers import CALLERS
-from aspenfs.host.local_user import GROUP, LocalUser
+from aspenfs.host.local_user import GROUP, LocalUser, MountView, Ownership
 from aspenfs.vfs import acl
 from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree, TreeXattrs
 
@@ -48,20 +48,30 @@ async def access_acl(tree: TreeXattrs, ino: int) -> acl.Acl:
 
 
 async def seems_denied(
-    tree: Tree, ino: int, wanted: int, caller: Caller, *, in_any_group: bool = False
+    tree: Tree, ino: int, wanted: int, caller: Caller, view: MountView, *, in_any_group: bool = False
 ) -> bool:
-    """Whether the stored mode or ACL of an inode denies the caller one of the `wanted` bits. The kernel may
-    still allow it, by a capability or by a group that /proc does not show; `in_any_group` tries those too.
+    """Whether the stored mode or ACL of an inode, as `view` shows it, denies the caller one of the `wanted`
+    bits. The kernel may still allow it, by a capability or by a group that /proc does not show;
+    `in_any_group` tries those groups too.
     """
     try:
         attr, entries = await tree.getattr(ino), await access_acl(tree, ino)
     except (errors.NotFound, errors.Stale):
         return False  # the request reports it
-    choices = [() if caller.uid == attr.uid else groups_of(caller.pid)]
+    mode, uid, gid = shown_by(view, attr)
+    if not mode & stat.S_IRWXG:  # then Linux ignores the ACL
+        entries = []
+    elif entries:  # `umask=` does not change an ACL
+        mode |= attr.mode & 0o077
+    choices = [() if caller.uid == uid else groups_of(caller.pid)]
     if in_any_group:
-        choices.append((attr.gid, *(id_ for tag, _, id_ in entries if tag == GROUP)))
+        choices.append((gid, *(id_ for tag, _, id_ in entries if tag == GROUP)))
     users = (LocalUser.of(caller.uid, caller.gid, *groups) for groups in choices)
-    return not any(user.may(wanted, attr.mode, attr.uid, attr.gid, entries) for user in users)
+    return not any(user.may(wanted, mode, uid, gid, entries) for user in users)
+
+
+def shown_by(view: MountView, attr: Attr) -> Ownership:
+    return view.shown(Ownership(attr.mode, attr.uid, attr.gid))
 
 
 def maker_of(caller: Caller) -> bytes:

@@ -5,7 +5,7 @@ import os
 import subprocess
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import product
 
@@ -168,25 +168,55 @@ def test_a_removal_right_after_a_change_obeys_the_sticky_bit(fleet, tree):
     assert results == {"Operation not permitted": 4 * ROUNDS}
 
 
-@pytest.mark.parametrize("delay_s", [0, 3])
-def test_a_local_writer_does_not_keep_a_former_mode_in_force(fleet, delay_s):
-    """The kernel discards each reply with attributes while a write extends the file."""
-    fleet.extend()
-    results, name = Counter(), f"files/written-{delay_s}"
-    (fleet[1].mountpoint / name).mkdir()
-    paths = [f"{name}/{number}" for number in range(4)]
+@contextmanager
+def growing(host, paths):
+    """Keeps extending files. Meanwhile the kernel discards each reply with their attributes."""
     with ExitStack() as stack:
         for path in paths:
-            (fleet[1].mountpoint / path).touch()
-            (fleet[1].mountpoint / path).chmod(0o644)
-            output = stack.enter_context((fleet[2].mountpoint / path).open("r+b"))
+            output = stack.enter_context((host.mountpoint / path).open("r+b"))
             writer = subprocess.Popen(["dd", "if=/dev/zero", "bs=16", "status=none"], stdout=output)
             stack.enter_context(writer)
             stack.callback(writer.kill)
+        yield
+
+
+def make_files(host, directory):
+    (host.mountpoint / directory).mkdir()
+    paths = [f"{directory}/{number}" for number in range(4)]
+    for path in paths:
+        (host.mountpoint / path).touch()
+        (host.mountpoint / path).chmod(0o666)
+        os.setxattr(host.mountpoint / path, "user.note", b"text")
+    return paths
+
+
+def as_user(function, *arguments):
+    LIBC.setfsuid(UID)
+    LIBC.setfsgid(UID)
+    try:
+        function(*arguments)
+    except OSError as error:
+        return error.strerror
+    finally:
+        LIBC.setfsuid(0)
+        LIBC.setfsgid(0)
+    return "done"
+
+
+@pytest.mark.parametrize("delay_s", [0, 3])
+def test_a_local_writer_does_not_keep_a_former_mode_in_force(fleet, delay_s):
+    fleet.extend()
+    results, paths = Counter(), make_files(fleet[1], f"files/written-{delay_s}")
+    with growing(fleet[2], paths):
         for path in paths:
             assert opened(None, fleet[2].mountpoint / path) == "opened"
             (fleet[1].mountpoint / path).chmod(0o600)
         pause(delay_s)
+        for path in paths * 5 if delay_s else ():  # for a second these calls may go by the former mode
+            results[as_user(os.getxattr, fleet[2].mountpoint / path, "user.note")] += 1
+        for path in paths if delay_s else ():
+            results[as_user(os.setxattr, fleet[2].mountpoint / path, "user.new", b"")] += 1
+            results[as_user(os.removexattr, fleet[2].mountpoint / path, "user.note")] += 1
         for path in paths * 5:
             results[opened(None, fleet[2].mountpoint / path)] += 1
         if not CALLERS:  # capabilities count only for the access and the owners that they cover
@@ -194,6 +224,27 @@ def test_a_local_writer_does_not_keep_a_former_mode_in_force(fleet, delay_s):
             for path, command in product(paths * 2, ("unshare -Ur head -c1", f"{READER} tee -a")):
                 results[run_as_user(command, fleet[2].mountpoint / path)] += 1
     assert results.keys() == {DENIED}, results
+
+
+def test_a_written_file_is_judged_by_the_owner_that_the_mount_shows():
+    with (
+        exporting_cluster(2, options=f"uid={UID}") as cluster,
+        Fleet(cluster, f"m1 m2 c2 uid={UID}") as hosts,
+    ):
+        for number in 2, 3:
+            hosts.extend()
+            host, paths = hosts[number], make_files(hosts[1], f"files/shown-{number}")
+            with growing(host, paths):
+                for path in paths:
+                    (hosts[1].mountpoint / path).chmod(0o600)
+                assert {opened(None, host.mountpoint / path) for path in paths} == {"opened"}, host
+                host.restart()
+                assert {opened(None, host.mountpoint / path) for path in paths} == {"opened"}, host
+                for path in paths:
+                    (hosts[1].mountpoint / path).chmod(0o266)
+                assert {opened(None, host.mountpoint / path) for path in paths * 5} == {DENIED}, host
+                host.restart()
+                assert {opened(None, host.mountpoint / path) for path in paths * 5} == {DENIED}, host
 
 
 def run_as_user(command, path):

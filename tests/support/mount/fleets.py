@@ -71,7 +71,7 @@ class Fleet:
     `layout` has a word for each host: `m2` is the member 2, and `c2` a new client of it. The word `strict`
     gives the clients that consistency. With `subtree` they mount only SUBTREE, and the members' paths begin
     there too. With `owned` they act as OWNER, who gets files/ and kv/. With `trusted` they act as their
-    users, also as root.
+    users, also as root. A word with `=` is a mount option of the clients.
     """
 
     def __init__(self, cluster: Cluster, layout: str) -> None:
@@ -107,7 +107,8 @@ class Fleet:
                 member = copy.copy(member)
                 member.mountpoint /= SUBTREE
             return member
-        options = "consistency=strict" if "strict" in self._words else ""
+        words = ("consistency=strict" if word == "strict" else word for word in self._words)
+        options = ",".join(word for word in words if "=" in word)
         client = FleetClient(MEMBERS_MAX + 1 + len(self.clients), self.members.network, options)
         client.served_by, client.subtree = member, f"/{SUBTREE}" if "subtree" in self._words else ""
         self.clients.append(client)
