@@ -236,6 +236,7 @@ def test_a_written_file_is_judged_by_the_owner_that_the_mount_shows():
             host, paths = hosts[number], make_files(hosts[1], f"files/shown-{number}")
             with growing(host, paths):
                 for path in paths:
+                    os.chown(hosts[1].mountpoint / path, UID + 1, 0)  # not the user of the client's export
                     (hosts[1].mountpoint / path).chmod(0o600)
                 assert {opened(None, host.mountpoint / path) for path in paths} == {"opened"}, host
                 host.restart()
