@@ -138,6 +138,8 @@ class Watches:
             ino, entry = self.ino(inode), self._shown.get(inode, {}).get(ITSELF)
             with suppress(errors.AccessDenied):
                 if entry and not self.source.may_return(ino) and await self.source.entry(ino, ITSELF) is None:
+                    # DELETE_SELF ends the watch, so names whose removals are in later batches go first.
+                    self._apply(differences(ino, self._shown[inode], {ITSELF: entry}), is_own=False)
                     self.notices.append(Notice("delete", (inode, ITSELF), entry.mode))
                     self._keep((inode, ITSELF), None)
             if not count % PAGE_NAMES:
