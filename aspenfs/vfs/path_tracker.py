@@ -696,7 +696,8 @@ class PathTracker:
         elif wanted is None and search and await is_denied(os.R_OK):  # nor is this: it could not open it
             wanted = search
         outdated = [one for one in (*self._names.above([inode]), self._unknown) if one.state == OUTDATED]
-        if wanted and outdated and not self._was_refused(caller.pid) and await is_denied(wanted | search):
+        is_repeated = (call := self.calls.get(caller.pid)) is not None and call.repeats((), outdated)
+        if wanted and outdated and not is_repeated and await is_denied(wanted | search):
             self.suspect_refusal(caller)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
 

@@ -65,6 +65,7 @@ FOUND = {
     642873468: "a job is claimed once although a restart interrupts a hidden caller's refusal",
     135758934: "a lookup of a file's new name does not hold up an invalidation for which it waits",
     568040553: "a local truncation does not let an open pass after its permission is withdrawn",
+    820981286: "a removed file does not deny an open because its thread's last one was repeated",
 }
 
 
