@@ -30,11 +30,12 @@ class Denial(PermissionError):
 
 
 class Thread(Protocol):
-    """`shown_pid` is its id in requests."""
+    """`shown_pid` is its id in requests. `asked_s` is when its system call sent the first of them."""
 
     pid: int
     shown_pid: int
     uid: int
+    asked_s: float | None
 
 
 class File:
@@ -93,6 +94,7 @@ class Kernel:
 
     async def _ask(self, thread: Thread, opcode: Op, inode: Inode, arguments: bytes = b"") -> bytes:
         await self._world.preempt()
+        thread.asked_s = thread.asked_s or trio.current_time()
         request = self.device.send(opcode, inode.number, arguments, thread.uid, thread.shown_pid)
         await request.is_answered.wait()
         await self._world.preempt()

@@ -38,7 +38,7 @@ def _system_call(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitab
         world, name = self.host.world, method.__name__
         world.counts["system calls"] += 1
         world.note(self.name, name, *arguments)
-        self.call = name, arguments
+        self.call, self.asked_s = (name, arguments), None
         try:
             result = await method(self, *arguments)
         except OSError as failure:
@@ -55,6 +55,7 @@ class Process:
 
     is_exiting = is_killed = False
     call: tuple[str, tuple[Any, ...]] = "", ()
+    asked_s: float | None = None
 
     def __init__(self, host: Host, uid: int = 0, visibility: str = VISIBLE, parent: int = 1) -> None:
         self.host, self._kernel, self.uid, self.visibility, self.parent = (

@@ -95,7 +95,8 @@ class Workload:
             return False
         daemon = next(one.daemon for one in self.cluster.keepers if one.host is process.host)
         is_open = hasattr(daemon, "filesystem") and failure.inode in daemon.filesystem.inodes.open_counts
-        return (failure.is_discarded and (failure.sent_s <= start_s or bool(self.world.plan.faults))) or (
+        is_unforeseen = failure.sent_s <= (process.asked_s or start_s)  # the call had sent no request yet
+        return (failure.is_discarded and (is_unforeseen or bool(self.world.plan.faults))) or (
             is_open and process.visibility != VISIBLE
         )
 
