@@ -24,11 +24,26 @@ async def pause() -> None:
 
 
 async def stop_at_signals(stop: Callable[[], None]) -> None:
-    """Calls `stop` for each SIGTERM and SIGINT, until cancelled."""
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
-        async for number in received:
+    """Calls `stop` for the first SIGTERM or SIGINT. Once it is cancelled, the daemon is exiting and ignores
+    both: Ctrl-C and Podman signal each process, and the keeper's copy of the signal can come late.
+    """
+    numbers, token = (signal.SIGTERM, signal.SIGINT), trio.lowlevel.current_trio_token()
+    is_stopping = False
+
+    def begin(number: int) -> None:
+        nonlocal is_stopping
+        if not is_stopping:
+            is_stopping = True
             log.info("stopping signal=%s", signal.Signals(number).name)
             stop()
+
+    for number in numbers:
+        signal.signal(number, lambda received, _: token.run_sync_soon(begin, received))
+    try:
+        await trio.sleep_forever()
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_IGN)
 
 
 class BackgroundTasks:

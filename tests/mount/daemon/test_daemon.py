@@ -7,6 +7,7 @@ import json
 import mmap
 import os
 import re
+import select
 import shutil
 import signal
 import socket
@@ -83,6 +84,18 @@ def test_sigterm_unmounts_flushes_and_exits_with_0(unmounted: Mount) -> None:
     unmounted.start()
     assert (unmounted.mountpoint / "files" / "f").read_bytes() == b"x" * 100_000
     assert (unmounted.mountpoint / "kv" / "k").read_bytes() == b"v"
+
+
+def test_further_signals_do_not_kill_a_daemon_that_is_stopping(unmounted: Mount) -> None:
+    """Podman with `--pid host` signals the daemon, and the keeper then passes its own signal on."""
+    service = Service(unmounted)
+    service.hear()
+    with contextlib.ExitStack() as stack, contextlib.suppress(ProcessLookupError):
+        stack.callback(os.close, daemon := os.pidfd_open(read_pid(unmounted.state / "daemon.pid")))
+        while not select.select([daemon], [], [], 0.001)[0]:
+            signal.pidfd_send_signal(daemon, signal.SIGTERM)
+    code, log = service.wait()
+    assert (code, "all is on disk" in log, "Traceback" in log) == (0, True, False), log
 
 
 def test_in_the_foreground_the_keeper_feeds_the_watchdog_and_sigint_is_a_regular_end(
