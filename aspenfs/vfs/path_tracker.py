@@ -696,9 +696,11 @@ class PathTracker:
         elif wanted is None and search and await is_denied(os.R_OK):  # nor is this: it could not open it
             wanted = search
         outdated = [one for one in (*self._names.above([inode]), self._unknown) if one.state == OUTDATED]
-        is_repeated = (call := self.calls.get(caller.pid)) is not None and call.repeats((), outdated)
+        if is_repeated := self._was_refused(caller.pid):
+            if (call := self.calls[caller.pid]).walked and not search:  # a repeated walk looks its file up
+                is_repeated = call.repeats((), [one for one in outdated if one.inode == inode])
         if wanted and outdated and not is_repeated and await is_denied(wanted | search):
-            self.suspect_refusal(caller)
+            self.note_refused(caller, is_certain=False)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
 
     # --- sizes ---
