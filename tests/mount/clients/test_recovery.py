@@ -32,6 +32,7 @@ class Answers(Way):
         if self.condition is not None and self.condition():
             self.condition = None
             raise trio.BrokenResourceError
+        await super().let_through(due, size)
 
 
 class World:
@@ -126,6 +127,24 @@ def test_an_unlock_whose_answer_is_lost_costs_no_other_range(world) -> None:
     with world.losing_answer(lambda top: "5-776" in (top / "cluster/locks").read_text(), "", moves=True):
         assert caller("lockf(f, LOCK_UN, 5)") == "ok"
     assert caller("put(f)", "close(f)") == "ok ok"
+
+
+def test_a_write_and_an_unlock_whose_answers_are_both_lost_cost_no_lock(world) -> None:
+    directory, lost = world.directory(), world.host.figure("lost_locks_total")
+    caller = world.caller(directory).prepare("f = new('a')", "fsync(f)", "flock(f, LOCK_EX)")
+    number = world.host.wait_connected()
+    proxy, member = world.proxies[number], world.cluster[number]
+    with losses.reconnecting(world.host):  # at the other member
+        proxy.refusing = True
+        proxy.back.hold()
+        caller.begin("write(f, b'+') and flock(f, LOCK_UN)")
+        assert member.sh(f"flock {directory}/a cat {directory}/a") == "old+"
+        proxy.call(proxy.reset)
+    proxy.call(proxy.heal)
+    proxy.refusing = False
+    assert caller.result() == "ok"
+    assert caller("fsync(f)", "close(f)") == "ok ok"
+    assert world.host.figure("lost_locks_total") == lost
 
 
 @long_only

@@ -64,6 +64,8 @@ def excuse(failure: Failure, events: Iterable[Event], *, has_lost_lock: bool) ->
         return "unsynced writes at a crash of the client" if is_behind else ""
     if failure.kind == LOCKED and recent & {DEATH, DISMISSAL}:  # another host may have taken it
         return "a lost lock"
+    if has_lost_lock and DEATH in recent and failure.kind in (WRITE, APPEND, NAME):
+        return "a change that a lost lock may guard"
     is_draft_lost = failure.kind == MEMORY and (
         recent & {DISMISSAL, OWN_CRASH} or (has_lost_lock and DEATH in recent)
     )

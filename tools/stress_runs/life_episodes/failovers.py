@@ -126,6 +126,11 @@ def _member(world: World, host: ClientHost) -> Node:
     return world.cluster[host.wait_connected()]
 
 
+def _may_cost_locks(event: Event) -> bool:
+    is_long = event.ended - event.begun >= takeovers.SESSION_S
+    return event.column in (STOP, DISMISSAL) or (event.column == DEATH and is_long)
+
+
 @contextlib.contextmanager
 def _fault(
     world: World, rng: random.Random, host: ClientHost, column: str, events: list[Event]
@@ -165,8 +170,8 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
                 for path in (f"{place}/holder-in-{tree}/flock" for tree, place in places.items()):
                     taken = node.sh(f"flock -n {path} echo {path}", check=False)
                     world.expect(f"locks that {host} has lost in silence", taken, "")
-            elif all(event.column not in (DEATH, STOP, DISMISSAL) for event in events):
-                world.report(f"{host} has lost locks by a {events[0].column}")
+            elif not any(map(_may_cost_locks, events)):
+                world.report(f"{host} has lost locks too soon after: {events[0].column}")
         findings: Counter[str] = Counter()
         judged = losses.judged(told, events, has_lost_lock=has_lost_lock)
         for text, excuse in (*judged, *losses.judged(rivals, [])):

@@ -275,11 +275,15 @@ class Recovery:
     def _releases(
         self, missing: Mapping[RemoteInode, list[RemoteCall] | None]
     ) -> dict[RemoteInode, list[Release]]:
-        """Returns what the unanswered calls may have released. None has that follows a missing write."""
+        """Returns what the unanswered calls may have released. None has that follows a missing write, and
+        an unanswered write need not be missing.
+        """
         found, written = dict[RemoteInode, list[Release]](), set[RemoteInode | None]()
         calls = {*self._link.waiting(), *(call for some in missing.values() for call in some or ())}
         for call in sorted(calls | self._files.lock_waits, key=lambda call: call.order):
-            written.add(self._inode_of(call))
+            lacking = missing.get(inode) if (inode := self._inode_of(call)) else None
+            if lacking is None or call in lacking or not (call.is_in_doubt and call.name in WRITES):
+                written.add(inode)
             if call.is_in_doubt and call.name in ("lock", LOCK_WAIT, "unlock", "close_locks"):
                 file = self._files.by_number.get(call.arguments[0])
                 if file is not None and file.inode not in written:
