@@ -35,6 +35,7 @@ from tools.stress_runs import git_ssh
 from tools.stress_runs.vault_comparison.servers import running
 
 VERSION: Final = "1.0.0-beta.26"
+PACKAGES: Final = "libsodium-dev libssl-dev libxxhash-dev libzstd-dev pkg-config"  # for its build
 QUICK: Final = "--rounds 4 --changes 20"
 AUTHORS: Final = {"ann": "https", "bob": "https", "cy": "ssh", "dee": "ssh"}
 CHANNELS: Final = ("main", "dev")

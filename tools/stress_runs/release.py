@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from tests.support.mount.networks import without_mounts
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import print_table
-from tools.stress_runs import kernel, programs
+from tools.stress_runs import kernel, pijul, programs
 
 STEP_S: Final = 3 * 3600  # then a step hangs
 GRACE_S: Final = 90  # for an interrupted step to remove its mounts
@@ -41,7 +41,7 @@ PACKAGES: Final = [
     "openssh-server test -x /usr/sbin/sshd",
     "libnss-wrapper ls /usr/lib/*/libnss_wrapper.so",
     "npm command -v npm",
-    *(f"{name} dpkg -s {name}" for name in programs.PACKAGES.split()),
+    *(f"{name} dpkg -s {name}" for name in f"{programs.PACKAGES} {pijul.PACKAGES}".split()),
 ]
 BY_FILE: Final = ("tests/mount/clients", "tests/mount/coherence")  # each is too long to repeat as one step
 # The longest come first, so that none of them is left to run alone at the end.
