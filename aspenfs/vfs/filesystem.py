@@ -370,6 +370,8 @@ class FileSystem:
         self, inode: int, caller: Caller | None = None, fh: int = 0
     ) -> tuple[CacheTimeouts, Attr]:
         """`fh` is given if the kernel itself needs the size of that open file."""
+        if caller and self.paths.calls:
+            await self.paths.before_getattr(inode, caller.pid)
         began = self._changed.begin_getattr(inode)
         try:
             return await self._getattr(inode, caller, fh)

@@ -65,6 +65,7 @@ class _Call(Record):
     refused: frozenset[Name | None] = frozenset([None])
     has_waited: bool = False  # the invalidations that its locks may have held up have passed
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
+    revalidated: frozenset[int | Name] = frozenset()  # likewise, of a LOOKUP that has seemed a revalidation
     is_restarted: bool = False  # that request has ended the attempt, which a revalidation does not
     renewed_at: dict[int, int] = field(default_factory=dict)  # by inode: the last change before its LOOKUP
 
@@ -487,6 +488,8 @@ class PathTracker:
                 if not caller.pid:  # if this was a revalidation, its walk goes on after that wait
                     self.all_permissions_changed()
                     self._late_walks_until = self._all_permissions_until
+                elif not is_second:
+                    self._changed.hold(name[0], caller.pid)  # for `before_getattr`
                 raise error
         elif former and stat.S_ISDIR(attr.mode):
             self.suspect_refusal(caller, name)
@@ -502,11 +505,26 @@ class PathTracker:
                 may_have_name = self.follows_crash or self._inodes.knows(names.inode_of(name) or 0)
                 is_revalidation = may_have_name and not self._was_refused(caller.pid)
                 self.suspect_refusal(caller)
-                if caller.pid and not is_revalidation:
-                    self.calls[caller.pid].request = frozenset((name, inode))
+                if caller.pid:
+                    call = self.calls[caller.pid]
+                    if is_revalidation:
+                        call.revalidated = frozenset((name, inode))
+                    else:
+                        call.request = frozenset((name, inode))
+                    self._changed.hold(name[0], caller.pid)  # for `before_getattr`
                 raise await self._refusal(caller, repr(former[0].name[1]))
             return True
         return False
+
+    async def before_getattr(self, inode: int, thread: int) -> None:
+        """Recognises a repeated rename(2) by its check of a directory's mode. For names in the working
+        directory, that is the only request before it takes its locks again.
+        """
+        if self._was_refused(thread) and self._host.callers.is_renaming(thread):
+            request = (call := self.calls[thread]).request or call.revalidated
+            if not call.walked and any(isinstance(one, tuple) and one[0] == inode for one in request):
+                self._note_request(call, request, is_restarted=True)
+            await self.before_walk(thread)
 
     def check_gone(self, inode: int, caller: Caller) -> None:
         """Checks a GETATTR of an inode that is gone. Raises Stale if a recent walk may have used a name,
@@ -684,7 +702,7 @@ class PathTracker:
 
         if not coherence.reads_wait or coherence.cut_off or not await is_denied(_EVERY_BIT):
             return
-        wanted = self._host.callers.wanted_access(caller.pid)
+        is_opening = bool(wanted := self._host.callers.wanted_access(caller.pid))
         if wanted is not None and not await is_denied(wanted | search):
             return
         if may_lag:
@@ -696,11 +714,14 @@ class PathTracker:
         elif wanted is None and search and await is_denied(os.R_OK):  # nor is this: it could not open it
             wanted = search
         outdated = [one for one in (*self._names.above([inode]), self._unknown) if one.state == OUTDATED]
-        if is_repeated := self._was_refused(caller.pid):
-            if (call := self.calls[caller.pid]).walked and not search:  # a repeated walk looks its file up
-                is_repeated = call.repeats((), [one for one in outdated if one.inode == inode])
+        is_repeated = self._was_refused(caller.pid)
+        if is_repeated and not search and (call := self.calls[caller.pid]).walked:
+            own = [one for one in outdated if one.inode == inode]  # a repeated walk has looked its file up
+            is_repeated = call.repeats((), own)
         if wanted and outdated and not is_repeated and await is_denied(wanted | search):
-            self.note_refused(caller, is_certain=False)
+            call = self.note_refused(caller, is_certain=is_opening)
+            if not search:
+                self._note_request(call, frozenset([inode]), is_restarted=True)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
 
     # --- sizes ---

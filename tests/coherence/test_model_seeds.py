@@ -66,6 +66,8 @@ FOUND = {
     135758934: "a lookup of a file's new name does not hold up an invalidation for which it waits",
     568040553: "a local truncation does not let an open pass after its permission is withdrawn",
     820981286: "a removed file does not deny an open because its thread's last one was repeated",
+    1000000761: "a repeated open by a relative path is not refused for the name of its working directory",
+    1000000885: "an open by a relative path is not refused again after a directory's attributes were",
 }
 
 

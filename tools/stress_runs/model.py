@@ -35,7 +35,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def parse_seeds(text: str) -> range:
     first, is_range, last = text.partition("-")
-    start = int(first) if is_range else random.SystemRandom().randrange(10**9)
+    start = int(first) if is_range else random.SystemRandom().randrange(runs.RELATIVE_SEEDS.stop)
     return range(start, int(last) + 1 if is_range else start + int(first))
 
 

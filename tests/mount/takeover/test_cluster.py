@@ -101,6 +101,23 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
             node.call("sync")
 
 
+def test_a_rename_in_the_working_directory_succeeds_just_after_a_crash(cluster: Cluster, monkeypatch) -> None:
+    """The kernel has the file but not its name, so its repetition begins with the LOOKUP that was refused."""
+    node = next(each for each in cluster if each is not cluster.wait_leader())
+    other = next(each for each in cluster if each is not node)
+    other.sh("mkdir files/jobs; echo job > files/jobs/new")
+    monkeypatch.chdir(node.mountpoint / "files/jobs")
+    try:
+        with open("new", "rb"):
+            other.sh("mv files/jobs/new files/jobs/ready")
+            assert wait_for(lambda: not os.path.exists("new"))
+            node.crash()
+            os.rename("ready", "done")
+    finally:
+        monkeypatch.undo()
+    assert other.sh("cd files/jobs; ls; cat done") == "done\njob\n"
+
+
 def test_a_database_reads_back_the_pages_that_a_crash_has_not_let_commit(cluster: Cluster) -> None:
     node = next(each for each in cluster if each is not cluster.wait_leader())
     path, pages = node.mountpoint / "files/table", [os.urandom(8192) for _ in range(40)]

@@ -68,6 +68,7 @@ class Names(Workload):
         super().__init__(*arguments)
         self.root = _first_tree()
         self.areas = AREAS[: self.random.choice((1, 1, 2))]
+        self.working_directories = self.areas
         self.files, self.directories = self.some(FILES)[:4], DIRECTORIES
         self.uids = self.random.choice(((0,), (0, *USERS), USERS))
         self.changes = self.some(self.CHANGES)[:4]

@@ -36,6 +36,7 @@ class Thread(Protocol):
     shown_pid: int
     uid: int
     asked_s: float | None
+    directory: tuple[str, Dentry] | None  # its working directory, at which the paths with that prefix begin
 
 
 class File:
@@ -230,7 +231,9 @@ class Kernel:
 
     async def _parent(self, walk: Walk, path: str) -> tuple[Dentry, str]:
         """link_path_walk. The target of a symbolic link has no `..`, and none is the last part of a path."""
-        names, dentry = path.split("/"), walk.hold(self.caches.root)
+        prefix, start = walk.thread.directory or ("", self.caches.root)
+        names = path.removeprefix(prefix).split("/")
+        dentry = walk.hold(start if path.startswith(prefix) else self.caches.root)
         while True:
             await self._permit(walk.thread, dentry.inode, os.X_OK)
             if len(names) == 1:
@@ -274,11 +277,8 @@ class Kernel:
                 except _Final as final:
                     raise final.args[0] from None
                 except OSError as failure:
-                    if (
-                        failure.errno == errno.ESTALE
-                        and isinstance(first, CannotMove)
-                        and not thread.shown_pid
-                    ):
+                    is_unclear = thread.directory or not thread.shown_pid
+                    if failure.errno == errno.ESTALE and isinstance(first, CannotMove) and is_unclear:
                         raise MoveInUse(*first.args) from None  # no daemon can recognise this repetition
                     if failure.errno != errno.ESTALE or revalidates:
                         raise
@@ -290,6 +290,15 @@ class Kernel:
     async def stat(self, thread: Thread, path: str) -> Attributes:
         async def attempt(walk: Walk) -> Attributes:
             return await self.attributes(thread, (await self._find(walk, self._whole, path)).inode)
+
+        return await self._by_path(thread, attempt)
+
+    async def chdir(self, thread: Thread, path: str) -> Dentry:
+        async def attempt(walk: Walk) -> Dentry:
+            dentry = await self._find(walk, self._whole, path)
+            await self._permit(thread, dentry.inode, os.X_OK)
+            dentry.users += 1
+            return dentry
 
         return await self._by_path(thread, attempt)
 

@@ -56,6 +56,7 @@ class Process:
     is_exiting = is_killed = False
     call: tuple[str, tuple[Any, ...]] = "", ()
     asked_s: float | None = None
+    directory: tuple[str, Dentry] | None = None
 
     def __init__(self, host: Host, uid: int = 0, visibility: str = VISIBLE, parent: int = 1) -> None:
         self.host, self._kernel, self.uid, self.visibility, self.parent = (
@@ -88,9 +89,16 @@ class Process:
                 await self._kernel.flush(self, file)
         for file in files.values():
             self._kernel.put(file)
+        if self.directory:
+            self._kernel.caches.put(self.directory[1])
         del self.host.processes[self.pid]
 
     # --- by path ---
+
+    @_system_call
+    async def chdir(self, path: str) -> None:
+        """Later calls still name whole paths, so nothing may move this directory."""
+        self.directory = f"{path}/", await self._kernel.chdir(self, path)
 
     @_system_call
     async def open(self, path: str, flags: int = os.O_RDONLY, mode: int = 0o666) -> int:

@@ -16,6 +16,7 @@ import logging
 import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
 from functools import cache
 from random import Random
 from typing import Any, NamedTuple
@@ -55,6 +56,7 @@ WORKLOADS = {
     "locks": values.Locks,
 }
 _WEIGHTS = 4, 2, 3, 2, 2, 1, 1, 5, 1
+RELATIVE_SEEDS = range(10**9, 2 * 10**9)  # which have working directories
 _RUN_S_MAX = 120  # of virtual time
 
 
@@ -211,7 +213,7 @@ def run(seed: int, excused: Collection[str] = KNOWN_FAULTS, *, wants_transcript:
     """The result has a transcript if it is wanted or the run has failed."""
     _first_state()
     random = Random(seed)
-    world = World(choose_plan(random), random)
+    world = World(replace(choose_plan(random), changes_directory=seed in RELATIVE_SEEDS), random)
     logging.root.addHandler(handler := _Log(world))
     try:
         _in_virtual_time(seed, lambda: _main(world, excused))

@@ -31,6 +31,7 @@ class Workload:
     """Programs on all hosts, with their checks. Each seed uses only some of their variants."""
 
     faults: trio.Nursery  # for what goes on beside the programs
+    working_directories: Sequence[str] = ("kv", "secrets/secret")
 
     def __init__(self, cluster: Cluster, excused: Collection[str]) -> None:
         self.cluster, self.world, self.random, self.excused = cluster, cluster.world, cluster.random, excused
@@ -111,6 +112,9 @@ class Workload:
         )
         process = self._lasting.pop((host, uid), None) or Process(host, uid, visibility)
         try:
+            if self.world.plan.changes_directory and not process.directory and self.random.random() < 0.8:
+                with suppress(OSError):  # it then stays at the root
+                    await process.chdir(self.random.choice(self.working_directories))
             yield process
         except (OSError, Undecided):
             await process.exit()

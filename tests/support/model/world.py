@@ -27,6 +27,7 @@ class Plan:
     thread_s: float
     network_s: float
     notifier_s: float
+    changes_directory: bool = False  # most processes use paths from a working directory
 
 
 class Broken(Exception):
