@@ -390,6 +390,7 @@ class Operations(pyfuse3.Operations):
         file, header, owner = self.fs.file(fh), tap.header(), tap.arguments(FLUSH_IN)[3]
         if self.fs.values.storing_late and self.fs.may_have_locks(header.inode):
             await self.fs.values.wait_for_late()
+        await self.fs.before_unlock(header.inode)
         if isinstance(file, ValueHandle):
             try:
                 await file.close(header.pid, owner)

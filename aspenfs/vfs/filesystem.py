@@ -798,13 +798,18 @@ class FileSystem:
         if handle is None:
             return
         had_turn = isinstance(handle.target, ValueHandle) and await self.values.release(handle.target)
+        tree, ino = self._locking(handle.inode)
+        if (committed := tree.commit_guarded(ino, closes=True)) is not None:
+            await self.values.run_late(partial(self._release, fh, handle, committed))
         # Its locks may guard the values of earlier RELEASEs. A second turn would come after later requests.
-        if self.values.storing_late and not had_turn and self.may_have_locks(handle.inode):
+        elif self.values.storing_late and not had_turn and self.may_have_locks(handle.inode):
             await self.values.run_late(partial(self._release, fh, handle))
         else:
             await self._release(fh, handle)
 
-    async def _release(self, fh: int, handle: Handle) -> None:
+    async def _release(self, fh: int, handle: Handle, committed: Signal | None = None) -> None:
+        if committed is not None:
+            await committed.wait()
         del self.handles[fh]
         if self._ledger is not None:
             self._ledger.released(fh)
@@ -832,6 +837,8 @@ class FileSystem:
         if value := self._value(wanted.handle):
             await value.before_lock()
             await self.values.wait_for_late()  # a RELEASE for which it has waited may take its turn now
+        if not wanted.is_exclusive:  # it may replace an exclusive one
+            await self.before_unlock(inode)
         await retry_refusal(self.coherence, partial(tree.lock, ino, wanted, waits=waits))
         if wanted.handle in self.handles:
             if value:
@@ -850,7 +857,14 @@ class FileSystem:
         tree, ino = self._locking(inode)
         if value := self._value(owner.handle):
             await value.before_unlock()
+        await self.before_unlock(inode)
         await tree.unlock(ino, owner)
+
+    async def before_unlock(self, inode: int) -> None:
+        """Waits for `Tree.commit_guarded`."""
+        tree, ino = self._locking(inode)
+        if (committed := tree.commit_guarded(ino, closes=False)) is not None:
+            await committed.wait()
 
     def _value(self, fh: int) -> ValueHandle | None:
         handle = self.handles.get(fh)

@@ -537,6 +537,12 @@ class TreeLocks:
         """Like `blocking_lock`, for a tree that has to wait."""
         return self.blocking_lock(ino, wanted)
 
+    def commit_guarded(self, ino: int, *, closes: bool) -> Signal | None:
+        """Commits the writes that a lock of this file may guard, if they could land after its release.
+        `closes` means that its handle goes too. Returns a signal for the end, or None if there are none.
+        """
+        return None
+
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         """Releases all fcntl locks of `owner`, a process that closes the file, or all locks taken through
         `handle`, an open file that is released.

@@ -147,6 +147,37 @@ def test_a_write_and_an_unlock_whose_answers_are_both_lost_cost_no_lock(world) -
     assert world.host.figure("lost_locks_total") == lost
 
 
+RELEASES = {
+    "close": ("flock(f, LOCK_EX)", "close(f)"),
+    "unlock": ("flock(f, LOCK_EX)", "flock(f, LOCK_UN)"),
+    "downgrade": ("lockf(f, LOCK_EX)", "lockf(f, LOCK_SH)"),
+    "close_of_a_range": ("lockf(f, LOCK_EX)", "close(f)"),
+}
+
+
+@pytest.mark.parametrize("way", cases("close", long=["unlock", "downgrade", "close_of_a_range"]))
+def test_a_lock_is_released_only_when_the_writes_to_other_files_are_committed(world, way) -> None:
+    """Otherwise a recovery could replay them after another host has taken the lock."""
+    directory, (take, release) = world.directory(), RELEASES[way]
+    caller = world.caller(directory).prepare("f = new('lock')", "d = new('data')", "fsync(d)", take)
+    number = world.host.wait_connected()
+    proxy, member = world.proxies[number], world.cluster[number]
+    locks = member.mountpoint / "cluster/locks"
+    held = locks.read_text()
+    with losses.reconnecting(world.host):
+        proxy.refusing = True
+        proxy.back.hold()
+        caller.begin(f"put(d) or {release}")
+        assert wait_for(lambda: (member.mountpoint / directory / "data").read_text() == "new", WAIT_S)
+        assert not wait_for(lambda: locks.read_text() != held, 0.5)  # the client has not heard of the commit
+        proxy.call(proxy.reset)
+    proxy.call(proxy.heal)
+    proxy.refusing = False
+    assert caller.result() == "ok"
+    assert member.sh(f"cd {directory}; flock -s lock cat data") == "new"
+    assert caller("close(d)") == "ok"
+
+
 @long_only
 def test_a_lock_whose_grant_is_lost_and_whose_wait_is_interrupted_is_free_again(world) -> None:
     directory, member = world.directory(), world.cluster[world.host.wait_connected()]

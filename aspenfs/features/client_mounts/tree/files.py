@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from aspenfs import errors
@@ -261,20 +262,42 @@ class RemoteFiles:
             call.check, call.done = self.check_recovery, partial(self._commit_ended, some)
             self._committing[call] = self.link.start(call)
 
+    def commit_guarded(self, inode: RemoteInode, *, closes: bool) -> Signal | None:
+        """Implements `Tree.commit_guarded`. An unlock follows the writes to its own file at the member and in
+        a recovery, so only those to other files need a commit first.
+        """
+        if not any(lock.is_exclusive for lock in self.held.get((inode.table.tree, inode.ino), ())):
+            return None
+        others = (one for one in self.kept if closes or one is not inode)
+        files = [file for one in others for file in self.by_inode.get(one, ())]
+        if not (due := {one: one.last_in_order(one.changed_by) for one in files if one.changed_by}):
+            return None
+
+        def done(call: RemoteCall) -> None:
+            self._commit_ended(dict(islice(due.items(), ENTRIES_MAX)), call)
+            for file, order in due.items() if call.error else ():  # the lock goes all the same
+                self._stop_replay(file, order)
+
+        numbers = [file.number for file in islice(due, ENTRIES_MAX)]  # the member commits the others too
+        return self.link.start(RemoteCall("commit", (numbers,), check=self.check_recovery, done=done))
+
+    def _stop_replay(self, file: "RemoteFile", order: int) -> None:
+        file.unkept_by = max(file.unkept_by, order)
+        self.drop_kept(file, order, has_landed=False)
+
     def check_recovery(self) -> None:
         if not self.link.knows("recovery"):
             raise errors.UpgradeNeeded("this member reports no commits")
 
     def _commit_ended(self, orders: dict["RemoteFile", int], call: RemoteCall) -> None:
-        del self._committing[call]
+        self._committing.pop(call, None)
         for file, order in orders.items():
             if file.number not in self.by_number:
                 continue
             if file.number in (call.result or ()):
                 file.note_synced(order)
             elif not isinstance(call.error, errors.ClusterError):  # the member reports this loss
-                file.unkept_by = max(file.unkept_by, order)
-                self.drop_kept(file, order, has_landed=False)
+                self._stop_replay(file, order)
                 continue
             if file.changed_by > file.synced_by:
                 self.uncommitted.setdefault(file, False)

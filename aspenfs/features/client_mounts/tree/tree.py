@@ -748,6 +748,10 @@ class RemoteTree(Tree):
     async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
         return await self._files.test_lock(self._inodes.find(ino), wanted)
 
+    def commit_guarded(self, ino: int, *, closes: bool) -> Signal | None:
+        inode = self._inodes.by_ino.get(ino)
+        return None if inode is None else self._files.commit_guarded(inode, closes=closes)
+
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         inode = self._inodes.by_ino.get(ino)
         return None if inode is None else self._files.release_locks(inode, owner, handle)
