@@ -359,6 +359,7 @@ def disturb(top: Path, choices: random.Random, count: int) -> None:
             choices.choice(changes)()
 
 
+@pytest.mark.timeout(900)  # the long form has 300 rounds
 def test_a_restore_undoes_random_changes_and_diff_finds_them(node: Node) -> None:
     def look(top: Path) -> dict[bytes, looking.Node]:
         """Leaves out the counts of links, which a name that was added or removed elsewhere changes."""
