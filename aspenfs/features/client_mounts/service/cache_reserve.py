@@ -13,6 +13,7 @@ from aspenfs.features.files.api import FilesScope
 from aspenfs.limits import INLINE_WRITE_BYTES_MAX
 
 _CREDIT_BYTES: Final = CALL_BYTES_MAX + DATA_BYTES_MAX  # the most that a client can have on its way
+_FIRST_CREDIT_BYTES: Final = 2 * DATA_BYTES_MAX  # for what a new session has queued before any notice
 
 
 class CacheReserve:
@@ -40,7 +41,7 @@ class CacheReserve:
         """Counts a write, and returns whether it may pass a full cache."""
         if (objects := self._chunks.replicas.objects) is None or offset + size < INLINE_WRITE_BYTES_MAX:
             return True
-        self._credits[key] = self._credits.get(key, 0) - size
+        self._credits[key] = self._credits.get(key, _FIRST_CREDIT_BYTES) - size
         return self._credits[key] >= 0 or objects.has_reserve
 
     async def wait_for_room(self, key: bytes) -> None:
