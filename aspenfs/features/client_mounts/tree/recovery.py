@@ -275,8 +275,8 @@ class Recovery:
     def _releases(
         self, missing: Mapping[RemoteInode, list[RemoteCall] | None]
     ) -> dict[RemoteInode, list[Release]]:
-        """Returns what the unanswered calls may have released. None has that follows a missing write, and
-        an unanswered write need not be missing.
+        """Returns what the unanswered calls may have released. A call that follows a missing write to its
+        file has not run. An unanswered write that has landed does not count as missing.
         """
         found, written = dict[RemoteInode, list[Release]](), set[RemoteInode | None]()
         calls = {*self._link.waiting(), *(call for some in missing.values() for call in some or ())}
