@@ -151,11 +151,12 @@ RELEASES = {
     "close": ("flock(f, LOCK_EX)", "close(f)"),
     "unlock": ("flock(f, LOCK_EX)", "flock(f, LOCK_UN)"),
     "downgrade": ("lockf(f, LOCK_EX)", "lockf(f, LOCK_SH)"),
+    "shared": ("flock(f, LOCK_SH)", "flock(f, LOCK_UN)"),
     "close_of_a_range": ("lockf(f, LOCK_EX)", "close(f)"),
 }
 
 
-@pytest.mark.parametrize("way", cases("close", long=["unlock", "downgrade", "close_of_a_range"]))
+@pytest.mark.parametrize("way", cases("close", long=["unlock", "shared", "downgrade", "close_of_a_range"]))
 def test_a_lock_is_released_only_when_the_writes_to_other_files_are_committed(world, way) -> None:
     """Otherwise a recovery could replay them after another host has taken the lock."""
     directory, (take, release) = world.directory(), RELEASES[way]

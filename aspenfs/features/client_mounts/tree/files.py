@@ -266,7 +266,7 @@ class RemoteFiles:
         """Implements `Tree.commit_guarded`. An unlock follows the writes to its own file at the member and in
         a recovery, so only those to other files need a commit first.
         """
-        if not any(lock.is_exclusive for lock in self.held.get((inode.table.tree, inode.ino), ())):
+        if not self.held.get((inode.table.tree, inode.ino)):
             return None
         others = (one for one in self.kept if closes or one is not inode)
         files = [file for one in others for file in self.by_inode.get(one, ())]
