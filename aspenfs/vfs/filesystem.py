@@ -398,7 +398,7 @@ class FileSystem:
                 # A removed file is kept only for the connections and the daemon that knew it.
                 is_forgotten = tree.is_remote or self.paths.follows_crash
                 if caller and is_forgotten and tree.checks_paths and not tree.has_keys:
-                    self.paths.check_gone(inode, caller)
+                    await self.paths.check_gone(inode, caller)
                 raise
             return UNCACHED, left
         except errors.Stale:

@@ -258,6 +258,8 @@ class PathTracker:
         """
         tasks, ageing, outdated = self._host.tasks, self._ageing, self._names.outdated
         end = ageing.now + SHORT_TICKS
+        if not caller.pid:
+            self._coherence.note_hidden_caller()
         while not caller.pid and (ageing.now < end + (SHORT_TICKS if outdated else 0) or ageing.step()):
             await tasks.wait(tasks.event(), SHARED_TIMEOUT_S / 10)
         return errors.Stale(f"another host has changed {cause}")
@@ -526,7 +528,7 @@ class PathTracker:
                 self._note_request(call, request, is_restarted=True)
             await self.before_walk(thread)
 
-    def check_gone(self, inode: int, caller: Caller) -> None:
+    async def check_gone(self, inode: int, caller: Caller) -> None:
         """Checks a GETATTR of an inode that is gone. Raises Stale if a recent walk may have used a name,
         which can lead to another inode by now. A repetition passes, such as one in a removed directory.
         """
@@ -534,7 +536,9 @@ class PathTracker:
             return
         if self.follows_crash or self._names.above([inode]):
             self.note_refused(caller).gone = inode
-            raise errors.Stale(f"another host has removed or replaced inode {inode}")
+            if self._coherence.is_uncached:  # no name can make the repeated call fail, so it need not wait
+                raise errors.Stale(f"another host has removed or replaced inode {inode}")
+            raise await self._refusal(caller, f"the name of inode {inode}")
 
     async def _exists_elsewhere(self, name: Name) -> bool:
         """Whether a recorded path to the name's directory now leads to another one that has the name."""
