@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.host.callers import Search
+from aspenfs.host.callers import Search, protects_hard_links
 from aspenfs.host.local_user import MountView
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
@@ -436,6 +436,8 @@ class FileSystem:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
+        if wanted.size is None and wanted.atime_ns is not None and not tree.has_values:  # as by touch(1)
+            await self.paths.check_mode(inode, os.W_OK, caller, or_owner=True)
         change = partial(tree.setattr, ino, wanted, caller)
         if inode in self.values.views:
             file, size = None if fh is None else self.file(fh), wanted.size
@@ -516,6 +518,12 @@ class FileSystem:
         async def link() -> Attr:
             if tree.has_keys and caller is not None:
                 check_source(await tree.getattr(ino), caller, self.inodes.view)
+            elif caller is not None and not tree.has_values:
+                try:
+                    await self.paths.check_mode(inode, os.R_OK | os.W_OK, caller, or_owner=True)
+                except errors.AccessDenied as error:
+                    if protects_hard_links():
+                        raise errors.NotPermitted(str(error)) from None
             return await tree.link_by(ino, new_parent, name, caller)
 
         if tree.has_values:

@@ -588,10 +588,11 @@ class PathTracker:
         passed = inode, *(one.name[0] for one in self._names.above([inode]))
         return any(self._permissions_change(one) is not None for one in passed)
 
-    async def check_mode(self, inode: int, access: int, caller: Caller) -> None:
+    async def check_mode(self, inode: int, access: int, caller: Caller, *, or_owner: bool = False) -> None:
         """Raises AccessDenied for an access that the kernel has allowed by former permissions. It discards
         all attributes during a local write or truncation, so repeating the call would not help. A hidden
         caller counts as having no capabilities, so only a certain change of an open file denies it.
+        `or_owner` means that the file's owner needs no permission for this call.
         """
         unsure, is_open = self._changed.unsure_modes, inode in self._inodes.open_counts
         if inode not in unsure or not caller.uid:
@@ -600,7 +601,9 @@ class PathTracker:
         is_certain, view = is_open and unsure[inode], self._inodes.view
         if self.covers(tree) and await seems_denied(tree, ino, access, caller, view):
             _, uid, gid = shown_by(view, await tree.getattr(ino))
-            overrides = self._host.callers.overrides_mode(caller.pid, access, uid, gid)
+            if or_owner and caller.uid == uid:
+                return
+            overrides = self._host.callers.overrides_mode(caller.pid, access, uid, gid, or_owner)
             if overrides is None and is_certain:
                 overrides = not await seems_denied(tree, ino, access, caller, view, in_any_group=True)
             if overrides is False:

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import product
+from pathlib import Path
 
 import pytest
 
@@ -224,6 +225,24 @@ def test_a_local_writer_does_not_keep_a_former_mode_in_force(fleet, delay_s):
             for path, command in product(paths * 2, ("unshare -Ur head -c1", f"{READER} tee -a")):
                 results[run_as_user(command, fleet[2].mountpoint / path)] += 1
     assert results.keys() == {DENIED}, results
+
+
+def test_a_written_file_is_touched_and_linked_by_its_new_mode(fleet):
+    fleet.extend()
+    paths = make_files(fleet[1], "files/touched")
+    (fleet[1].mountpoint / "files/touched").chmod(0o777)
+    os.chown(fleet[1].mountpoint / paths[0], UID, UID)
+    own, *others = (fleet[2].mountpoint / path for path in paths)
+    is_protected = Path("/proc/sys/fs/protected_hardlinks").read_text() == "1\n"
+    with growing(fleet[2], paths):
+        for path in paths:
+            assert opened(None, fleet[2].mountpoint / path) == "opened"
+            (fleet[1].mountpoint / path).chmod(0o444)
+        pause(3)  # for a second these calls may go by the former mode
+        assert as_user(os.utime, own) == as_user(os.link, own, f"{own}.link") == "done"
+        assert {as_user(os.utime, path) for path in others} == {DENIED}
+        linked = {as_user(os.link, path, f"{path}.link") for path in others}
+        assert linked == {"Operation not permitted" if is_protected else "done"}
 
 
 def test_a_written_file_is_judged_by_the_owner_that_the_mount_shows():
