@@ -67,6 +67,7 @@ FOUND = {
     568040553: "a local truncation does not let an open pass after its permission is withdrawn",
     820981286: "a removed file does not deny an open because its thread's last one was repeated",
     338136677: "a hidden caller's open is not refused again after the GETATTR of a replaced file",
+    100387: "a mapping has all that was closed, although the kernel discards the size of a later append",
     1000000761: "a repeated open by a relative path is not refused for the name of its working directory",
     1000000885: "a relative open is not refused again after the refusal of a directory's GETATTR",
 }

@@ -175,7 +175,7 @@ class Names(Workload):
             except OSError as failure:
                 if failure.errno != errno.EFAULT:
                     raise
-                return b"SIGBUS"
+                return process.mapped + b"SIGBUS"  # it fits only beyond what was closed, beside a write
 
         def fits(node: Node, data: bytes, start_s: float) -> bool:
             contents = node.content.since(start_s)

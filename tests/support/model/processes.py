@@ -57,6 +57,7 @@ class Process:
     call: tuple[str, tuple[Any, ...]] = "", ()
     asked_s: float | None = None
     directory: tuple[str, Dentry] | None = None
+    mapped = b""
 
     def __init__(self, host: Host, uid: int = 0, visibility: str = VISIBLE, parent: int = 1) -> None:
         self.host, self._kernel, self.uid, self.visibility, self.parent = (
@@ -204,11 +205,12 @@ class Process:
 
     @_system_call
     async def read_mapped(self, number: int, size: int) -> bytes:
-        """Maps the start of a file, reads that, and unmaps it."""
-        file = self.files[number]
+        """Maps the start of a file, reads that, and unmaps it. `mapped` keeps the pages before a SIGBUS."""
+        file, self.mapped = self.files[number], b""
         await self._kernel.map(file)
-        pages = [bytes(await self._kernel.fault(self, file, index)) for index in range(-(-size // PAGE))]
-        return b"".join(pages)[:size]
+        for index in range(-(-size // PAGE)):
+            self.mapped += await self._kernel.fault(self, file, index)
+        return self.mapped[:size]
 
     @_system_call
     async def write_mapped(self, number: int, data: bytes) -> None:
