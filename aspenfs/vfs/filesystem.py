@@ -396,8 +396,7 @@ class FileSystem:
         except errors.NotFound:
             if (left := self.values.of_removed(inode)) is None:
                 # A removed file is kept only for the connections and the daemon that knew it.
-                is_forgotten = tree.is_remote or self.paths.follows_crash
-                if caller and is_forgotten and tree.checks_paths and not tree.has_keys:
+                if caller and self.paths.covers(tree) and not tree.has_keys:
                     await self.paths.check_gone(inode, caller)
                 raise
             return UNCACHED, left

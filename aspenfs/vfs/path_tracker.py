@@ -529,16 +529,15 @@ class PathTracker:
             await self.before_walk(thread)
 
     async def check_gone(self, inode: int, caller: Caller) -> None:
-        """Checks a GETATTR of an inode that is gone. Raises Stale if a recent walk may have used a name,
-        which can lead to another inode by now. A repetition passes, such as one in a removed directory.
+        """Checks a GETATTR of an inode that is gone. Raises Stale, because the name that a walk has used can
+        lead to another inode by now. A repetition passes, such as one in a removed directory.
         """
         if (call := self.calls.get(caller.pid)) is not None and call.gone == inode:
             return
-        if self.follows_crash or self._names.above([inode]):
-            self.note_refused(caller).gone = inode
-            if self._coherence.is_uncached:  # no name can make the repeated call fail, so it need not wait
-                raise errors.Stale(f"another host has removed or replaced inode {inode}")
-            raise await self._refusal(caller, f"the name of inode {inode}")
+        self.note_refused(caller).gone = inode
+        if self._coherence.is_uncached:  # no name can make the repeated call fail, so it need not wait
+            raise errors.Stale(f"another host has removed or replaced inode {inode}")
+        raise await self._refusal(caller, f"the name of inode {inode}")
 
     async def _exists_elsewhere(self, name: Name) -> bool:
         """Whether a recorded path to the name's directory now leads to another one that has the name."""

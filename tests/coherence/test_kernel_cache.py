@@ -57,6 +57,18 @@ def test_an_open_passes_after_its_own_lookup_and_after_a_change_that_keeps_the_s
     with_mounts(test, has_holds=True)
 
 
+def test_a_walk_that_reaches_a_forgotten_file_is_repeated_however_late_it_is() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        forgotten = await cached(a, b, HIDDEN) + 1  # as if a crashed daemon had given it
+        for _ in range(WALK_TICKS):
+            await b.fs.tick()
+        for caller, error in (HIDDEN, errors.Stale), (OTHER, errors.Stale), (OTHER, errors.NotFound):
+            with pytest.raises(error):
+                await b.fs.getattr(forgotten, caller)
+
+    with_mounts(test)
+
+
 def test_a_size_that_no_open_has_seen_is_in_doubt_again_at_any_later_change() -> None:
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         await resize(a, b, inode := await cached(a, b), 9)
