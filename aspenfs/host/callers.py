@@ -32,7 +32,8 @@ _BLOCK_BYTES: Final = 1 << 14
 _RUNNING_READS_MAX: Final = 20  # a thread shows no system call until it has left its CPU
 _NO_LOGIN: Final = 0xFFFF_FFFF
 _FIRST_PID_NAMESPACE: Final = "pid:[4026531836]"  # PID_NS_INIT_INO in linux/nsfs.h
-_CAP_DAC_OVERRIDE, _CAP_DAC_READ_SEARCH, _CAP_FOWNER, _CAP_SYS_PTRACE = 1, 2, 3, 19
+CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID = 1, 2, 4, 8, 16  # as masks
+_CAP_SYS_PTRACE: Final = 1 << 19
 
 _FAMILY: Final = re.compile(rb"Name:\t(.*?)\n.*?\nTgid:\t(\d+)\n.*?\nPPid:\t(\d+)\n", re.DOTALL)
 _GROUPS: Final = re.compile(rb"\nGroups:(.*)")
@@ -95,7 +96,7 @@ def abilities() -> Abilities:
         has_proc = sees_all = os.path.exists("/proc/self/status")
     held = _capabilities(_read("self/status")) or 0
     sees_children = os.path.exists("/proc/thread-self/children")
-    return Abilities(has_proc, sees_all, bool(held >> _CAP_SYS_PTRACE & 1), sees_children)
+    return Abilities(has_proc, sees_all, bool(held & _CAP_SYS_PTRACE), sees_children)
 
 
 def protects_hard_links() -> bool:
@@ -161,16 +162,13 @@ class Callers:
         found = _GROUPS.search(self._status(thread))
         return None if found is None else tuple(map(int, found[1].split()))
 
-    def overrides_mode(self, thread: int, access: int, uid: int, gid: int, or_owner: bool) -> bool | None:
-        """Whether a capability gives a thread this access to a file of these owners. Anybody can have all
-        capabilities in a user namespace, but they count only for the ids that it maps. With `or_owner`, the
-        capability to act as the file's owner counts too.
+    def is_capable(self, thread: int, any_of: int, uid: int, gid: int) -> bool | None:
+        """Whether a thread has one of these capabilities for a file of these owners. Anybody can have all
+        capabilities in a user namespace, but they count only for the ids that it maps.
         """
         if (held := _capabilities(self._status(thread))) is None:
             return None
-        is_capable = held >> _CAP_DAC_OVERRIDE & 1 or (access == os.R_OK and held >> _CAP_DAC_READ_SEARCH & 1)
-        is_capable = is_capable or (or_owner and held >> _CAP_FOWNER & 1)
-        return bool(is_capable) and _maps(thread, "uid_map", uid) and _maps(thread, "gid_map", gid)
+        return bool(held & any_of) and _maps(thread, "uid_map", uid) and _maps(thread, "gid_map", gid)
 
     def pending_signals(self, thread: int) -> tuple[set[int], set[int]] | None:
         """Returns the signals that a thread is about to get, and those of them that will end it."""

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
+from aspenfs.host.callers import CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER
 from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STALE, CacheTimeouts
@@ -602,7 +603,8 @@ class PathTracker:
             _, uid, gid = shown_by(view, await tree.getattr(ino))
             if or_owner and caller.uid == uid:
                 return
-            overrides = self._host.callers.overrides_mode(caller.pid, access, uid, gid, or_owner)
+            any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH * (access == os.R_OK) | CAP_FOWNER * or_owner
+            overrides = self._host.callers.is_capable(caller.pid, any_of, uid, gid)
             if overrides is None and is_certain:
                 overrides = not await seems_denied(tree, ino, access, caller, view, in_any_group=True)
             if overrides is False:

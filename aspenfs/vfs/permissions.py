@@ -9,7 +9,7 @@ import stat
 from typing import Final, Protocol
 
 from aspenfs import errors
-from aspenfs.host.callers import CALLERS
+from aspenfs.host.callers import CALLERS, CAP_CHOWN, CAP_FOWNER, CAP_FSETID
 from aspenfs.host.local_user import GROUP, LocalUser, MountView, Ownership
 from aspenfs.vfs import acl
 from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree, TreeXattrs
@@ -104,8 +104,8 @@ def check_setattr(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> S
     NotPermitted if the change is forbidden.
 
     The rules are those of setattr_prepare in Linux. Linux applies them to the owner and group in its cache,
-    and for an open descriptor it never refreshes these. Callers other than root count as having no
-    capabilities.
+    and for an open descriptor it never refreshes these. Hidden callers and the users of clients count as
+    having no capabilities, unless they are root.
 
     Users other than the owner may set the times to now if they may write, and remove set-user-ID and
     set-group-ID bits by writing. The kernel checks the former, and requests the latter in the writer's
@@ -114,22 +114,22 @@ def check_setattr(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> S
     mode = wanted.mode
     if not caller.uid:
         return wanted
-    if caller.uid != attr.uid:
-        times = [time for time in (wanted.atime_ns, wanted.mtime_ns) if time is not None]
-        gains = mode is not None and (attr.mode ^ mode) & 0o7777 & ~(attr.mode & SET_IDS)
-        owns = wanted.uid is not None or wanted.gid is not None
-        if gains or owns or any(abs(time - now_ns) > _NOW_NS for time in times):
-            check_owner(attr, caller)
-    elif mode is not None and mode & stat.S_ISGID:
+    times = [time for time in (wanted.atime_ns, wanted.mtime_ns) if time is not None]
+    gains = mode is not None and (attr.mode ^ mode) & 0o7777 & ~(attr.mode & SET_IDS)
+    if wanted.uid is not None or wanted.gid is not None:
+        check_owner(attr, caller, CAP_CHOWN)
+    if gains or any(abs(time - now_ns) > _NOW_NS for time in times):
+        check_owner(attr, caller)
+    if mode is not None and mode & stat.S_ISGID and (gains or caller.uid == attr.uid):
         gid = attr.gid if wanted.gid is None else wanted.gid
-        if not in_group(caller, gid):
+        if not (in_group(caller, gid) or CALLERS.is_capable(caller.pid, CAP_FSETID, attr.uid, gid)):
             return wanted._replace(mode=mode & ~stat.S_ISGID)
     return wanted
 
 
-def check_owner(attr: Attr, caller: Caller) -> None:
-    """Raises NotPermitted unless the caller is root or owns the inode."""
-    if caller.uid not in (0, attr.uid):
+def check_owner(attr: Attr, caller: Caller, capability: int = CAP_FOWNER) -> None:
+    """Raises NotPermitted unless the caller is root, owns the inode, or has the capability for it."""
+    if caller.uid not in (0, attr.uid) and not CALLERS.is_capable(caller.pid, capability, attr.uid, attr.gid):
         raise errors.NotPermitted(f"inode {attr.ino} is not that user's any more")
 
 

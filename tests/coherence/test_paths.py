@@ -1,6 +1,7 @@
 """Requests that may have come through an outdated name are refused once, and only they."""
 
 import os
+from contextlib import nullcontext
 
 import pytest
 
@@ -158,7 +159,8 @@ def test_new_permissions_refuse_once_and_only_the_users_whom_they_deny(closed: i
             await b.fs.open(inodes[1], os.O_RDONLY, user)
         await b.fs.lookup((await b.fs.lookup(b.files, b"d", user))[0], b"f", user)
         await a.fs.setattr(inodes[closed], SetAttr(mode=0o700), CALLER)
-        await b.fs.open(inodes[1], os.O_RDONLY, user)  # the kernel repeats a call only once
+        with pytest.raises(errors.AccessDenied) if closed else nullcontext():  # it judges an open file itself
+            await b.fs.open(inodes[1], os.O_RDONLY, user)  # the kernel repeats a call only once
 
     with_mounts(test)
 

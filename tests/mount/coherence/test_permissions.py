@@ -267,6 +267,22 @@ def test_a_written_file_is_judged_by_the_owner_that_the_mount_shows():
                 assert {opened(None, host.mountpoint / path) for path in paths * 5} == {DENIED}, host
 
 
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_capabilities_change_the_attributes_of_another_users_file_as_on_a_disk(fleet, tree):
+    fleet.extend()
+    paths = fleet[1].mountpoint / tree / "capable", fleet[1].base / "capable"
+    holders = "", "unshare -r", *(f"--inh-caps +{one} --ambient-caps +{one}" for one in ("chown", "fowner"))
+    commands = "chmod 2750", "touch -d 2020-01-01", "chown 4003", "chgrp 4003"
+    for holder, command in product(holders[: 2 if CALLERS == "hidden" else None], commands):
+        results = []
+        for path in paths:
+            path.touch()
+            os.chown(path, 4002, 4002)
+            path.chmod(0o666)
+            results.append((run_as_user(f"{holder} {command}", path), path.stat().st_mode, path.stat()[4:6]))
+        assert results[0] == results[1], (holder, command)
+
+
 def run_as_user(command, path):
     words = ["setpriv", "--reuid", str(UID), "--regid", str(UID), "--clear-groups", *command.split(), path]
     done = subprocess.run(words, input="", capture_output=True, text=True, check=False)

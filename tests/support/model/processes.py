@@ -245,7 +245,7 @@ class ModelCallers(callers.Callers):
     def groups(self, thread: int) -> tuple[int, ...] | None:
         return self._find(thread) and ()
 
-    def overrides_mode(self, thread: int, access: int, uid: int, gid: int, or_owner: bool) -> bool | None:
+    def is_capable(self, thread: int, any_of: int, uid: int, gid: int) -> bool | None:
         return self._find(thread) and False
 
     def is_killed(self, thread: int) -> bool | None:

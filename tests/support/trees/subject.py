@@ -39,10 +39,10 @@ class CountingEntropy:
 
 
 class User:
-    """A caller."""
+    """A caller. No real process has its pid, so it has neither further groups nor capabilities."""
 
     def __init__(self, uid: int = 0, gid: int = 0) -> None:
-        self.uid, self.gid, self.pid, self.umask = uid, gid, 1, 0o022
+        self.uid, self.gid, self.pid, self.umask = uid, gid, 1 << 22, 0o022
 
 
 ROOT = User()
