@@ -70,6 +70,7 @@ FOUND = {
     100387: "a mapping has all that was closed, although the kernel discards the size of a later append",
     1000000761: "a repeated open by a relative path is not refused for the name of its working directory",
     1000000885: "a relative open is not refused again after the refusal of a directory's GETATTR",
+    1070441284: "an unknown caller's repeated open does not pass a working directory that was just closed",
 }
 
 
