@@ -170,7 +170,9 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
                 for path in (f"{place}/holder-in-{tree}/flock" for tree, place in places.items()):
                     taken = node.sh(f"flock -n {path} echo {path}", check=False)
                     world.expect(f"locks that {host} has lost in silence", taken, "")
-            elif not any(map(_may_cost_locks, events)):
+            elif any(map(_may_cost_locks, events)):
+                world.explain(r"may not be stored: kv/ .*LockLost")  # the drafts that those locks may guard
+            else:
                 world.report(f"{host} has lost locks too soon after: {events[0].column}")
         findings: Counter[str] = Counter()
         judged = losses.judged(told, events, has_lost_lock=has_lost_lock)
