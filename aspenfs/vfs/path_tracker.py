@@ -626,8 +626,10 @@ class PathTracker:
         knows the caller's capabilities, and the directory at which the walk began.
         """
         repeated = call if call and call.repeats(names) else None
-        if repeated and repeated.target and inode in (None, *repeated.renewed.values()):
-            return
+        # The kernel has judged what the walk has looked up, which leaves out the directory at its start.
+        judged = {*repeated.renewed.values()} if repeated and repeated.target else set()
+        if inode is not None and inode not in judged:
+            judged.clear()
         wanted = {parent: os.W_OK | os.X_OK for parent, _ in names}
         if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
             wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
@@ -637,7 +639,7 @@ class PathTracker:
         entries = self._names.above(reached, with_dormant=self._is_walk_late(caller))
         denied = []
         for one, bits in ({entry.name[0]: os.X_OK for entry in entries} | wanted).items():
-            if (change := self._permissions_change(one)) is None:
+            if one in judged or (change := self._permissions_change(one)) is None:
                 continue
             if repeated and change <= repeated.renewed_at.get(one, repeated.refused_at or 0):
                 continue
@@ -727,6 +729,9 @@ class PathTracker:
             own = [one for one in outdated if one.inode == inode]  # a repeated walk has looked its file up
             is_repeated = call.repeats((), own)
         if wanted and outdated and not is_repeated and await is_denied(wanted | search):
+            if not search and caller.uid and caller.pid and self._has_new_permissions:
+                with suppress(errors.Stale):  # it drops the former modes, since there is only one repetition
+                    await self._check_permissions(caller, None, inode, 0, (), removes=False)
             call = self.note_refused(caller, is_certain=is_opening)
             if not search:
                 self._note_request(call, frozenset([inode]), is_restarted=True)

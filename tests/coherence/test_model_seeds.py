@@ -70,7 +70,8 @@ FOUND = {
     100387: "a mapping has all that was closed, although the kernel discards the size of a later append",
     1000000761: "a repeated open by a relative path is not refused for the name of its working directory",
     1000000885: "a relative open is not refused again after the refusal of a directory's GETATTR",
-    1070441284: "an unknown caller's repeated open does not pass a working directory that was just closed",
+    1070441284: "an unknown caller's open gets EACCES, not ESTALE, in a directory that was just closed",
+    1070442193: "a denied open does not let the thread's next one pass a working directory that was closed",
 }
 
 

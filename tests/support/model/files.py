@@ -12,7 +12,7 @@ import trio
 
 from tests.support.model.caches import Dentry
 from tests.support.model.daemons import Keeper
-from tests.support.model.processes import VISIBLE, Host, Process
+from tests.support.model.processes import Host, Process
 from tests.support.model.reference import Change, Node, Register, Unfinished, View, names_of
 from tests.support.model.workload import CRASH, CUT, DENIALS, RESTART, Undecided, Workload
 from tests.support.model.world import shown
@@ -149,9 +149,7 @@ class Names(Workload):
             if isinstance(result, OSError):
                 # The path may have changed twice during the call, or have been closed to its repetition.
                 changes = sum(one.ended_s > start_s for one in self._spans[path[:7]])
-                # An unknown caller's repetition may begin in a directory whose former mode the kernel has.
-                starts_closed = process.directory and process.visibility != VISIBLE and not nodes
-                if changes > 1 or ((changes or starts_closed) and errno.EACCES in view.errors):
+                if changes > 1 or (changes and errno.EACCES in view.errors):
                     view.errors.add(errno.ESTALE)
                 self.check_error(process, result, view.errors, start_s)
             elif not nodes:
