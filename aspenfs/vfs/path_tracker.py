@@ -61,6 +61,7 @@ class _Call(Record):
     target: frozenset[int | bytes] = frozenset()
     removed: frozenset[Name] = frozenset()  # by that request; its repetition looks these names up last
     gone: int = 0  # the inode for which `check_gone` has refused the call
+    denier: int = 0  # the directory for whose mode `before_denial` has refused it
     is_certain: bool = True  # that it is repeated
     # The names of its refused LOOKUPs. None stands for any other request.
     refused: frozenset[Name | None] = frozenset([None])
@@ -467,7 +468,7 @@ class PathTracker:
             raise await self._refusal(caller, repr(outdated[0].name[1]))
         # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
         if call is not None and call.refused_at is not None:
-            if call.is_certain or call.walked:
+            if call.walked or (call.is_certain and call.denier != name[0]):
                 call.renew(name, 0)
             if self.calls.get(caller.pid) is call:
                 self._note_walked(call, name)
@@ -733,7 +734,9 @@ class PathTracker:
                 with suppress(errors.Stale):  # it drops the former modes, since there is only one repetition
                     await self._check_permissions(caller, None, inode, 0, (), removes=False)
             call = self.note_refused(caller, is_certain=is_opening)
-            if not search:
+            if search:
+                call.denier = inode
+            else:
                 self._note_request(call, frozenset([inode]), is_restarted=True)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
 
