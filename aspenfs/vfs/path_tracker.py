@@ -711,10 +711,12 @@ class PathTracker:
                     await self._outdated([inode], read=inode, only_reads=True)
             passed.set()
 
-        if not coherence.reads_wait or coherence.cut_off or not await is_denied(_EVERY_BIT):
+        # Without timeouts each walk must be current by itself, and no LOOKUP renews its first directory.
+        may_admit = search and caller.uid and coherence.gives_no_timeouts
+        if not coherence.reads_wait or coherence.cut_off or not (may_admit or await is_denied(_EVERY_BIT)):
             return
         is_opening = bool(wanted := self._host.callers.wanted_access(caller.pid))
-        if wanted is not None and not await is_denied(wanted | search):
+        if wanted is not None and not (may_admit or await is_denied(wanted | search)):
             return
         if may_lag:
             passed = tasks.event()

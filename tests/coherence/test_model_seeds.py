@@ -72,6 +72,7 @@ FOUND = {
     1000000885: "a relative open is not refused again after the refusal of a directory's GETATTR",
     1070441284: "an unknown caller's open gets EACCES, not ESTALE, in a directory that was just closed",
     1070443289: "a denied creation after a crash is not refused twice for its directory's mode",
+    1070444952: "a hidden caller does not pass its working directory by the former owner",
     1070442193: "a denied open does not let the thread's next one pass a working directory that was closed",
 }
 
