@@ -464,6 +464,7 @@ class PathTracker:
             outdated.append(self._unknown)
         if outdated and not (call and call.repeats([name], outdated)) and await self._exists_elsewhere(name):
             await self._changed.wait_queued()
+            await self._renew_modes([name[0]], caller)
             self.note_refused(caller, name)
             raise await self._refusal(caller, repr(outdated[0].name[1]))
         # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
@@ -486,6 +487,7 @@ class PathTracker:
         is_unknown = is_unknown and (not names.of(inode) or self._host.callers.is_renaming(caller.pid))
         if is_unknown and not (call and call.has_begun_anew(name)):
             if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
+                await self._renew_modes([name[0]], caller)
                 is_second = bool(call and name in call.request)
                 self._note_request(self.note_refused(caller), frozenset([name]), is_restarted=is_second)
                 error = await self._refusal(caller, repr(name[1]))
@@ -536,6 +538,7 @@ class PathTracker:
         """
         if (call := self.calls.get(caller.pid)) is not None and call.gone == inode:
             return
+        await self._renew_modes([one.name[0] for one in self._names.of(inode)], caller)
         self.note_refused(caller).gone = inode
         if self._coherence.is_uncached:  # no name can make the repeated call fail, so it need not wait
             raise errors.Stale(f"another host has removed or replaced inode {inode}")
@@ -656,15 +659,33 @@ class PathTracker:
         if not denied:
             return
         error = await self._refusal(caller, f"the permissions of inode {denied[0]}")
-        for one in denied:  # no LOOKUP renews the directory at which a walk begins
-            self._changed.hold(one, caller.pid)
-            await self._changed.wait_invalidated(one)
-            self._changed.drop_old_attributes(one, despite_holds=True)
+        for one in denied:
+            await self._drop_mode(one, caller.pid)
         for entry in entries:  # a later call for the same target would pass for the repeated one
             self._names.contend(entry)
         call = self.note_refused(caller)
         call.target, call.removed = self._target(inode, names), frozenset(names if removes else ())
+        call.is_restarted = True
         raise error
+
+    async def _renew_modes(self, directories: Sequence[int], caller: Caller) -> None:
+        """Precedes the refusal of a walk in these directories. The repeated call cannot be refused for the
+        permissions that have changed by now, so the kernel must judge it by the new ones.
+        """
+        if not (caller.uid and caller.pid and self._has_new_permissions):
+            return
+        symlinks = call.symlinks if (call := self.calls.get(caller.pid)) else ()
+        passed = {entry.name[0]: os.X_OK for entry in self._names.above([*directories, *symlinks])}
+        for one, bits in (passed | dict.fromkeys(directories, os.W_OK | os.X_OK)).items():
+            is_changed = self._permissions_change(one) is not None
+            if is_changed and await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
+                await self._drop_mode(one, caller.pid)
+
+    async def _drop_mode(self, inode: int, thread: int) -> None:
+        """Makes a repeated walk ask for an inode's mode. No LOOKUP renews the directory at its start."""
+        self._changed.hold(inode, thread)
+        await self._changed.wait_invalidated(inode)
+        self._changed.drop_old_attributes(inode, despite_holds=True)
 
     async def _sticky_child(self, name: Name, caller: Caller) -> int | None:
         """Returns the inode of a name if the sticky bit protects it from the caller. It does not rely on the
@@ -732,9 +753,7 @@ class PathTracker:
             own = [one for one in outdated if one.inode == inode]  # a repeated walk has looked its file up
             is_repeated = call.repeats((), own)
         if wanted and outdated and not is_repeated and await is_denied(wanted | search):
-            if not search and caller.uid and caller.pid and self._has_new_permissions:
-                with suppress(errors.Stale):  # it drops the former modes, since there is only one repetition
-                    await self._check_permissions(caller, None, inode, 0, (), removes=False)
+            await self._renew_modes([one.name[0] for one in self._names.of(inode)], caller)
             call = self.note_refused(caller, is_certain=is_opening)
             if search:
                 call.denier = inode
