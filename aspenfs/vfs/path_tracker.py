@@ -90,6 +90,13 @@ class _Call(Record):
             return False
         return bool(self.renewed or self.is_restarted or (self.request and name not in self.request))
 
+    def has_searched(self, directory: int, *, since: int) -> bool:
+        """Whether it has looked up a name in a directory after the change with that number."""
+        return any(
+            name[0] == directory and self.renewed_at.get(inode, 0) >= since
+            for name, inode in self.renewed.items()
+        )
+
     def may_end_with(self, request: frozenset[int | Name]) -> bool:
         """Whether a request can be the last of the repeated walk, which looks up what it acts on."""
         return not (self.walked and request.isdisjoint(self.walked | self.request))
@@ -643,9 +650,13 @@ class PathTracker:
         entries = self._names.above(reached, with_dormant=self._is_walk_late(caller))
         denied = []
         for one, bits in ({entry.name[0]: os.X_OK for entry in entries} | wanted).items():
-            if one in judged or (change := self._permissions_change(one)) is None:
+            if (change := self._permissions_change(one)) is None:
                 continue
-            if repeated and change <= repeated.renewed_at.get(one, repeated.refused_at or 0):
+            if repeated and (
+                one in judged or change <= repeated.renewed_at.get(one, repeated.refused_at or 0)
+            ):
+                if repeated.has_searched(one, since=change):
+                    await self._check_search(one, caller)
                 continue
             if await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
                 denied.append(one)
@@ -667,6 +678,17 @@ class PathTracker:
         call.target, call.removed = self._target(inode, names), frozenset(names if removes else ())
         call.is_restarted = True
         raise error
+
+    async def _check_search(self, directory: int, caller: Caller) -> None:
+        """Raises AccessDenied if a repeated walk has passed a directory by its former mode. That happens if
+        the kernel discards the replies with the new one, as during the invalidations of a takeover.
+        """
+        (tree, ino), view = self._inodes.locate(directory), self._inodes.view
+        if await seems_denied(tree, ino, os.X_OK, caller, view):
+            _, uid, gid = shown_by(view, await tree.getattr(ino))
+            any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH
+            if self._host.callers.is_capable(caller.pid, any_of, uid, gid) is False:
+                raise errors.AccessDenied(f"another host has changed the permissions of inode {directory}")
 
     async def _renew_modes(self, directories: Sequence[int], caller: Caller) -> None:
         """Precedes the refusal of a walk in these directories. The repeated call cannot be refused for the

@@ -75,6 +75,7 @@ FOUND = {
     1070444952: "a hidden caller does not pass its working directory by the former owner",
     1200001133: "a call that is repeated for a name obeys the new owner of its working directory",
     1200003500: "a relative open that is refused for permissions is not refused again after a crash",
+    1500000640: "a repeated open does not pass a closed directory whose new mode a takeover overtakes",
     1070442193: "a denied open does not let the thread's next one pass a working directory that was closed",
 }
 
