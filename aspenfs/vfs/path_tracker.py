@@ -546,7 +546,8 @@ class PathTracker:
         if (call := self.calls.get(caller.pid)) is not None and call.gone == inode:
             return
         await self._renew_modes([one.name[0] for one in self._names.of(inode)], caller)
-        self.note_refused(caller).gone = inode
+        is_walk = self.follows_crash or bool(self._names.above([inode]))  # otherwise it is mostly fstat(2)
+        self.note_refused(caller, is_certain=is_walk).gone = inode
         if self._coherence.is_uncached:  # no name can make the repeated call fail, so it need not wait
             raise errors.Stale(f"another host has removed or replaced inode {inode}")
         raise await self._refusal(caller, f"the name of inode {inode}")
