@@ -339,6 +339,8 @@ class PathTracker:
         if (call := self.calls.pop(caller.pid, None)) is not None:
             self._ageing.drop(call)
             has_other_target = call.target and call.target.isdisjoint(self._target(inode, names))
+            if inode in call.walked and all(isinstance(one, int) for one in call.target):
+                has_other_target = False  # a crash has lost the refused file's name, which may lead here now
             if has_other_target or not call.may_end_with(request):
                 call.refused_at = None
             if len(request) > 1 and not call.may_have_restarted(names, self._names.above(reached)):

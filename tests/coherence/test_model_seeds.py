@@ -71,12 +71,13 @@ FOUND = {
     1000000761: "a repeated open by a relative path is not refused for the name of its working directory",
     1000000885: "a relative open is not refused again after the refusal of a directory's GETATTR",
     1070441284: "an unknown caller's open gets EACCES, not ESTALE, in a directory that was just closed",
+    1070442193: "a denied open does not let the thread's next one pass a working directory that was closed",
     1070443289: "a denied creation after a crash is not refused twice for its directory's mode",
     1070444952: "a hidden caller does not pass its working directory by the former owner",
     1200001133: "a call that is repeated for a name obeys the new owner of its working directory",
     1200003500: "a relative open that is refused for permissions is not refused again after a crash",
+    1320001809: "an open that a replaced file's mode refuses after a crash passes at the new file",
     1500000640: "a repeated open does not pass a closed directory whose new mode a takeover overtakes",
-    1070442193: "a denied open does not let the thread's next one pass a working directory that was closed",
 }
 
 
