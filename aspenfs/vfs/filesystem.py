@@ -435,8 +435,8 @@ class FileSystem:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
-        if wanted.size is None and wanted.atime_ns is not None and not tree.has_values:  # as by touch(1)
-            await self.paths.check_mode(inode, os.W_OK, caller, or_owner=True)
+        if not tree.has_values:
+            await self.paths.check_touch(inode, wanted, caller)
         change = partial(tree.setattr, ino, wanted, caller)
         if inode in self.values.views:
             file, size = None if fh is None else self.file(fh), wanted.size

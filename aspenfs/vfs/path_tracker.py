@@ -24,8 +24,8 @@ from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STALE, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel_names import CACHED, OUTDATED, Entry, Name
 from aspenfs.vfs.ledger import REFUSED
-from aspenfs.vfs.permissions import seems_denied, shown_by
-from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
+from aspenfs.vfs.permissions import chooses_times, seems_denied, shown_by
+from aspenfs.vfs.tree import Attr, Caller, PathChanged, SetAttr, Step, Tree
 from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.whole_values import LeftToSuccessorError
 
@@ -625,6 +625,11 @@ class PathTracker:
                 raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
         if not is_open and self._permissions_change(inode) is None:
             unsure.pop(inode, None)
+
+    async def check_touch(self, inode: int, wanted: SetAttr, caller: Caller) -> None:
+        """Applies `check_mode` to a change of the times to now. For other times the tree checks the owner."""
+        if wanted.size is None and wanted.atime_ns and not chooses_times(wanted, self._host.clock.time_ns()):
+            await self.check_mode(inode, os.W_OK, caller, or_owner=True)
 
     async def _check_permissions(
         self,

@@ -114,17 +114,21 @@ def check_setattr(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> S
     mode = wanted.mode
     if not caller.uid:
         return wanted
-    times = [time for time in (wanted.atime_ns, wanted.mtime_ns) if time is not None]
     gains = mode is not None and (attr.mode ^ mode) & 0o7777 & ~(attr.mode & SET_IDS)
     if wanted.uid is not None or wanted.gid is not None:
         check_owner(attr, caller, CAP_CHOWN)
-    if gains or any(abs(time - now_ns) > _NOW_NS for time in times):
+    if gains or chooses_times(wanted, now_ns):
         check_owner(attr, caller)
     if mode is not None and mode & stat.S_ISGID and (gains or caller.uid == attr.uid):
         gid = attr.gid if wanted.gid is None else wanted.gid
         if not (in_group(caller, gid) or CALLERS.is_capable(caller.pid, CAP_FSETID, attr.uid, gid)):
             return wanted._replace(mode=mode & ~stat.S_ISGID)
     return wanted
+
+
+def chooses_times(wanted: SetAttr, now_ns: int) -> bool:
+    """Whether a change sets a time other than now, which only the owner may."""
+    return any(one is not None and abs(one - now_ns) > _NOW_NS for one in (wanted.atime_ns, wanted.mtime_ns))
 
 
 def check_owner(attr: Attr, caller: Caller, capability: int = CAP_FOWNER) -> None:
