@@ -881,7 +881,7 @@ class PathTracker:
         because the successor must not refuse a repeated one.
         """
         usual = self._ageing.now + WALK_TICKS
-        outdated = self._names.outdated - {self._unknown}
+        outdated = sorted(self._names.outdated - {self._unknown}, key=lambda one: (one.change, one.name))
         cached = () if self._coherence.alone else self._names.in_state(CACHED)
         names = {one.name: (one.inode, one.ends > usual) for one in (*outdated, *cached)}
         numbers = {(*one.name, one.inode): one.change for one in outdated}
