@@ -517,8 +517,8 @@ class PathTracker:
                 return False
             if not await self._changed.wait_queued():
                 # After an error for a name that it has, the kernel only looks it up anew, with its locks.
-                may_have_name = self.follows_crash or self._inodes.knows(names.inode_of(name) or 0)
-                is_revalidation = may_have_name and not self._was_refused(caller.pid)
+                # It can have any name, since it keeps an expired one for longer than its record lasts.
+                is_revalidation = not self._was_refused(caller.pid)
                 self.suspect_refusal(caller)
                 if caller.pid:
                     call = self.calls[caller.pid]
@@ -539,6 +539,8 @@ class PathTracker:
             request = (call := self.calls[thread]).request or call.revalidated
             if not call.walked and any(isinstance(one, tuple) and one[0] == inode for one in request):
                 self._note_request(call, request, is_restarted=True)
+            await self.before_walk(thread)
+        elif thread in self.calls and self.calls[thread].revalidated:  # an unknown caller may take locks too
             await self.before_walk(thread)
 
     async def check_gone(self, inode: int, caller: Caller) -> None:

@@ -68,6 +68,7 @@ FOUND = {
     820981286: "a removed file does not deny an open because its thread's last one was repeated",
     338136677: "a hidden caller's open is not refused again after the GETATTR of a replaced file",
     100387: "a mapping has all that was closed, although the kernel discards the size of a later append",
+    438433989: "a rename onto a name that the kernel has from before a restart takes effect",
     1000000761: "a repeated open by a relative path is not refused for the name of its working directory",
     1000000885: "a relative open is not refused again after the refusal of a directory's GETATTR",
     1070441284: "an unknown caller's open gets EACCES, not ESTALE, in a directory that was just closed",
