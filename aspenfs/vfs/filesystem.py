@@ -33,7 +33,7 @@ from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import PathTracker
-from aspenfs.vfs.permissions import kernel_access_of
+from aspenfs.vfs.permissions import check_owner, kernel_access_of
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import (
     PAGE_BYTES,
@@ -435,6 +435,8 @@ class FileSystem:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
+        if wanted.mode is not None and caller.uid and {wanted.size, wanted.uid, wanted.gid} == {None}:
+            await retry_refusal(self.coherence, partial(self._check_chmod, inode, caller))
         if not tree.has_values:
             await self.paths.check_touch(inode, wanted, caller)
         change = partial(tree.setattr, ino, wanted, caller)
@@ -462,6 +464,22 @@ class FileSystem:
             raise
         finally:
             self._announce_inode(inode, wanted.size is not None, permissions=wanted.changes_permissions)
+
+    async def _check_chmod(self, inode: int, caller: Caller) -> None:
+        """Raises NotPermitted for a former owner's chmod(2). The trees let anybody clear set-ID bits, because
+        the kernel requests that for a write. Without a writer it cannot be such a request.
+        """
+        tree, ino = self.inodes.locate(inode)
+        if tree.is_remote or not (self.paths.covers(tree) and self.inodes.view.shows_owners):
+            return
+        try:
+            with suppress(errors.NotFound):  # the change reports it
+                check_owner(await tree.getattr(ino), caller)
+        except errors.NotPermitted:
+            if not any(
+                one.inode == inode and one.target.may_clear_set_ids() for one in self.handles.values()
+            ):
+                raise
 
     async def _truncate(self, inode: int, caller: Caller, change: Callable[[], Awaitable[Attr]]) -> Attr:
         await self.paths.check_mode(inode, os.W_OK, caller)

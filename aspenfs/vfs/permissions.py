@@ -121,7 +121,7 @@ def check_setattr(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> S
         check_owner(attr, caller)
     if mode is not None and mode & stat.S_ISGID and (gains or caller.uid == attr.uid):
         gid = attr.gid if wanted.gid is None else wanted.gid
-        if not (in_group(caller, gid) or CALLERS.is_capable(caller.pid, CAP_FSETID, attr.uid, gid)):
+        if not keeps_set_group_id(caller, attr.uid, gid):
             return wanted._replace(mode=mode & ~stat.S_ISGID)
     return wanted
 
@@ -135,6 +135,11 @@ def check_owner(attr: Attr, caller: Caller, capability: int = CAP_FOWNER) -> Non
     """Raises NotPermitted unless the caller is root, owns the inode, or has the capability for it."""
     if caller.uid not in (0, attr.uid) and not CALLERS.is_capable(caller.pid, capability, attr.uid, attr.gid):
         raise errors.NotPermitted(f"inode {attr.ino} is not that user's any more")
+
+
+def keeps_set_group_id(caller: ProcessIds, uid: int, gid: int) -> bool:
+    """Whether a file of these owners stays set-group-ID when the caller changes its mode or ACL."""
+    return in_group(caller, gid) or bool(CALLERS.is_capable(caller.pid, CAP_FSETID, uid, gid))
 
 
 def in_group(caller: ProcessIds, gid: int) -> bool:

@@ -175,6 +175,10 @@ class OpenFile:
     handle = 0  # the kernel's number for it; the mount sets it
     request = 0  # the kernel's number for the last write, as in `NumberedCaller`
 
+    def may_clear_set_ids(self) -> bool:
+        """Whether the kernel may clear the file's set-ID bits for a write through this handle."""
+        return True
+
     def is_only_created(self) -> bool:
         """Whether `flush` would wait for nothing but the file's creation, which a later close can do too."""
         return False

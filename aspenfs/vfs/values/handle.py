@@ -297,6 +297,9 @@ class ValueHandle(OpenFile):
     async def wait_stored(self) -> None:
         """Waits until its draft is stored, by its close or its timer."""
 
+    def may_clear_set_ids(self) -> bool:
+        return self.writes
+
     async def _wait_for_writers(self, *, also_empty: bool = False) -> None:
         for handle in [one for one in self.view.handles if one.is_written or also_empty]:
             await handle.wait_stored()

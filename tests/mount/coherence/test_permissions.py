@@ -283,6 +283,28 @@ def test_capabilities_change_the_attributes_of_another_users_file_as_on_a_disk(f
         assert results[0] == results[1], (holder, command)
 
 
+@pytest.mark.parametrize("name", ["files/taken", "kv/taken"])
+def test_a_former_owner_does_not_clear_set_id_bits_by_a_descriptor_for_reading(fleet, name):
+    fleet.extend()
+    (path := fleet[1].mountpoint / name).touch()
+    os.chown(path, UID, UID)
+    with (fleet[2].mountpoint / name).open() as file:
+        os.chown(path, 0, 0)
+        path.chmod(0o6755)
+        fleet[2].sh("exec < kv")  # a barrier; a listing would renew the owner
+        assert as_user(os.fchmod, file.fileno(), 0o755) == "Operation not permitted"
+
+
+def test_a_capability_keeps_the_set_group_id_bit_at_a_new_acl(fleet):
+    fleet.extend()
+    (path := fleet[1].mountpoint / "files/set-group-id").touch()
+    os.chown(path, UID, 4002)
+    for holder, is_kept in ("--inh-caps +fsetid --ambient-caps +fsetid", CALLERS != "hidden"), ("", False):
+        path.chmod(0o2755)
+        assert run_as_user(f"{holder} setfacl -m u:4003:rw", path) == "opened"
+        assert path.stat().st_mode & 0o7777 == (0o2775 if is_kept else 0o775)
+
+
 def run_as_user(command, path):
     words = ["setpriv", "--reuid", str(UID), "--regid", str(UID), "--clear-groups", *command.split(), path]
     done = subprocess.run(words, input="", capture_output=True, text=True, check=False)

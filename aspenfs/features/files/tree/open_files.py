@@ -437,6 +437,9 @@ class OpenInode(ErrorReportingFile):
             await self.sync(True)
         await self.gate.leave(self.ino, close_follows=True)
 
+    def may_clear_set_ids(self) -> bool:
+        return bool(self.flags & os.O_ACCMODE)
+
     def is_only_created(self) -> bool:
         is_last_change = 0 < self.created_at == self.files.volume.delegations.position_of(self.ino)
         return is_last_change and not self.gate.is_buffered(self.ino)

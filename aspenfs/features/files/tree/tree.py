@@ -43,7 +43,7 @@ from aspenfs.vfs.permissions import (
     check_create_race,
     check_owner,
     check_setattr,
-    in_group,
+    keeps_set_group_id,
     maker_of,
     set_ids_cleared_by,
 )
@@ -492,7 +492,7 @@ class FilesTree(Tree):
         await self.volume.delegations.recall(ino)
         attr = self.stats.existing(ino)
         check_owner(attr, caller)
-        return in_group(caller, attr.gid)
+        return keeps_set_group_id(caller, attr.uid, attr.gid)
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
         await self.gate.enter()
