@@ -643,15 +643,19 @@ class PathTracker:
         *,
         removes: bool,
     ) -> None:
-        """Raises Stale if recently changed permissions seem to deny a request. Only the kernel can tell: it
-        knows the caller's capabilities, and the directory at which the walk began.
+        """Raises Stale if recently changed permissions seem to deny a request. Only the kernel can always
+        tell: it knows the caller's capabilities, and the directory at which the walk began.
+
+        A repeated call cannot be refused again, although the kernel may have discarded the replies with the
+        new permissions. So it is denied here, wherever that is certain.
         """
         repeated = call if call and call.repeats(names) else None
         # The kernel has judged what the walk has looked up, which leaves out the directory at its start.
         judged = {*repeated.renewed.values()} if repeated and repeated.target else set()
         if inode is not None and inode not in judged:
             judged.clear()
-        wanted = {parent: os.W_OK | os.X_OK for parent, _ in names}
+        parents = [parent for parent, _ in names]
+        wanted = dict.fromkeys(parents, os.W_OK | os.X_OK)
         if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
             wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
         if inode is not None:
@@ -665,17 +669,22 @@ class PathTracker:
             if repeated and (
                 one in judged or change <= repeated.renewed_at.get(one, repeated.refused_at or 0)
             ):
-                if repeated.has_searched(one, since=change):
-                    await self._check_search(one, caller)
+                if one in parents:
+                    await self._deny_by_mode(one, os.W_OK | os.X_OK, caller)
+                elif repeated.has_searched(one, since=change):
+                    await self._deny_by_mode(one, os.X_OK, caller)
                 continue
             if await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
                 denied.append(one)
-        if removes and not repeated:
+        if removes:
             for name in names:
                 if (child := await self._sticky_child(name, caller)) is None:
                     continue
+                if repeated:
+                    if await self._lacks(CAP_FOWNER, child, caller):
+                        raise errors.NotPermitted(f"the sticky bit protects {name[1]!r}")
                 # Without timeouts the kernel has a former owner only if it has discarded a reply.
-                if not self._coherence.is_uncached or self._permissions_change(child) is not None:
+                elif not self._coherence.is_uncached or self._permissions_change(child) is not None:
                     denied += name[0], child
         if not denied:
             return
@@ -689,16 +698,20 @@ class PathTracker:
         call.is_restarted = True
         raise error
 
-    async def _check_search(self, directory: int, caller: Caller) -> None:
-        """Raises AccessDenied if a repeated walk has passed a directory by its former mode. That happens if
-        the kernel discards the replies with the new one, as during the invalidations of a takeover.
-        """
-        (tree, ino), view = self._inodes.locate(directory), self._inodes.view
-        if await seems_denied(tree, ino, os.X_OK, caller, view):
-            _, uid, gid = shown_by(view, await tree.getattr(ino))
-            any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH
-            if self._host.callers.is_capable(caller.pid, any_of, uid, gid) is False:
-                raise errors.AccessDenied(f"another host has changed the permissions of inode {directory}")
+    async def _deny_by_mode(self, directory: int, bits: int, caller: Caller) -> None:
+        any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH * (bits == os.X_OK)
+        is_denied = await seems_denied(*self._inodes.locate(directory), bits, caller, self._inodes.view)
+        if is_denied and await self._lacks(any_of, directory, caller):
+            raise errors.AccessDenied(f"another host has changed the permissions of inode {directory}")
+
+    async def _lacks(self, capabilities: int, inode: int, caller: Caller) -> bool:
+        """Whether the caller is known to have none of these capabilities for an inode."""
+        tree, ino = self._inodes.locate(inode)
+        try:
+            _, uid, gid = shown_by(self._inodes.view, await tree.getattr(ino))
+        except (errors.NotFound, errors.Stale):
+            return False  # the request reports it
+        return self._host.callers.is_capable(caller.pid, capabilities, uid, gid) is False
 
     async def _renew_modes(self, directories: Sequence[int], caller: Caller) -> None:
         """Precedes the refusal of a walk in these directories. The repeated call cannot be refused for the
