@@ -142,8 +142,10 @@ class Scene:
     def finish(self):
         self.stop.set()
         for thread in self.threads:
-            thread.join(WAIT_S)
-            assert not thread.is_alive(), "a program hangs"
+            while thread.is_alive():  # on a busy machine it may have several jobs left
+                before = self.counts.total()
+                thread.join(WAIT_S)
+                assert not thread.is_alive() or self.counts.total() > before, "a program hangs"
         lines = (self.cluster[1].mountpoint / "files/work/log").read_text(errors="replace").splitlines()
         for host in self.clients:
             own = [line for line in lines if line.startswith(f"{host.number} ")]
