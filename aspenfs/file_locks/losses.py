@@ -6,25 +6,52 @@ through it. If a lost lock was exclusive, the file is also *forfeited* until the
 or taken a new one: writes and truncations through any descriptor or path on this node fail, unless the node
 holds a new exclusive lock on the file. This covers the children of flock(1), and calls that were still
 looking up their path at the loss. `vfs/lock_guards.py` has the rule for renames and removals.
+
+Until its owner releases it, a lost lock still excludes the other processes of this node, since they may share
+memory and further files with the owner. A client applies that rule to its own processes.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
+from aspenfs import errors
+from aspenfs.file_locks.parking import tag_of
 from aspenfs.file_locks.ports import LockHost
-from aspenfs.vfs.lock_table import (
-    Lock,
-    Table,
-)
+from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, check_not_built_on, without_range
 
 
 class LostLocks:
     def __init__(self, volume: LockHost) -> None:
         self.volume = volume
-        # This node's exclusive locks: those that it holds, and lost ones that their owners have not released.
-        self.held: dict[int, Table] = {}
+        self.held: dict[int, Table] = {}  # this node's exclusive locks
+        # The lost locks that their owners have not released. Of clients it has only the exclusive ones.
         self.forfeited: dict[int, Table] = volume.table("files.forfeited locks", decode_table)
         self.of_clients: dict[int, None] = volume.table("files.lost handles")  # that have lost any lock
+        self._changed: Signal | None = None
+
+    def blocking_locks(self, ino: int, wanted: Lock) -> list[Lock]:
+        lost = () if tag_of(wanted) else self.forfeited.get(ino, ())
+        return [lock for lock in blocking_locks(lost, wanted) if not tag_of(lock)]
+
+    async def admits(self, ino: int, wanted: Lock, *, waits: bool) -> bool:
+        """Whether the lost locks allow a request. If they block one that `waits`, it returns False after
+        their next change. Raises LockLost or WouldBlock.
+        """
+        if ino not in self.forfeited or tag_of(wanted):
+            return True
+        check_not_built_on(self.forfeited[ino], wanted)
+        if not self.blocking_locks(ino, wanted):
+            return True
+        if wanted.is_flock:  # as on Linux, its owner has none meanwhile
+            self.update_forfeited(ino, partial(without_range, owner=wanted))
+        if not waits or self.volume.tasks is None:
+            raise errors.WouldBlock("another process of this host relies on a lock that was lost")
+        if self._changed is None:
+            self._changed = self.volume.tasks.event()
+        await self._changed.wait()
+        return False
 
     def forget(self, handles: Iterable[int]) -> None:
         for handle in handles if self.of_clients else ():
@@ -44,14 +71,17 @@ class LostLocks:
     def set_forfeited(self, ino: int, table: Table) -> None:
         """Records the lost locks on a file that their owners have not released yet.
 
-        While a process relies on a lost lock, it or its children may write through any descriptor, as under
-        flock(1). So this node refuses all writes to the file, except under a new exclusive lock.
+        While a process relies on a lost exclusive lock, it or its children may write through any descriptor,
+        as under flock(1). So this node refuses all writes to the file, except under a new exclusive lock.
         """
+        if self._changed is not None and table != self.forfeited.get(ino, ()):
+            self._changed.set()
+            self._changed = None
         if table:
             self.forfeited[ino] = table
         else:
             self.forfeited.pop(ino, None)
-        if table and ino not in self.held:
+        if any(lock.is_exclusive for lock in table) and ino not in self.held:
             self.volume.forfeited.add(ino)
         else:
             self.volume.forfeited.discard(ino)

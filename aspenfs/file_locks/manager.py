@@ -22,7 +22,7 @@ from aspenfs.limits import LOCK_RECALL_MS_MAX
 from aspenfs.state_machine.types import Compare, Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_check import LockCheck
-from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, without_range
+from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, with_request_undone, without_range
 
 
 class Locks:
@@ -61,13 +61,16 @@ class Locks:
         self, ino: int, wanted: Lock, *, waits: bool, readable: Callable[[], Awaitable[None]]
     ) -> None:
         """Takes a lock, then awaits `readable()`, so that reads show the writes of earlier holders. An
-        interrupted request is undone. Raises WouldBlock, WouldDeadlock or NoLocks.
+        interrupted request is undone. Raises WouldBlock, WouldDeadlock, LockLost or NoLocks.
         """
         wanted = self._own(wanted)
         until_ns = self.volume.monotonic_ns() + LOCK_RECALL_MS_MAX * 1_000_000
         while True:
             session = await self.waits.ready(waits=waits)
+            if not await self.losses.admits(ino, wanted, waits=waits):
+                continue
             request = LockRequest(wanted, waits=waits)
+            before = self.tables.recorded(ino) + self.losses.forfeited.get(ino, ())
             try:
                 await self.queues.do(ino, request)
                 if request.error is None and not request.needs_recall:
@@ -78,10 +81,12 @@ class Locks:
                         if self.session.created == session:
                             self._note_granted(ino, wanted)
                             return
+                    if ino in self.losses.forfeited:  # the next session may have granted it
+                        self._undo(ino, request, before)
                     continue  # the session ended meanwhile, and the request with it
             except BaseException:
                 if not request.error:
-                    self.queues.enter(ino, request.undo())
+                    self._undo(ino, request, before)
                 raise
             if request.error is None:
                 await self.waits.recall(ino, wanted, until_ns)
@@ -90,12 +95,17 @@ class Locks:
             elif not waits:
                 raise errors.NoLocks(f"this host can not agree with the others: {request.error}")
 
+    def _undo(self, ino: int, request: LockRequest, before: Table) -> None:
+        """Undoes a request, even if it was granted and lost: its owner has never learnt of that."""
+        self.queues.enter(ino, request.undo())
+        self.losses.update_forfeited(ino, partial(with_request_undone, wanted=request.wanted, before=before))
+
     def lock_now(self, ino: int, wanted: Lock, *, waits: bool) -> bool:
         """Takes a lock without suspending, on a node that has been alone since the mount or under a
         delegation. Returns False, with nothing changed, in any other case or if it would have to wait.
         """
         if not self._is_local(ino):
-            return self.holder.lock_delegated(ino, self._own(wanted))
+            return ino not in self.losses.forfeited and self.holder.lock_delegated(ino, self._own(wanted))
         request = LockRequest(self._own(wanted), waits=waits)
         table = request.made(self.tables.table(ino), [])
         if request.wanted.ticket:
@@ -110,7 +120,7 @@ class Locks:
         possible.
         """
         mine = partial(without_range, owner=self._own(owner), start=owner.start, end=owner.end)
-        return self._release_now(ino, mine)
+        return ino not in self.losses.forfeited and self._release_now(ino, mine)
 
     def _release_now(self, ino: int, release: Callable[[Table], Table]) -> bool:
         if self._is_local(ino):
@@ -205,7 +215,7 @@ class Locks:
     def check_of(self, ino: int, handle: int) -> LockCheck | None:
         """Implements `Tree.lock_check`."""
         for tables, fence in (self.losses.forfeited, 0), (self.losses.held, self.volume.fences.get(ino)):
-            if any(lock.handle == handle for lock in tables.get(ino, ())):
+            if any(lock.handle == handle and lock.is_exclusive for lock in tables.get(ino, ())):
                 return partial(self.volume.fence_compares, ino, fence)
         return None
 
@@ -216,7 +226,8 @@ class Locks:
         release is queued counts as released. Locks under other nodes' delegations take `test_lock`.
         """
         host, table = self.store.node_id, self.queues.foreseen(ino, self.tables.rows(ino).table)
-        for lock in blocking_locks(table, wanted._replace(host=host)):
+        wanted = wanted._replace(host=host)
+        for lock in (*blocking_locks(table, wanted), *self.losses.blocking_locks(ino, wanted)):
             if not is_delegation(lock):
                 return shown(lock) if lock.host == host else lock._replace(pid=0)
         return None
@@ -315,7 +326,9 @@ class Locks:
                 locks = self.queues.foreseen(ino, self.tables.recorded(ino))
                 self.losses.of_clients.update({lock.handle: None for lock in locks if tag_of(lock)})
                 held = self.queues.foreseen(ino, self.losses.held.pop(ino, ()))
-                self.losses.set_forfeited(ino, self.losses.forfeited.get(ino, ()) + held)
+                shared = (lock for lock in locks if not (lock.is_exclusive or tag_of(lock)))
+                lost = dict.fromkeys((*self.losses.forfeited.get(ino, ()), *held, *shared))
+                self.losses.set_forfeited(ino, tuple(lost))
                 self.queues.enter(ino, LockChange())  # removes the fence; calls under way have their copy
 
     def _note_granted(self, ino: int, wanted: Lock) -> None:

@@ -332,6 +332,8 @@ class Operations(pyfuse3.Operations):
                 file.request = tap.unique()
                 if not tap.arguments(READ_IN)[3] & READ_LOCKOWNER:
                     read = file.read_pages
+            if self.fs.lost_pages.inodes:
+                self.fs.lost_pages.check_read(self.fs.handles[fh].inode, off, size)
             if self.fs.inodes.doubtful:
                 await self.fs.confirm(self.fs.handles[fh].inode)
             return await read(off, size)
@@ -363,7 +365,11 @@ class Operations(pyfuse3.Operations):
         if unprivileged:
             file.note_writer(functools.partial(in_group, tap.header()))
         try:
-            written = await file.write(off, buf, mapped, unprivileged)
+            if mapped:
+                with self.fs.lost_pages.writing(tap.header().inode, off, len(buf), self.fs.next_handle):
+                    written = await file.write(off, buf, mapped, unprivileged)
+            else:
+                written = await file.write(off, buf, mapped, unprivileged)
         finally:
             self.fs.announce_write(fh)
         if syncs:

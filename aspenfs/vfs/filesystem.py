@@ -31,6 +31,7 @@ from aspenfs.vfs.lock_check import run_guarded
 from aspenfs.vfs.lock_guards import LockGuards
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
+from aspenfs.vfs.lost_pages import LostPages
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import PathTracker
 from aspenfs.vfs.permissions import check_owner, kernel_access_of
@@ -130,6 +131,7 @@ class FileSystem:
         self.answers = Answers(self.values, self.paths, self.for_kernel)
         self.guests = Guests(self.inodes, self.values)
         self.lock_guards = LockGuards(self.inodes)
+        self.lost_pages = LostPages(self.inodes.table, page_bytes)
         self.lone_locks: Tree | None = None  # takes the locks in trees that have none
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
@@ -840,10 +842,16 @@ class FileSystem:
             self._ledger.released(fh)
         self.inodes.released(handle.inode)
         self.lock_guards.released(fh)
+        if handle.inode in self.lost_pages.inodes:
+            self._drop_lost_pages(handle.inode)
         tree, ino = self._locking(handle.inode)
         tree.release_locks(ino, handle=fh)  # first: the next request must find the locks free
         await handle.target.release()
         self.inodes.drop_if_unused(handle.inode)
+
+    def _drop_lost_pages(self, inode: int) -> None:
+        if self.lost_pages.released(inode, [fh for fh, one in self.handles.items() if one.inode == inode]):
+            self.coherence.inode_changed(inode, True)  # the kernel may still show what was never stored
 
     # --- locks ---
 
@@ -996,6 +1004,8 @@ class FileSystem:
         self.coherence.take_over(generation)
         self.paths.take_over()
         self.lock_guards.take_over()
+        for inode in list(self.lost_pages.inodes):
+            self._drop_lost_pages(inode)
         self._is_taking_over = True
 
     def invalidate_inherited(self) -> None:

@@ -173,6 +173,17 @@ def test_a_lookup_covers_the_inode_that_its_barrier_brings() -> None:
 
 
 @pytest.mark.parametrize("mode", ["wsync", "nowsync"])
+def test_the_write_back_of_a_mapping_is_not_lost_after_its_reply(mode: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file = await a.host.mounted.open(b"f")
+        await file.write(0, b"new", mapped=True)
+        await revoke(a, b)
+        assert await file.read(0, 9) == b"new"
+
+    with_holder(test, mode)
+
+
+@pytest.mark.parametrize("mode", ["wsync", "nowsync"])
 def test_every_open_descriptor_reports_a_loss_and_then_goes_on(mode: str) -> None:
     async def test(a: Mount, b: Mount, ino: int) -> None:
         await a.host.mounted.create(b"other")

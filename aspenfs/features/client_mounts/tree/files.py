@@ -35,7 +35,15 @@ from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX, LOST_INODES_M
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.lock_check import LockCheck
-from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks, same_owner, with_lock, without_range
+from aspenfs.vfs.lock_table import (
+    END_MAX,
+    Lock,
+    Table,
+    blocking_locks,
+    check_not_built_on,
+    with_lock,
+    without_range,
+)
 from aspenfs.vfs.tree import Attr, OpenFile, SetAttr
 
 log = logging.getLogger(__name__)
@@ -440,13 +448,10 @@ class RemoteFiles:
         def check() -> None:
             self._check_member(inode)
             lost = self.forfeited.get(file.key, ())
-            if any(same_owner(lock, wanted) for lock in replaced(lost)):
-                raise errors.LockLost("this process still relies on another range, which was lost")
+            check_not_built_on(lost, wanted)
             if blocking_locks(lost, wanted):
                 if wanted.is_flock:
                     _change(self.forfeited, file.key, replaced)
-                elif any(same_owner(lock, wanted) for lock in lost):  # two such waits would never end
-                    raise errors.LockLost("the lock that this process strengthens was lost")
                 raise errors.WouldBlock("another process of this client relies on a lock that was lost")
 
         while True:

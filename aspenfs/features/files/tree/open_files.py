@@ -318,7 +318,8 @@ class OpenInode(ErrorReportingFile):
         appends = self.appends and not await self._is_write_back(offset, len(data), mapped)
         # A client's write has no `request`. It is never replayed, since the client may have gone elsewhere.
         is_read_back = self.flags & os.O_ACCMODE == os.O_RDWR and bool(self.request) and not appends
-        await self.gate.write(
+        write = partial(
+            self.gate.write,
             ino,
             offset,
             data,
@@ -328,6 +329,12 @@ class OpenInode(ErrorReportingFile):
             mapped=bool(mapped),
             is_read_back=is_read_back,
         )
+        try:
+            await write()
+        except errors.Lost:
+            if not mapped:
+                raise
+            await write()  # its delegation was revoked, and the kernel would not send the page again
         return len(data)
 
     def note_writer(self, is_member: GroupMembership) -> None:

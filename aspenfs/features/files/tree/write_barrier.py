@@ -184,7 +184,7 @@ class WriteBarrier:
         is_kept = (
             is_read_back and len(data) <= KEPT_BYTES_MAX and fence is None and not self._delegations.nowsync
         )
-        ctime = self.replay.before_write(ino) if is_kept else 0
+        ctime, errors_seen = self.replay.before_write(ino) if is_kept else 0, self.error_count
         await self._write_buffer.write(
             tasks, ino, offset, data, fence, appends=appends, cached=cached, may_defer=may_defer
         )
@@ -192,6 +192,10 @@ class WriteBarrier:
             self.replay.keep(ino, offset, data, ctime)
         else:
             self.replay.note_other_change(ino)
+        if mapped:  # a later error would reach no program; see `vfs/lost_pages.py`
+            await self._delegations.wait_committed(ino)
+            if error := self.find_error(ino, errors_seen):
+                raise error
         if ino in self._write_buffer.runs:
             self._uncommitted.setdefault(ino, None)
         await self._leave(ino, close_follows=True)
