@@ -85,6 +85,10 @@ class LostLocks:
             self.volume.forfeited.add(ino)
         else:
             self.volume.forfeited.discard(ino)
+        if all(map(tag_of, table)):
+            self.volume.with_lost_locks.discard(ino)
+        else:
+            self.volume.with_lost_locks.add(ino)
 
 
 def decode_table(locks: Any) -> Table:

@@ -33,6 +33,7 @@ class LockHost(Protocol):
     table: Tables
     fences: dict[int, int]
     forfeited: set[int]
+    with_lost_locks: set[int]
     now: Callable[[], int]
     monotonic_ns: Callable[[], int]
     is_member: Callable[[int], bool]

@@ -366,8 +366,8 @@ class Operations(pyfuse3.Operations):
             file.note_writer(functools.partial(in_group, tap.header()))
         try:
             if mapped:
-                with self.fs.lost_pages.writing(tap.header().inode, off, len(buf), self.fs.next_handle):
-                    written = await file.write(off, buf, mapped, unprivileged)
+                write = functools.partial(file.write, off, buf, mapped, unprivileged)
+                written = await self.fs.lost_pages.write_back(tap.header().inode, off, len(buf), write)
             else:
                 written = await file.write(off, buf, mapped, unprivileged)
         finally:

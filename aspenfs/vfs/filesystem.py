@@ -17,7 +17,7 @@ from aspenfs.host.callers import Search, protects_hard_links
 from aspenfs.host.local_user import MountView
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs import acl
+from aspenfs.vfs import acl, journals
 from aspenfs.vfs.answers import Answers
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT, UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
@@ -690,7 +690,12 @@ class FileSystem:
             flags = await self.values.before_open(tree, flags)
         elif inode in self.values.views and not (tree.has_keys or flags & os.O_ACCMODE):
             flags = await self.values.before_reading_secret(inode, flags, caller)
+        database, entries = 0, self.names.of(inode)
+        if entries and entries[-1].name[1].endswith(journals.SUFFIXES):
+            database = await journals.locked_database(self.inodes, *entries[-1].name)
         target = await tree.open(ino, flags, caller)
+        if database:
+            tree.guard_journal(ino, database)
         if tree.is_remote and not self._changed.is_quiet(inode):  # notices have come ahead of the reply
             await self._wait_invalidated(inode)
         if isinstance(target, ValueFile):
@@ -770,7 +775,11 @@ class FileSystem:
         tree, ino = self.inodes.locate(parent)
         flags = await self.values.before_open(tree, flags)
         create = partial(tree.create, ino, name, mode, flags, caller)
+        is_journal = name.endswith(journals.SUFFIXES)
+        database = await journals.locked_database(self.inodes, parent, name) if is_journal else 0
         attr, target = await self._changing(caller, create, (parent, name))
+        if database:
+            tree.guard_journal(attr.ino, database)
         inode, timeouts, attr = self._made(tree, ino, name, attr)
         if isinstance(target, ValueFile):
             opened = await self._opened_value(tree, inode, target, flags, caller)
@@ -850,7 +859,8 @@ class FileSystem:
         self.inodes.drop_if_unused(handle.inode)
 
     def _drop_lost_pages(self, inode: int) -> None:
-        if self.lost_pages.released(inode, [fh for fh, one in self.handles.items() if one.inode == inode]):
+        if inode not in self.inodes.open_counts:
+            self.lost_pages.forget(inode)
             self.coherence.inode_changed(inode, True)  # the kernel may still show what was never stored
 
     # --- locks ---

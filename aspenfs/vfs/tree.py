@@ -525,6 +525,13 @@ class TreeLocks:
         """Whether processes on this node may have locks on the file."""
         return False
 
+    def has_lost_locks(self, ino: int) -> bool:
+        """Whether a process of this host still relies on a lost lock of the file."""
+        return False
+
+    def guard_journal(self, ino: int, database: int) -> None:
+        """Makes the writes to an open file depend on this host's locks on `database` (`journals.py`)."""
+
     def lock_check(self, ino: int, handle: int) -> LockCheck | None:
         """Returns the check of the exclusive locks that an open file holds or has lost (`lock_guards.py`), or
         None if it has none.

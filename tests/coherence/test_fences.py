@@ -121,9 +121,12 @@ def test_a_lost_lock_stops_new_descriptors_until_its_owner_gives_it_up(tree: str
             await release_theirs()
         else:
             await assert_refused()
-            await together(lambda: here.tree.lock(ino, lock(2), waits=True), assert_refused, release_theirs)
-            await here.set(b"f", SetAttr(size=5))  # under another process's new lock
-            await here.tree.unlock(ino, lock(2))
+            await release_theirs()
+            with pytest.raises(errors.WouldBlock):
+                await here.tree.lock(ino, lock(2), waits=False)
+            with trio.move_on_after(5) as waiting:
+                await here.tree.lock(ino, lock(2), waits=True)
+            assert waiting.cancelled_caught
             await assert_refused()
         if end in ("close", "release"):
             here.tree.release_locks(ino, **{"owner" if end == "close" else "handle": 1})

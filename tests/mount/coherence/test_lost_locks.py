@@ -67,6 +67,8 @@ def scene():
         other, node, _ = cluster.start()
         begun = {
             "reader.db": ("delete", "begin; select count(*) from t"),
+            "journal.db": ("delete", "select sum(length(v)) from t; begin exclusive"),
+            "open.db": ("persist", "begin; insert into t values (1, 1)"),
             "idle.db": ("wal", "select 1"),
             "writer.db": ("wal", f"pragma cache_size = 5; begin; {insert(1)}"),
         }
@@ -80,7 +82,10 @@ def scene():
         node.pause()
         try:
             assert says(start(stack, other, "mapped"), f"{opening}, os.close(f)") == "(None, b'a', None)"
-            assert once(other, "reader.db", insert(2)) == "[]"
+            assert once(other, "reader.db", insert(2)) == once(other, "journal.db", insert(2)) == "[]"
+            programs["spilled"] = start(stack, other, "open.db")
+            spill = "pragma cache_size = 5; begin; update t set item = 9"
+            assert sql(programs["spilled"], f"pragma journal_mode = persist; {insert(2)}; {spill}") == "[]"
         finally:
             node.resume()
         cluster.wait_for(lambda: node.sh("flock -n files/probe echo back || true") == "back\n")
@@ -97,9 +102,25 @@ def test_a_reader_does_not_become_a_writer_after_another_hosts_commit(scene):
     check_stored(node, "reader.db", {3: "[]"})
 
 
+def test_a_late_journal_does_not_roll_another_hosts_commit_back(scene):
+    _, other, programs = scene
+    assert sql(programs["journal.db"], "update t set item = 1 where rowid = 50; commit") == "failed"
+    programs["journal.db"].communicate("db.close()\n")
+    check_stored(other, "journal.db", {2: "[]"})
+
+
+def test_an_open_journal_does_not_overwrite_that_of_another_host(scene):
+    _, other, programs = scene
+    assert sql(programs["open.db"], "update t set item = 1; commit") == "failed"
+    programs["open.db"].communicate("db.close()\n")
+    assert sql(programs["spilled"], "rollback") == "[]"
+    check_stored(other, "open.db", {2: "[]"})
+
+
 def test_another_process_does_not_delete_the_log_of_an_idle_connection(scene):
     node, other, programs = scene
-    results = {2: once(node, "idle.db", insert(2)), 1: sql(programs["idle.db"], insert(1))}
+    assert once(node, "idle.db", insert(2)) == "failed"
+    results = {1: sql(programs["idle.db"], insert(1))}
     programs["idle.db"].communicate("os._exit(0)\n")
     assert once(node, "idle.db", insert(3)) == "[]"
     check_stored(other, "idle.db", results | {3: "[]"})

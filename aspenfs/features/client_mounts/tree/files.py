@@ -84,6 +84,7 @@ class RemoteFiles:
         # Lost locks that their owners have not released. They still exclude the other processes of this
         # client, and the exclusive ones keep all writes from the file.
         self.forfeited: dict[tuple[int, int], Table] = table("client.forfeited", _decode)
+        self.databases: dict[tuple[int, int], tuple[int, int]] = table("client.databases")  # by open journal
         self._last_number: int = self._facts.get("generation", 0) << 40
         self._facts["generation"] = self._facts.get("generation", 0) + 1
         self.losses: dict[str, int] = table("client.losses")  # "files" and "locks", since the mount began
@@ -136,6 +137,7 @@ class RemoteFiles:
         self.by_inode[file.inode].remove(file)
         if not self.by_inode[file.inode]:
             del self.by_inode[file.inode]
+            self.databases.pop(file.key, None)
 
     def data_changed(self, inode: RemoteInode) -> None:
         """Drops what this process has cached of a file's bytes. An open secret keeps its value."""
@@ -408,7 +410,7 @@ class RemoteFiles:
     def check_forfeited(self, inode: RemoteInode) -> None:
         key = inode.table.tree, inode.ino
         lost, held = (any(one.is_exclusive for one in t.get(key, ())) for t in (self.forfeited, self.held))
-        if lost and not held:
+        if (lost and not held) or self.databases.get(key) in self.forfeited:
             raise errors.LockLost("a process still relies on a lock of this file that was lost with a member")
 
     def lock_check(self, inode: RemoteInode, handle: int) -> LockCheck | None:

@@ -741,6 +741,12 @@ class RemoteTree(Tree):
     def may_have_locks(self, ino: int) -> bool:
         return (inode := self._inodes.by_ino.get(ino)) is not None and self._files.may_have_locks(inode)
 
+    def has_lost_locks(self, ino: int) -> bool:
+        return (self._inodes.tree, ino) in self._files.forfeited
+
+    def guard_journal(self, ino: int, database: int) -> None:
+        self._files.databases[self._inodes.tree, ino] = self._inodes.tree, database
+
     def lock_check(self, ino: int, handle: int) -> LockCheck | None:
         inode = self._inodes.by_ino.get(ino)
         return None if inode is None else self._files.lock_check(inode, handle)

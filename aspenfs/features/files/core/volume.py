@@ -76,6 +76,8 @@ class Volume:
         # Files that this node has locks on -> the revision that made the session under which it has them.
         self.fences: dict[int, int] = {}
         self.forfeited: set[int] = set()  # files that a process may still write under a lost lock
+        self.with_lost_locks: set[int] = set()  # likewise with shared locks, and without those of clients
+        self.databases: dict[int, int] = table("files.databases")  # by open journal; see `vfs/journals.py`
         self.abandoned: set[int] = set()  # files whose buffered writes must not be attempted any more
         self.delegations = Delegations(self, peers, nowsync=nowsync, accepts_early=accepts_early)
         sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
@@ -222,7 +224,9 @@ class Volume:
         """Returns the lock fence for a call that begins now. If a process still relies on a lost lock of the
         file, it is one that always fails.
         """
-        return 0 if ino in self.forfeited else self.fences.get(ino)
+        if ino in self.forfeited or (database := self.databases.get(ino, 0)) in self.with_lost_locks:
+            return 0
+        return self.fences.get(ino if ino in self.fences else database)
 
     def fence_compares(self, ino: int, fence: Fence) -> list[Compare]:
         """Returns compares that hold while the session of `fence` lasts. Raises LockLost if it has ended.

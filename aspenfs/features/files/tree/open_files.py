@@ -208,6 +208,7 @@ class OpenFiles:
         self.unnamed.discard(ino)
         self.gate.forget(ino)
         self.locks.lost.pop(ino, None)
+        self.volume.databases.pop(ino, None)
         if not self.mount.knows(ino):
             self.orphans.unused(ino)
 
@@ -318,8 +319,7 @@ class OpenInode(ErrorReportingFile):
         appends = self.appends and not await self._is_write_back(offset, len(data), mapped)
         # A client's write has no `request`. It is never replayed, since the client may have gone elsewhere.
         is_read_back = self.flags & os.O_ACCMODE == os.O_RDWR and bool(self.request) and not appends
-        write = partial(
-            self.gate.write,
+        await self.gate.write(
             ino,
             offset,
             data,
@@ -329,12 +329,6 @@ class OpenInode(ErrorReportingFile):
             mapped=bool(mapped),
             is_read_back=is_read_back,
         )
-        try:
-            await write()
-        except errors.Lost:
-            if not mapped:
-                raise
-            await write()  # its delegation was revoked, and the kernel would not send the page again
         return len(data)
 
     def note_writer(self, is_member: GroupMembership) -> None:

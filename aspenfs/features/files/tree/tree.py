@@ -448,6 +448,12 @@ class FilesTree(Tree):
     def may_have_locks(self, ino: int) -> bool:
         return self.locks.may_have(ino)
 
+    def has_lost_locks(self, ino: int) -> bool:
+        return ino in self.volume.with_lost_locks
+
+    def guard_journal(self, ino: int, database: int) -> None:
+        self.volume.databases[ino] = database
+
     def lock_check(self, ino: int, handle: int) -> LockCheck | None:
         return self.locks.check_of(ino, handle)
 

@@ -181,8 +181,10 @@ class WriteBarrier:
         may_defer = self._mount.sends_flush and not (self._waits_always or mapped)
         if ino in self.replay.running:
             await self.enter(ino)
+        # A journal is replayed under the fence of its database.
+        is_unlocked = fence is None or (ino in self._volume.databases and ino not in self._volume.fences)
         is_kept = (
-            is_read_back and len(data) <= KEPT_BYTES_MAX and fence is None and not self._delegations.nowsync
+            is_read_back and len(data) <= KEPT_BYTES_MAX and is_unlocked and not self._delegations.nowsync
         )
         ctime, errors_seen = self.replay.before_write(ino) if is_kept else 0, self.error_count
         await self._write_buffer.write(
