@@ -610,6 +610,7 @@ def shuffle_rights(site, people, chance):
     site.node.catch_up()
 
 
+@pytest.mark.timeout(850)  # a release check gives its forty rounds a part of a core
 def test_check_agrees_with_really_trying_for_random_people_and_paths(site, monkeypatch):
     people, outcomes = [Person(site, f"p{uid}", uid) for uid in range(5210, 5213)], set()
     site.admin.write("secret/data/a/b", data={"value": "v"})
