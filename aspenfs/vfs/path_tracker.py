@@ -651,6 +651,7 @@ class PathTracker:
         """
         repeated = call if call and call.repeats(names) else None
         # The kernel has judged what the walk has looked up, which leaves out the directory at its start.
+        # Those above that one do not concern the call.
         judged = {*repeated.renewed.values()} if repeated and repeated.target else set()
         if inode is not None and inode not in judged:
             judged.clear()
@@ -666,12 +667,10 @@ class PathTracker:
         for one, bits in ({entry.name[0]: os.X_OK for entry in entries} | wanted).items():
             if (change := self._permissions_change(one)) is None:
                 continue
-            if repeated and (
-                one in judged or change <= repeated.renewed_at.get(one, repeated.refused_at or 0)
-            ):
+            if repeated and (judged or change <= repeated.renewed_at.get(one, repeated.refused_at or 0)):
                 if one in parents:
                     await self._deny_by_mode(one, os.W_OK | os.X_OK, caller)
-                elif repeated.has_searched(one, since=change):
+                elif repeated.has_searched(one, since=0 if judged and one not in judged else change):
                     await self._deny_by_mode(one, os.X_OK, caller)
                 continue
             if await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
