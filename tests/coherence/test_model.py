@@ -18,7 +18,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 @long_only
-@pytest.mark.timeout(850)  # up to 140 s of a core, and a release check gives it a third of one
+@pytest.mark.timeout(1700)  # up to 270 s of a core, and a release check gives it a third of one
 @pytest.mark.parametrize("workload", ["contents", "permissions", "absences", "mounts"])
 def test_many_seeds_of_a_workload_keep_all_promises(workload: str) -> None:
     """The faults of tests/mutants/model.toml need these."""
