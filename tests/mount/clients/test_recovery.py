@@ -53,6 +53,7 @@ class World:
 
     def directory(self, tree: str = "files") -> str:
         self.cluster.extend()
+        self.host.extend()
         self.host.sh(f"mkdir {(path := f'{tree}/{next(_numbers)}')}")
         return path
 
