@@ -5,8 +5,9 @@
     tools/stress release --table            runs nothing, and shows where the check stands
 
 It takes hours. Run it again to continue after an interruption or a failure. Results and logs are kept in
-dist/check/, for the last commit that changes more than Markdown files. The exit code is 0 only if all chosen
-steps have passed. Needs root, FUSE and micromamba on Debian 12; it names the packages that it lacks.
+dist/check/, for the last commit that changes more than Markdown files, tests and stress runs. The exit code
+is 0 only if all chosen steps have passed. Needs root, FUSE and micromamba on Debian 12; it names the packages
+that it lacks.
 """
 
 import argparse
@@ -191,8 +192,9 @@ def _interrupt(processes: list[subprocess.Popen[bytes]]) -> None:
                 process.wait(max(0, end - time.monotonic()))
 
 
-def _git_on_code(*arguments: str) -> str:
-    return subprocess.check_output(["git", *arguments, "--", ".", ":!*.md"], cwd=ROOT, text=True).strip()
+def _git_on_code(*arguments: str, without: tuple[str, ...] = ()) -> str:
+    excluded = [f":!{pattern}" for pattern in ("*.md", *without)]
+    return subprocess.check_output(["git", *arguments, "--", ".", *excluded], cwd=ROOT, text=True).strip()
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -214,7 +216,7 @@ def run(arguments: argparse.Namespace) -> int:
         parser.error("--jobs must be at least 1")
     if changed := _git_on_code("status", "--short"):
         parser.error(f"a result belongs to a commit; commit or remove these changes first:\n{changed}")
-    commit = _git_on_code("log", "-1", "--format=%H")[:12]
+    commit = _git_on_code("log", "-1", "--format=%H", without=("tests", "tools/stress_runs"))[:12]
     directory = ROOT / "dist/check" / commit
     if not arguments.table:
         _prepare(parser, directory)
