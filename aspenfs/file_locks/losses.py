@@ -19,7 +19,7 @@ from aspenfs import errors
 from aspenfs.file_locks.parking import tag_of
 from aspenfs.file_locks.ports import LockHost
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, check_not_built_on, without_range
+from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, check_lost_locks
 
 
 class LostLocks:
@@ -41,13 +41,13 @@ class LostLocks:
         """
         if ino not in self.forfeited or tag_of(wanted):
             return True
-        check_not_built_on(self.forfeited[ino], wanted)
-        if not self.blocking_locks(ino, wanted):
+        lost = tuple(lock for lock in self.forfeited[ino] if not tag_of(lock))
+        try:
+            check_lost_locks(lost, wanted, partial(self.update_forfeited, ino))
             return True
-        if wanted.is_flock:  # as on Linux, its owner has none meanwhile
-            self.update_forfeited(ino, partial(without_range, owner=wanted))
-        if not waits or self.volume.tasks is None:
-            raise errors.WouldBlock("another process of this host relies on a lock that was lost")
+        except errors.WouldBlock:
+            if not waits or self.volume.tasks is None:
+                raise
         if self._changed is None:
             self._changed = self.volume.tasks.event()
         await self._changed.wait()

@@ -18,7 +18,7 @@ async def locked_database(inodes: MountInodes, directory: int, name: bytes) -> i
     `Tree.guard_journal`, or 0 unless this host has locked one. Raises LockLost.
     """
     (tree, parent), stem = inodes.locate(directory), name.rpartition(b"-")[0]
-    if tree.has_values or not (tree.checks_paths and stem.strip(b".")):
+    if (tree.has_values and not tree.has_keys) or not (tree.checks_paths and stem.strip(b".")):
         return 0
     try:
         ino = (await tree.lookup(parent, stem)).ino

@@ -1,16 +1,20 @@
-"""SQLite and mappings on a member that has lost its locks. The cases share one pause of its daemon."""
+"""SQLite and mappings on a member and a client that have lost their locks. The cases share one pause."""
 
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from itertools import product
 
 import pytest
 
 from tests.support.mount.cases_locks import says
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import usable_network
+from tests.support.sizes import cases
 
-pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.mount, pytest.mark.timeout(400)]
 
 # Evaluates each line, and prints its value or "failed".
 PROGRAM = """
@@ -27,11 +31,20 @@ for line in sys.stdin:
         print("failed", flush=True)
 """
 ROWS = "with c(n) as (values (1) union all select n + 1 from c limit 50) select {}, randomblob(1000) from c"
+WAITS = "pragma busy_timeout = 40000"
+PLACES = cases("files/member", "kv/member", long=["files/client", "kv/client"])
+BEGUN = {
+    "reader.db": ("delete", "begin; select count(*) from t"),
+    "journal.db": ("delete", "select sum(length(v)) from t; begin exclusive"),
+    "open.db": ("persist", "begin; insert into t values (1, 1)"),
+    "idle.db": ("wal", "select 1"),
+    "writer.db": ("wal", f"pragma cache_size = 5; begin; insert into t {ROWS.format(1)}"),
+}
 
 
-def start(stack, node, name):
+def start(stack, place, name):
     """Each file has its own directory, since a lost lock also stops the removals beside it."""
-    (home := node.mountpoint / "files" / name).mkdir(exist_ok=True)
+    (home := place / name).mkdir(parents=True, exist_ok=True)
     command = [sys.executable, "-c", PROGRAM, home / name]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     stack.enter_context(process)
@@ -43,9 +56,9 @@ def sql(process, text):
     return says(process, f"sql({text!r})")
 
 
-def once(node, name, text):
+def once(place, name, text):
     with ExitStack() as stack:
-        result = sql(process := start(stack, node, name), text)
+        result = sql(process := start(stack, place, name), text)
         process.communicate("db.close()\n")
         return result
 
@@ -54,54 +67,91 @@ def insert(item):
     return f"insert into t {ROWS.format(item)}"
 
 
-def check_stored(node, name, results):
+def made(mode):
+    return f"pragma journal_mode = {mode}; create table t (item, v); {insert(0)}"
+
+
+def check_stored(place, name, results):
     """`results` has what the commit of each item has printed."""
-    assert once(node, name, "pragma integrity_check") == "[('ok',)]"
+    assert once(place, name, "pragma integrity_check") == "[('ok',)]"
     for item in [0, *(item for item, result in results.items() if result == "[]")]:
-        assert once(node, name, f"select count(*) from t where item = {item}") == "[(50,)]", item
+        assert once(place, name, f"select count(*) from t where item = {item}") == "[(50,)]", item
+
+
+def begin(stack, place):
+    programs = {name: start(stack, place, name) for name in BEGUN}
+    for name, (mode, text) in BEGUN.items():
+        assert sql(programs[name], f"{made(mode)}; {text}").startswith("[")
+    return programs
+
+
+def spill(stack, place, name):
+    """Commits, and leaves a transaction open that can only be undone from its journal."""
+    program, update = start(stack, place, name), "pragma cache_size = 5; begin; update t set item = 9"
+    assert sql(program, f"pragma journal_mode = persist; {WAITS}; {insert(2)}; {update}") == "[]"
+    return program
 
 
 @pytest.fixture(scope="module")
-def scene():
-    with Cluster(3, deadline_s=300) as cluster, ExitStack() as stack:
-        other, node, _ = cluster.start()
-        begun = {
-            "reader.db": ("delete", "begin; select count(*) from t"),
-            "journal.db": ("delete", "select sum(length(v)) from t; begin exclusive"),
-            "open.db": ("persist", "begin; insert into t values (1, 1)"),
-            "idle.db": ("wal", "select 1"),
-            "writer.db": ("wal", f"pragma cache_size = 5; begin; {insert(1)}"),
-        }
-        programs = {name: start(stack, node, name) for name in (*begun, "mapped")}
-        for name, (mode, text) in begun.items():
-            made = f"pragma journal_mode = {mode}; create table t (item, v); {insert(0)}; {text}"
-            assert sql(programs[name], made).startswith("[")
+def paused():
+    """Yields the hosts that have lost their locks, another one, and the programs of each place."""
+    with Cluster(3, network=usable_network(4), deadline_s=400) as cluster, ExitStack() as stack:
+        node, other, third = cluster
+        node.init()
+        assert once(node.mountpoint / "files/alone", "open.db", made("persist")) == "[]"
+        early = start(stack, node.mountpoint / "files/alone", "open.db")
+        assert sql(early, f"pragma journal_mode = persist; {BEGUN['open.db'][1]}") == "[]"
+        for one in other, third:
+            one.join(cluster.ticket())
+        cluster.wait_healthy()
+        open_secrets(cluster)
+        client = stack.enter_context(closing(ClientHost(4, cluster.network, deadline_s=400)))
+        make_export(other)
+        client.attach(add_client(other, "all", "client", other))
+        hosts = {"alone": node, "member": node, "client": client}
+        programs = {at: begin(stack, hosts[at.split("/")[1]].mountpoint / at) for at in PLACES}
+        programs["files/alone"] = {"open.db": early}
+        programs["mapped"] = start(stack, node.mountpoint / "files", "mapped")
         node.sh("head -c 16384 /dev/zero | tr '\\0' a > files/mapped/mapped")
         opening = "fcntl.lockf(f := os.open(path, os.O_RDWR), fcntl.LOCK_EX), (m := mmap.mmap(f, 0))[:1]"
         assert says(programs["mapped"], opening) == "(None, b'a')"
-        node.pause()
-        try:
-            assert says(start(stack, other, "mapped"), f"{opening}, os.close(f)") == "(None, b'a', None)"
-            assert once(other, "reader.db", insert(2)) == once(other, "journal.db", insert(2)) == "[]"
-            programs["spilled"] = start(stack, other, "open.db")
-            spill = "pragma cache_size = 5; begin; update t set item = 9"
-            assert sql(programs["spilled"], f"pragma journal_mode = persist; {insert(2)}; {spill}") == "[]"
-        finally:
-            node.resume()
-        cluster.wait_for(lambda: node.sh("flock -n files/probe echo back || true") == "back\n")
-        yield node, other, programs
+        with ExitStack() as pause:
+            for one in node, client:
+                one.pause()
+                pause.callback(one.resume)
+            taker = start(stack, other.mountpoint / "files", "mapped")
+            assert says(taker, f"{opening}, os.close(f)") == "(None, b'a', None)"
+            for at in "files/alone", *PLACES:
+                programs[at]["spilled"] = spill(stack, other.mountpoint / at, "open.db")
+            for at, name in product(PLACES, ["reader.db", "journal.db"]):
+                assert once(other.mountpoint / at, name, f"{WAITS}; {insert(2)}") == "[]"
+        probe = "flock -n files/probe echo back"
+        cluster.wait_for(lambda: all(one.sh(probe, check=False) == "back\n" for one in (node, client)))
+        for at in "files/alone", *PLACES:  # now, since the first one stops all removals in its tree
+            late = programs[at]["open.db"]
+            assert sql(late, "update t set item = 1; commit") == "failed"
+            late.communicate("db.close()\n")
+        yield hosts, other, programs
 
 
+@pytest.fixture
+def scene(paused, place):
+    hosts, other, programs = paused
+    return hosts[place.split("/")[1]].mountpoint / place, other.mountpoint / place, programs[place]
+
+
+@pytest.mark.parametrize("place", PLACES)
 def test_a_reader_does_not_become_a_writer_after_another_hosts_commit(scene):
-    node, other, programs = scene
+    own, other, programs = scene
     reader = programs["reader.db"]
     results = {1: sql(reader, f"{insert(1)}; commit"), 2: "[]"}
     sql(reader, "rollback")
     check_stored(other, "reader.db", results)
     assert sql(reader, insert(3)) == "[]"
-    check_stored(node, "reader.db", {3: "[]"})
+    check_stored(own, "reader.db", {3: "[]"})
 
 
+@pytest.mark.parametrize("place", PLACES)
 def test_a_late_journal_does_not_roll_another_hosts_commit_back(scene):
     _, other, programs = scene
     assert sql(programs["journal.db"], "update t set item = 1 where rowid = 50; commit") == "failed"
@@ -109,33 +159,34 @@ def test_a_late_journal_does_not_roll_another_hosts_commit_back(scene):
     check_stored(other, "journal.db", {2: "[]"})
 
 
+@pytest.mark.parametrize("place", [*PLACES, "files/alone"])
 def test_an_open_journal_does_not_overwrite_that_of_another_host(scene):
     _, other, programs = scene
-    assert sql(programs["open.db"], "update t set item = 1; commit") == "failed"
-    programs["open.db"].communicate("db.close()\n")
     assert sql(programs["spilled"], "rollback") == "[]"
     check_stored(other, "open.db", {2: "[]"})
 
 
-def test_another_process_does_not_delete_the_log_of_an_idle_connection(scene):
-    node, other, programs = scene
-    assert once(node, "idle.db", insert(2)) == "failed"
-    results = {1: sql(programs["idle.db"], insert(1))}
+@pytest.mark.parametrize("place", PLACES)
+def test_another_process_does_not_delete_the_log_of_an_idle_connection(scene, place):
+    own, other, programs = scene
+    results = {2: once(own, "idle.db", insert(2)), 1: sql(programs["idle.db"], insert(1))}
+    assert results[2] == ("[]" if "client" in place else "failed")  # it reclaims a lock that nobody took
     programs["idle.db"].communicate("os._exit(0)\n")
-    assert once(node, "idle.db", insert(3)) == "[]"
+    assert once(own, "idle.db", insert(3)) == "[]"
     check_stored(other, "idle.db", results | {3: "[]"})
 
 
+@pytest.mark.parametrize("place", PLACES)
 def test_another_process_does_not_write_beside_a_transaction(scene):
-    node, other, programs = scene
-    results = {2: once(node, "writer.db", insert(2)), 1: sql(programs["writer.db"], "commit")}
+    own, other, programs = scene
+    results = {2: once(own, "writer.db", insert(2)), 1: sql(programs["writer.db"], "commit")}
     programs["writer.db"].communicate("db.close()\n")
     check_stored(other, "writer.db", results)
 
 
-def test_a_mapping_does_not_go_back_in_time_after_a_refused_write_back(scene):
-    node, _, programs = scene
-    program = programs["mapped"]
+def test_a_mapping_does_not_go_back_in_time_after_a_refused_write_back(paused):
+    hosts, _, programs = paused
+    node, program = hosts["member"], programs["mapped"]
     assert says(program, "m.write(b'b' * 8192), m.flush()") == "failed"
     assert says(program, "fcntl.lockf(f, fcntl.LOCK_EX), m.seek(0), m.write(b'c'), m.flush()") != "failed"
     node.crash()

@@ -40,7 +40,7 @@ from aspenfs.vfs.lock_table import (
     Lock,
     Table,
     blocking_locks,
-    check_not_built_on,
+    check_lost_locks,
     with_lock,
     without_range,
 )
@@ -450,11 +450,7 @@ class RemoteFiles:
         def check() -> None:
             self._check_member(inode)
             lost = self.forfeited.get(file.key, ())
-            check_not_built_on(lost, wanted)
-            if blocking_locks(lost, wanted):
-                if wanted.is_flock:
-                    _change(self.forfeited, file.key, replaced)
-                raise errors.WouldBlock("another process of this client relies on a lock that was lost")
+            check_lost_locks(lost, wanted, partial(_change, self.forfeited, file.key))
 
         while True:
             try:

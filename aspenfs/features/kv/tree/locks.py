@@ -38,6 +38,8 @@ class KeyLocks:
         self.locks, self._mount = locks, mount
         # By inode: the numbers before `locked_as` under which it may still have locks.
         self.former: dict[int, tuple[int, ...]] = mount.table("kv.former locks", tuple)
+        # By the inode of a journal: the number of its database; see `vfs/journals.py`.
+        self.databases: dict[int, int] = mount.table("kv.databases")
 
     @property
     def times_lost(self) -> int:
@@ -91,15 +93,20 @@ class KeyLocks:
     def may_have(self, inode: FileInode) -> bool:
         return any(map(self.locks.may_have, self._numbers(inode)))
 
+    def has_lost(self, inode: FileInode) -> bool:
+        return not self.locks.volume.with_lost_locks.isdisjoint(self._numbers(inode))
+
     def check_of(self, inode: FileInode, handle: int) -> LockCheck | None:
         """Implements `Tree.lock_check`."""
         return next(filter(None, (self.locks.check_of(one, handle) for one in self._numbers(inode))), None)
 
     def fence(self, inode: FileInode, record: Record | None) -> Callable[[], list[Compare]]:
         """Returns the source of the compares that fail a write, which begins now, once this host has lost its
-        lock on the key. That may have been taken in secrets/keys/. The source raises LockLost.
+        lock on the key or its database. That may have been taken in secrets/keys/. Both raise LockLost.
         """
-        return self.locks.fence((*self._numbers(inode), lock_number(record) if record else 0))
+        if (database := self.databases.get(inode.ino, 0)) in self.locks.volume.with_lost_locks:
+            raise errors.LockLost("the locks on this journal's database were lost: close all its connections")
+        return self.locks.fence((*self._numbers(inode), database, lock_number(record) if record else 0))
 
     def check(self, inode: FileInode, times_lost: int) -> None:
         """Raises LockLost if this host has lost its locks on the key since its count of losses was

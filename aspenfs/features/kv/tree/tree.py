@@ -370,6 +370,15 @@ class KVTree(Tree):
         locks, found = self.space.locks, self.space.inodes.by_ino.get(ino)
         return locks is not None and isinstance(found, FileInode) and locks.may_have(found)
 
+    def has_lost_locks(self, ino: int) -> bool:
+        locks, found = self.space.locks, self.space.inodes.by_ino.get(ino)
+        return locks is not None and isinstance(found, FileInode) and locks.has_lost(found)
+
+    def guard_journal(self, ino: int, database: int) -> None:
+        locks, found = self.space.locks, self.space.inodes.by_ino.get(database)
+        if locks is not None and isinstance(found, FileInode):
+            locks.databases[ino] = found.locked_as
+
     def lock_check(self, ino: int, handle: int) -> LockCheck | None:
         locks, found = self.space.locks, self.space.inodes.by_ino.get(ino)
         if locks is None or not isinstance(found, FileInode):
@@ -467,6 +476,7 @@ class KVTree(Tree):
         self.space.orphans.pop(ino, None)
         if self.space.locks is not None:
             self.space.locks.former.pop(ino, None)
+            self.space.locks.databases.pop(ino, None)
 
     def before_changes(self, events: Sequence[Event]) -> None:
         if self.space.inodes.writers:
