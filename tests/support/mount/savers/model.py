@@ -304,7 +304,8 @@ class Model:
         """Follows a call that has succeeded. Returns the files whose state it may have stored."""
         stored = self._apply(call, now_s)
         for one in self.opens():
-            one.has_namesake |= self.names.get(one.name, one.file) is not one.file
+            for name in one.name, one.later_name:
+                one.has_namesake |= self.names.get(name, one.file) is not one.file
         return stored
 
     def _apply(self, call, now_s: float) -> set[File]:
