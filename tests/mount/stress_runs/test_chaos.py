@@ -3,6 +3,8 @@
 import random
 from itertools import chain, takewhile
 
+import pytest
+
 from tests.support.faults.chaos import Chaos
 from tests.support.sizes import sized
 
@@ -16,6 +18,7 @@ KINDS = (
 )  # fmt: skip
 
 
+@pytest.mark.timeout(sized(300, long=900))  # each fault also has USABLE_S
 def test_nothing_acknowledged_is_lost_and_every_history_is_linearizable_under_faults() -> None:
     with Chaos(SEED, hurry=3, usable_s=USABLE_S, mode="mixed") as run:
         assert set(KINDS) == set(run.nemesis.kinds)
