@@ -175,7 +175,8 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
             else:
                 world.report(f"{host} has lost locks too soon after: {events[0].column}")
         findings: Counter[str] = Counter()
-        judged = losses.judged(told, events, has_lost_lock=has_lost_lock)
+        reports = takeovers.without_lost_page(world, host, told)
+        judged = losses.judged(reports, events, has_lost_lock=has_lost_lock)
         for text, excuse in (*judged, *losses.judged(rivals, [])):
             world.counts[f"on a client: {excuse or 'no promise allows it'}"] += 1
             findings[text] += not excuse

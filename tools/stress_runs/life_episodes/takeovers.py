@@ -7,6 +7,7 @@ import contextlib
 import errno
 import os
 import random
+import re
 import signal
 import socket
 import tempfile
@@ -165,6 +166,23 @@ def prepare(world: World, node: Node) -> None:
     git(work, "push", repository, "HEAD:refs/heads/main")  # the first push decides what HEAD names
 
 
+def without_lost_page(world: World, host: Node, told: list[Any]) -> list[Any]:
+    """Leaves the mapper's reports out if two crashes have interrupted one of its write-backs. That request is
+    not repeated, since it may be their cause, and its page then gives EIO or SIGBUS.
+    """
+    log = (host.state / "daemon.log").read_text(errors="replace")[host.log_seen :]
+    for inode in re.findall(r"crashed two daemons: opcode=16 inode=(\d+)", log):
+        if (refusal := f"a mapped page of inode {inode} could not be stored") in log:
+            world.explain(refusal)
+            world.counts["write-backs that two crashes interrupted"] += 1
+            return [
+                (word, rest)
+                for word, rest in told
+                if not (Failure(*rest).program if word == "failed" else rest).startswith("mapper")
+            ]
+    return told
+
+
 @contextlib.contextmanager
 def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fault]]:
     """Runs the programs on a node during the body, which gets the list of its faults. Then judges them."""
@@ -189,7 +207,7 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
                 for path in (f"{files}/holder-in-files/flock", f"{keys}/holder-in-kv/flock"):
                     taken = other.sh(f"flock -n {path} echo {path}", check=False)
                     world.expect(f"held locks that {other} can take", taken, "")
-        _judge(world, told, faults, has_session=has_session)
+        _judge(world, without_lost_page(world, node, told), faults, has_session=has_session)
         if any(fault.kills for fault in faults):  # each reports a loss once, which the programs have judged
             node.sh("sync files", check=False)
             world.cluster.acknowledge_losses()
