@@ -83,9 +83,11 @@ class Node(Mount):
         try:
             out, err = process.communicate(stdin, timeout=timeout_s)
         except subprocess.TimeoutExpired:
-            process.kill()
-            self.left.append(process)
             raise Ended(f"{self}: {' '.join(command)}: not ended after {timeout_s:g} s") from None
+        finally:
+            if process.returncode is None:
+                process.kill()
+                self.left.append(process)
         if check and process.returncode:
             raise Ended(f"{self}: {' '.join(command)}: exit {process.returncode}: {(out + err).decode()}")
         return subprocess.CompletedProcess(command, process.returncode, out, err)
