@@ -492,6 +492,7 @@ class Operations(pyfuse3.Operations):
                     return True
                 given = True
                 fs.inodes.remember(child)  # it came with attributes, so it counts as a lookup
+                fs.journals.given(inode, name, child)
             if given and len(listed) == limit:
                 break
         return given

@@ -17,7 +17,7 @@ from aspenfs.host.callers import Search, protects_hard_links
 from aspenfs.host.local_user import MountView
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs import acl, journals
+from aspenfs.vfs import acl
 from aspenfs.vfs.answers import Answers
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT, UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
@@ -130,7 +130,7 @@ class FileSystem:
         self._yield_to_loop, self._is_taking_over = yield_to_loop, False
         self.answers = Answers(self.values, self.paths, self.for_kernel)
         self.guests = Guests(self.inodes, self.values)
-        self.lock_guards = LockGuards(self.inodes)
+        self.lock_guards, self.journals = LockGuards(self.inodes), self.inodes.journals
         self.lost_pages = LostPages(self.inodes.table, page_bytes)
         self.lone_locks: Tree | None = None  # takes the locks in trees that have none
         self.handles: dict[int, Handle] = {}
@@ -218,6 +218,7 @@ class FileSystem:
             return inode, UNCACHED, attr
         if not tree.checks_paths or self.inodes.locate(parent)[0] is not tree:
             inode, timeouts, attr = self._entry(tree, attr)
+            self.journals.given(parent, name, inode)
             return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
         inode = self.inodes.inode_of(tree, attr.ino)
         is_exchanged = directory and directory.renaming is not None and directory.inode != inode
@@ -240,6 +241,7 @@ class FileSystem:
         if (is_changed and await self.paths.expect_open(inode, thread)) or is_late:
             timeouts = timeouts._replace(attr_timeout_s=0.0)
         self.inodes.remember(inode)
+        self.journals.given(parent, name, inode)
         return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
 
     async def _revalidated(
@@ -308,6 +310,7 @@ class FileSystem:
                 return None
             self.inodes.doubtful.add(inode)
         self.inodes.remember(inode)
+        self.journals.given(self.inodes.inode_of(tree, ino), name, inode)
         return inode, UNCACHED, attr
 
     async def confirm(self, inode: int) -> None:
@@ -335,6 +338,7 @@ class FileSystem:
             timeouts = self.paths.given((above, name), inode, attr.mode, timeouts)
         else:
             self.names.dropped((above, name))
+        self.journals.given(above, name, inode)
         return inode, timeouts, attr
 
     def _changing(
@@ -598,8 +602,11 @@ class FileSystem:
         )
         checked = partial(self._changing, caller, rename, source, target, moves=True, removes=True)
         back = {target: source} if flags & RENAME_EXCHANGE else {}
+        journals = await self.journals.before_rename({source: target, **back}, caller)
         with self.names.removing(target):
             await self.paths.rename({source: target, **back}, caller, checked)
+        for moved, at in journals.items():
+            self.journals.given(*at, self.inodes.inode_of(tree, moved))
 
     # --- extended attributes ---
 
@@ -690,9 +697,8 @@ class FileSystem:
             flags = await self.values.before_open(tree, flags)
         elif inode in self.values.views and not (tree.has_keys or flags & os.O_ACCMODE):
             flags = await self.values.before_reading_secret(inode, flags, caller)
-        database, entries = 0, self.names.of(inode)
-        if entries and entries[-1].name[1].endswith(journals.SUFFIXES):
-            database = await journals.locked_database(self.inodes, *entries[-1].name)
+        journal = self.journals.names.get(inode)
+        database = await self.journals.locked_database(*journal, caller) if journal else 0
         target = await tree.open(ino, flags, caller)
         if database:
             tree.guard_journal(ino, database)
@@ -775,8 +781,7 @@ class FileSystem:
         tree, ino = self.inodes.locate(parent)
         flags = await self.values.before_open(tree, flags)
         create = partial(tree.create, ino, name, mode, flags, caller)
-        is_journal = name.endswith(journals.SUFFIXES)
-        database = await journals.locked_database(self.inodes, parent, name) if is_journal else 0
+        database = await self.journals.locked_database(parent, name, caller)
         attr, target = await self._changing(caller, create, (parent, name))
         if database:
             tree.guard_journal(attr.ino, database)

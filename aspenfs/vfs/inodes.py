@@ -19,6 +19,7 @@ from aspenfs import errors
 from aspenfs.host.local_user import MountView
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.fronts import Fronts
+from aspenfs.vfs.journals import Journals
 from aspenfs.vfs.kernel_names import KernelNames
 from aspenfs.vfs.ledger import HANDLES, Ledger, Tables, plain_table
 from aspenfs.vfs.lost import LostTree
@@ -163,6 +164,7 @@ class MountInodes:
         self.table: Tables = plain_table if ledger is None else ledger.table
         self.known: dict[int, int] = {} if ledger is None else ledger.known  # inode number -> lookup count
         self.names = KernelNames(coherence, self.knows, self.table)
+        self.journals = Journals(self.locate, self.table)
         # By handle: the inode, whether it uses direct I/O, and `OpenFile.describe`.
         self.handle_records: dict[int, tuple[int, bool, Any]] = self.table(HANDLES)
         self._described: dict[int, Any] = self.table("inodes")  # `Tree.describe`, by the inode's full number
@@ -303,6 +305,8 @@ class MountInodes:
         self.doubtful.discard(inode)
         self.coherence.inodes.forgotten(inode)
         self.names.forgotten(inode)
+        if inode in self.journals.names:
+            del self.journals.names[inode]
         if self._most_known > KNOWN_KEPT and len(self.known) < self._most_known >> 2:
             self.known = dict(self.known)  # a dict gives no memory back by itself
             self._most_known = len(self.known)

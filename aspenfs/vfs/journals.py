@@ -3,27 +3,70 @@
 SQLite locks only the database while it writes `NAME-journal` or `NAME-wal`. A process that has lost the lock
 would overwrite another host's journal, or leave one that rolls that host's commits back. So while a process
 relies on a lost lock of NAME, its host can neither write nor open these files.
+
+Each open secret has its own content, so two connections in WAL mode would lose each other's commits. They
+cannot begin without `NAME-shm`, which is therefore refused in secrets/.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.kernel_names import Name
+from aspenfs.vfs.ledger import Tables
+from aspenfs.vfs.tree import Caller, Tree
 
 SUFFIXES: Final = (b"-journal", b"-wal", b"-shm")
 
 
-async def locked_database(inodes: MountInodes, directory: int, name: bytes) -> int:
-    """Precedes the open of a name with one of the `SUFFIXES`. Returns the tree's number of its database, for
-    `Tree.guard_journal`, or 0 unless this host has locked one. Raises LockLost.
+def database_of(name: bytes) -> bytes:
+    """Returns the name of a journal's database. It is empty for any other file."""
+    stem = name.rpartition(b"-")[0] if name.endswith(SUFFIXES) else b""
+    return stem if stem.strip(b".") else b""
+
+
+class Journals:
+    """An OPEN carries no name. So `names` has the last journal's name under which the kernel has got an
+    inode, for as long as it knows that inode.
     """
-    (tree, parent), stem = inodes.locate(directory), name.rpartition(b"-")[0]
-    if (tree.has_values and not tree.has_keys) or not (tree.checks_paths and stem.strip(b".")):
-        return 0
-    try:
-        ino = (await tree.lookup(parent, stem)).ino
-    except (errors.NotFound, errors.Stale, errors.AccessDenied):
-        return 0
-    if tree.has_lost_locks(ino):
-        raise errors.LockLost(f"the locks on {stem!r} were lost: close all connections to that database")
-    return ino if tree.may_have_locks(ino) else 0
+
+    def __init__(self, locate: Callable[[int], tuple[Tree, int]], table: Tables) -> None:
+        self._locate = locate
+        self.names: dict[int, Name] = table("journals.names")
+
+    def given(self, directory: int, name: bytes, inode: int) -> None:
+        """Records that the kernel gets an inode under a name."""
+        if name.endswith(SUFFIXES) and self.names.get(inode) != (directory, name):
+            self.names[inode] = directory, name
+
+    async def before_rename(self, targets: dict[Name, Name], caller: Caller | None) -> dict[int, Name]:
+        """Returns the new names of the files that are about to become journals, by their tree's numbers."""
+        found = {}
+        for (directory, name), target in targets.items():
+            if database_of(target[1]) and (ino := await self._find(directory, name, caller)):
+                found[ino] = target
+        return found
+
+    async def locked_database(self, directory: int, name: bytes, caller: Caller) -> int:
+        """Precedes an open. Returns the tree's number of a journal's database, for `Tree.guard_journal`, or 0
+        unless this host has locked one. Raises LockLost or NotSupported.
+        """
+        if not ((stem := database_of(name)) and (ino := await self._find(directory, stem, caller))):
+            return 0
+        tree = self._locate(directory)[0]
+        if tree.has_lost_locks(ino):
+            raise errors.LockLost("the locks on this journal's database were lost: close all its connections")
+        if not tree.may_have_locks(ino):
+            return 0
+        if name.endswith(b"-shm") and tree.has_values and not tree.has_keys:
+            raise errors.NotSupported("SQLite's WAL mode needs PRAGMA locking_mode = EXCLUSIVE in secrets/")
+        return ino
+
+    async def _find(self, directory: int, name: bytes, caller: Caller | None) -> int:
+        tree, parent = self._locate(directory)
+        if not (tree.checks_paths or tree.has_values):
+            return 0
+        try:
+            return (await tree.lookup_by(parent, name, caller)).ino
+        except (errors.NotFound, errors.Stale, errors.AccessDenied):
+            return 0

@@ -1,8 +1,7 @@
 """The names that the kernel has: one record for each, with its state and the transitions between states.
 
 docs/dev/design/coherence.md, "Names", has the table of them. `path_tracker.py` decides which requests a state
-refuses. Names of files are recorded only while other hosts can change them, or for `journals.py`. Inode
-numbers are the kernel's.
+refuses. Names of files are recorded only while other hosts can change them. Inode numbers are the kernel's.
 """
 
 from collections import Counter

@@ -19,7 +19,6 @@ from typing import Any, Final, TypeVar
 from aspenfs import errors
 from aspenfs.host.callers import CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER
 from aspenfs.host.local_user import LocalUser
-from aspenfs.vfs import journals
 from aspenfs.vfs.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STALE, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
@@ -163,10 +162,7 @@ class PathTracker:
         names, is_directory, call = self._names, stat.S_ISDIR(mode), self.calls.get(thread)
         if self._coherence.alone and not is_directory:
             names.dropped(name)
-            if not (name[1].endswith(journals.SUFFIXES) and self._coherence.has_network):
-                return timeouts
-            names.given(name, inode)  # for its open, which may last until other nodes have joined
-            return timeouts._replace(entry_timeout_s=0.0)
+            return timeouts
         is_revalidated = is_directory and names.directories.get(inode) == name
         entry = names.given(name, inode, is_directory=is_directory)
         is_cached = self._may_cache(name, inode, thread)

@@ -32,7 +32,16 @@ for line in sys.stdin:
 """
 ROWS = "with c(n) as (values (1) union all select n + 1 from c limit 50) select {}, randomblob(1000) from c"
 WAITS = "pragma busy_timeout = 40000"
-PLACES = cases("files/member", "kv/member", long=["files/client", "kv/client"])
+WAL_PLACES = cases("files/member", "kv/client", long=["files/client", "kv/member"])
+SECRETS = cases("secrets/secret/member", long=["secrets/secret/client", "secrets/keys/plain/member"])
+PLACES = [*WAL_PLACES, *SECRETS]
+# How the kernel of a single node has come by the name of a journal that is opened before others join.
+EARLY = {
+    "files/created/alone": "",
+    "files/renamed/alone": "cp open.db-journal new; mv new open.db-journal",
+    "kv/renamed/alone": "cp open.db-journal new; mv new open.db-journal",
+    "files/linked/alone": "cp open.db-journal new; rm open.db-journal; ln new open.db-journal",
+}
 BEGUN = {
     "reader.db": ("delete", "begin; select count(*) from t"),
     "journal.db": ("delete", "select sum(length(v)) from t; begin exclusive"),
@@ -78,10 +87,12 @@ def check_stored(place, name, results):
         assert once(place, name, f"select count(*) from t where item = {item}") == "[(50,)]", item
 
 
-def begin(stack, place):
-    programs = {name: start(stack, place, name) for name in BEGUN}
+def begin(stack, host, at):
+    programs = {}
     for name, (mode, text) in BEGUN.items():
-        assert sql(programs[name], f"{made(mode)}; {text}").startswith("[")
+        if mode != "wal" or at in WAL_PLACES:
+            programs[name] = start(stack, host.mountpoint / at, name)
+            assert sql(programs[name], f"{made(mode)}; {text}").startswith("[")
     return programs
 
 
@@ -98,9 +109,13 @@ def paused():
     with Cluster(3, network=usable_network(4), deadline_s=400) as cluster, ExitStack() as stack:
         node, other, third = cluster
         node.init()
-        assert once(node.mountpoint / "files/alone", "open.db", made("persist")) == "[]"
-        early = start(stack, node.mountpoint / "files/alone", "open.db")
-        assert sql(early, f"pragma journal_mode = persist; {BEGUN['open.db'][1]}") == "[]"
+        for at, script in EARLY.items():
+            assert once(node.mountpoint / at, "open.db", made("persist")) == "[]"
+            node.sh(f"cd {at}/open.db; {script}")
+        node.crash()
+        programs = {at: {"open.db": start(stack, node.mountpoint / at, "open.db")} for at in EARLY}
+        for early in programs.values():
+            assert sql(early["open.db"], f"pragma journal_mode = persist; {BEGUN['open.db'][1]}") == "[]"
         for one in other, third:
             one.join(cluster.ticket())
         cluster.wait_healthy()
@@ -109,8 +124,7 @@ def paused():
         make_export(other)
         client.attach(add_client(other, "all", "client", other))
         hosts = {"alone": node, "member": node, "client": client}
-        programs = {at: begin(stack, hosts[at.split("/")[1]].mountpoint / at) for at in PLACES}
-        programs["files/alone"] = {"open.db": early}
+        programs |= {at: begin(stack, hosts[at.split("/")[-1]], at) for at in PLACES}
         programs["mapped"] = start(stack, node.mountpoint / "files", "mapped")
         node.sh("head -c 16384 /dev/zero | tr '\\0' a > files/mapped/mapped")
         opening = "fcntl.lockf(f := os.open(path, os.O_RDWR), fcntl.LOCK_EX), (m := mmap.mmap(f, 0))[:1]"
@@ -121,13 +135,13 @@ def paused():
                 pause.callback(one.resume)
             taker = start(stack, other.mountpoint / "files", "mapped")
             assert says(taker, f"{opening}, os.close(f)") == "(None, b'a', None)"
-            for at in "files/alone", *PLACES:
+            for at in *EARLY, *PLACES:
                 programs[at]["spilled"] = spill(stack, other.mountpoint / at, "open.db")
             for at, name in product(PLACES, ["reader.db", "journal.db"]):
                 assert once(other.mountpoint / at, name, f"{WAITS}; {insert(2)}") == "[]"
         probe = "flock -n files/probe echo back"
         cluster.wait_for(lambda: all(one.sh(probe, check=False) == "back\n" for one in (node, client)))
-        for at in "files/alone", *PLACES:  # now, since the first one stops all removals in its tree
+        for at in *EARLY, *PLACES:  # now, since the early ones stop all removals in their tree
             late = programs[at]["open.db"]
             assert sql(late, "update t set item = 1; commit") == "failed"
             late.communicate("db.close()\n")
@@ -137,16 +151,18 @@ def paused():
 @pytest.fixture
 def scene(paused, place):
     hosts, other, programs = paused
-    return hosts[place.split("/")[1]].mountpoint / place, other.mountpoint / place, programs[place]
+    return hosts[place.split("/")[-1]].mountpoint / place, other.mountpoint / place, programs[place]
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_a_reader_does_not_become_a_writer_after_another_hosts_commit(scene):
+def test_a_reader_does_not_become_a_writer_after_another_hosts_commit(scene, place):
     own, other, programs = scene
     reader = programs["reader.db"]
     results = {1: sql(reader, f"{insert(1)}; commit"), 2: "[]"}
     sql(reader, "rollback")
     check_stored(other, "reader.db", results)
+    if place == "secrets/secret/client":  # its draft is lost with the lock
+        assert says(reader, "db.close(), (db := sqlite3.connect(path, isolation_level=None))") != "failed"
     assert sql(reader, insert(3)) == "[]"
     check_stored(own, "reader.db", {3: "[]"})
 
@@ -159,14 +175,14 @@ def test_a_late_journal_does_not_roll_another_hosts_commit_back(scene):
     check_stored(other, "journal.db", {2: "[]"})
 
 
-@pytest.mark.parametrize("place", [*PLACES, "files/alone"])
+@pytest.mark.parametrize("place", [*PLACES, *EARLY])
 def test_an_open_journal_does_not_overwrite_that_of_another_host(scene):
     _, other, programs = scene
     assert sql(programs["spilled"], "rollback") == "[]"
     check_stored(other, "open.db", {2: "[]"})
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", WAL_PLACES)
 def test_another_process_does_not_delete_the_log_of_an_idle_connection(scene, place):
     own, other, programs = scene
     results = {2: once(own, "idle.db", insert(2)), 1: sql(programs["idle.db"], insert(1))}
@@ -176,12 +192,22 @@ def test_another_process_does_not_delete_the_log_of_an_idle_connection(scene, pl
     check_stored(other, "idle.db", results | {3: "[]"})
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", WAL_PLACES)
 def test_another_process_does_not_write_beside_a_transaction(scene):
     own, other, programs = scene
     results = {2: once(own, "writer.db", insert(2)), 1: sql(programs["writer.db"], "commit")}
     programs["writer.db"].communicate("db.close()\n")
     check_stored(other, "writer.db", results)
+
+
+@pytest.mark.parametrize("place", SECRETS)
+def test_a_secret_in_wal_mode_needs_an_exclusive_connection(scene):
+    own, other, _ = scene
+    assert once(own, "wal.db", made("wal")) == "failed"
+    assert once(own, "wal.db", f"pragma locking_mode = exclusive; {made('wal')}") == "[]"
+    assert once(other, "wal.db", insert(1)) == "failed"
+    assert "delete" in once(other, "wal.db", "pragma locking_mode = exclusive; pragma journal_mode = delete")
+    check_stored(own, "wal.db", {})
 
 
 def test_a_mapping_does_not_go_back_in_time_after_a_refused_write_back(paused):

@@ -22,6 +22,7 @@ from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.journals import database_of
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 
@@ -204,9 +205,20 @@ class SecretLocks:
     # --- writes under a lock that this host has lost ---
 
     def fence(self, path: str) -> Callable[[], list[Compare]]:
-        """Returns the source of the compares for a write that begins now. It raises LockLost."""
-        numbers = (file.number for file in self._all() if file.path == path)
+        """Returns the source of the compares for a write that begins now. A journal also has those of its
+        database (`vfs/journals.py`). Both this and the source raise LockLost.
+        """
+        numbers = [file.number for file in self._all() if file.path == path]
+        if self.files and (stem := database_of(as_bytes(path))):
+            databases = [file for file in self._all() if as_bytes(file.path) == stem]
+            if any(self.has_lost_locks(file.ino) for file in databases):
+                raise errors.LockLost("the locks on this journal's database were lost")
+            numbers += [file.number for file in databases]
         return self.manager.fence((*numbers, self.key_number(path) or 0))
+
+    def has_lost_locks(self, ino: int) -> bool:
+        lost = self.manager.volume.with_lost_locks
+        return any(file.ino == ino and file.number in lost for file in self._all())
 
     def _has_lost(self, file: LockedFile) -> bool:
         return self.manager.lost.get(file.number, 0) > file.times_lost

@@ -749,6 +749,9 @@ class SecretsTree(Tree):
     def may_have_locks(self, ino: int) -> bool:
         return self._locks is not None and self._locks.may_have(ino)
 
+    def has_lost_locks(self, ino: int) -> bool:
+        return self._locks is not None and self._locks.has_lost_locks(ino)
+
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         reservations = self._writers.reservations
         if (
