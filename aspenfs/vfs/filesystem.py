@@ -698,7 +698,7 @@ class FileSystem:
         elif inode in self.values.views and not (tree.has_keys or flags & os.O_ACCMODE):
             flags = await self.values.before_reading_secret(inode, flags, caller)
         journal = self.journals.names.get(inode)
-        database = await self.journals.locked_database(*journal, caller) if journal else 0
+        database = await self.journals.locked_database(*journal, flags, caller) if journal else 0
         target = await tree.open(ino, flags, caller)
         if database:
             tree.guard_journal(ino, database)
@@ -781,7 +781,7 @@ class FileSystem:
         tree, ino = self.inodes.locate(parent)
         flags = await self.values.before_open(tree, flags)
         create = partial(tree.create, ino, name, mode, flags, caller)
-        database = await self.journals.locked_database(parent, name, caller)
+        database = await self.journals.locked_database(parent, name, flags, caller)
         attr, target = await self._changing(caller, create, (parent, name))
         if database:
             tree.guard_journal(attr.ino, database)

@@ -4,10 +4,11 @@ SQLite locks only the database while it writes `NAME-journal` or `NAME-wal`. A p
 would overwrite another host's journal, or leave one that rolls that host's commits back. So while a process
 relies on a lost lock of NAME, its host can neither write nor open these files.
 
-Each open secret has its own content, so two connections in WAL mode would lose each other's commits. They
-cannot begin without `NAME-shm`, which is therefore refused in secrets/.
+WAL mode relies on each write being shared and kept at once, whereas an open secret is a private draft. It
+would lose commits in secrets/, so its files are refused there.
 """
 
+import os
 from collections.abc import Callable
 from typing import Final
 
@@ -16,7 +17,8 @@ from aspenfs.vfs.kernel_names import Name
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tree import Caller, Tree
 
-SUFFIXES: Final = (b"-journal", b"-wal", b"-shm")
+_WAL_SUFFIXES: Final = (b"-wal", b"-shm")
+SUFFIXES: Final = (b"-journal", *_WAL_SUFFIXES)
 
 
 def database_of(name: bytes) -> bytes:
@@ -47,7 +49,7 @@ class Journals:
                 found[ino] = target
         return found
 
-    async def locked_database(self, directory: int, name: bytes, caller: Caller) -> int:
+    async def locked_database(self, directory: int, name: bytes, flags: int, caller: Caller) -> int:
         """Precedes an open. Returns the tree's number of a journal's database, for `Tree.guard_journal`, or 0
         unless this host has locked one. Raises LockLost or NotSupported.
         """
@@ -58,8 +60,8 @@ class Journals:
             raise errors.LockLost("the locks on this journal's database were lost: close all its connections")
         if not tree.may_have_locks(ino):
             return 0
-        if name.endswith(b"-shm") and tree.has_values and not tree.has_keys:
-            raise errors.NotSupported("SQLite's WAL mode needs PRAGMA locking_mode = EXCLUSIVE in secrets/")
+        if name.endswith(_WAL_SUFFIXES) and flags & os.O_RDWR and tree.has_values and not tree.has_keys:
+            raise errors.NotSupported("SQLite's WAL mode does not work in secrets/: use its default journal")
         return ino
 
     async def _find(self, directory: int, name: bytes, caller: Caller | None) -> int:

@@ -1,5 +1,6 @@
 """SQLite and mappings on a member and a client that have lost their locks. The cases share one pause."""
 
+import shutil
 import signal
 import subprocess
 import sys
@@ -201,13 +202,20 @@ def test_another_process_does_not_write_beside_a_transaction(scene):
 
 
 @pytest.mark.parametrize("place", SECRETS)
-def test_a_secret_in_wal_mode_needs_an_exclusive_connection(scene):
-    own, other, _ = scene
-    assert once(own, "wal.db", made("wal")) == "failed"
-    assert once(own, "wal.db", f"pragma locking_mode = exclusive; {made('wal')}") == "[]"
-    assert once(other, "wal.db", insert(1)) == "failed"
-    assert "delete" in once(other, "wal.db", "pragma locking_mode = exclusive; pragma journal_mode = delete")
-    check_stored(own, "wal.db", {})
+@pytest.mark.parametrize("locking", ["normal", "exclusive"])
+def test_wal_mode_is_refused_for_a_secret_and_can_be_undone(scene, locking, tmp_path):
+    (own, other, _), name = scene, f"{locking}.db"
+    assert once(own, name, made("delete")) == "[]"
+    assert (
+        once(own, name, f"pragma locking_mode = {locking}; pragma journal_mode = wal; {insert(1)}")
+        == "failed"
+    )
+    shutil.copytree(own / name, tmp_path / name)
+    assert once(tmp_path, name, "pragma journal_mode = delete") == "[('delete',)]"
+    shutil.copyfile(tmp_path / name / name, own / name / name)
+    check_stored(other, name, {})
+    script = f"flock {name} sh -c 'echo text > {name}-wal; cat {name}-wal'"
+    assert subprocess.check_output(["sh", "-c", f"cd {own / name}; {script}"]) == b"text\n"
 
 
 def test_a_mapping_does_not_go_back_in_time_after_a_refused_write_back(paused):
