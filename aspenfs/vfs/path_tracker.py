@@ -73,6 +73,8 @@ class _Call(Record):
 
     def renew(self, name: Name, inode: int) -> bool:
         """Records a LOOKUP. Returns True if the repeated walk sends it for the first time."""
+        if self.revalidated and not (self.walked or self.request or name in self.revalidated):
+            self.request = self.revalidated  # a refused revalidation would be followed by its own name
         is_complete = self.removed and name not in self.removed and self.removed <= self.renewed.keys()
         if is_complete or self.absent not in (None, name):  # it belongs to another call
             self.refused_at = None

@@ -80,6 +80,7 @@ FOUND = {
     1320001809: "an open that a replaced file's mode refuses after a crash passes at the new file",
     1500000640: "a repeated open does not pass a closed directory whose new mode a takeover overtakes",
     1880972323: "a repeated rename obeys the sticky bit although the kernel discards the file's new owner",
+    1008921869: "an open whose lookup was refused is not refused again for its working directory",
 }
 
 
