@@ -45,8 +45,10 @@ PACKAGES: Final = [
     *(f"{name} dpkg -s {name}" for name in f"{programs.PACKAGES} {pijul.PACKAGES}".split()),
 ]
 BY_FILE: Final = ("tests/mount/clients", "tests/mount/coherence")  # each is too long to repeat as one step
-# The longest come first, so that none of them is left to run alone at the end.
+# The model is the likeliest to find a fault, whose fix starts the check anew. The longest come next, so that
+# none of them is left to run alone at the end.
 STRESS_RUNS: Final = [
+    "model --jobs 2",
     "life",
     "kernel --deadline 7200",
     "boot",
@@ -57,7 +59,6 @@ STRESS_RUNS: Final = [
     "clients",
     "hard-clients --minutes 10",
     "durability --faults 20",
-    "model",
     "whole-values --minutes 3",
     "savers",
     "programs",
