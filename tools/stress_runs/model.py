@@ -10,6 +10,7 @@ The same seed gives the same run. The model is in tests/support/model/. Exit cod
 import argparse
 import os
 import random
+import signal
 import sys
 import time
 from collections import Counter
@@ -55,7 +56,9 @@ def run(arguments: argparse.Namespace) -> int:
     ]
     sums, began_s = Counter(failed=0), time.monotonic()
     with ExitStack() as stack:
-        mapping = map if arguments.jobs == 1 else stack.enter_context(Pool(arguments.jobs)).imap
+        # The pool ends its workers by SIGTERM, whose inherited handler raises an error that a run may catch.
+        pool = partial(Pool, arguments.jobs, signal.signal, (signal.SIGTERM, signal.SIG_DFL))
+        mapping = map if arguments.jobs == 1 else stack.enter_context(pool()).imap
         for result in mapping(job, seeds):
             sums.update(result.counts, runs=1, failed=bool(result.promise))
             if result.promise and arguments.keep_going:
