@@ -354,9 +354,16 @@ class Coherence:
         self.ageing.now += 1
         self.ageing.step()
 
+    def hand_over(self) -> None:
+        """Tells the successor that the timeouts have run out, so it does not refuse a hidden caller again."""
+        if self.is_uncached:
+            self._facts["left uncached by"] = self._generation
+
     def take_over(self, generation: int) -> None:
         """Goes on from the mount's previous daemon. One of release 0.4.0 has given timeouts in any case."""
         self._generation = generation
+        if self._facts.pop("left uncached by", None) == generation - 1 and not self.has_long_timeouts:
+            self._uncached_ticks = SHORT_TICKS
         if self._facts.get("uncached by") == generation - 1 and not self.has_long_timeouts:
             self._uncached_ticks, self._facts["uncached by"] = WALK_TICKS, generation
 

@@ -896,6 +896,7 @@ class PathTracker:
         their timeout. Each has its inode, and whether it is one of `keep_inherited`. The calls go with them,
         because the successor must not refuse a repeated one.
         """
+        self._coherence.hand_over()
         usual = self._ageing.now + WALK_TICKS
         outdated = sorted(self._names.outdated - {self._unknown}, key=lambda one: (one.change, one.name))
         cached = () if self._coherence.alone else self._names.in_state(CACHED)

@@ -81,6 +81,7 @@ FOUND = {
     1500000640: "a repeated open does not pass a closed directory whose new mode a takeover overtakes",
     1880972323: "a repeated rename obeys the sticky bit although the kernel discards the file's new owner",
     1008921869: "an open whose lookup was refused is not refused again for its working directory",
+    1651468273: "a successor does not refuse the rename that a hidden caller repeats",
 }
 
 
