@@ -164,7 +164,7 @@ class MountInodes:
         self.table: Tables = plain_table if ledger is None else ledger.table
         self.known: dict[int, int] = {} if ledger is None else ledger.known  # inode number -> lookup count
         self.names = KernelNames(coherence, self.knows, self.table)
-        self.journals = Journals(self.locate, self.table)
+        self.journals = Journals(self.locate, self.table, coherence)
         # By handle: the inode, whether it uses direct I/O, and `OpenFile.describe`.
         self.handle_records: dict[int, tuple[int, bool, Any]] = self.table(HANDLES)
         self._described: dict[int, Any] = self.table("inodes")  # `Tree.describe`, by the inode's full number

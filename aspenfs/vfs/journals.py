@@ -1,30 +1,33 @@
-"""Puts the journals of an SQLite database under that database's locks.
+"""Puts the journals of an SQLite or DuckDB database under that database's locks.
 
 SQLite locks only the database while it writes `NAME-journal` or `NAME-wal`. A process that has lost the lock
 would overwrite another host's journal, or leave one that rolls that host's commits back. So while a process
 relies on a lost lock of NAME, its host can neither write nor open these files.
 
-WAL mode relies on each write being shared and kept at once, whereas an open secret is a private draft. It
-would lose commits in secrets/, so its files are refused there.
+WAL mode relies on each write being shared and kept at once, whereas an open secret is a private draft. So in
+secrets/ it is left to one connection on a single node, as release 0.4.0 allowed. The tree refuses a second.
 """
 
 import os
 from collections.abc import Callable
-from typing import Final
 
 from aspenfs import errors
+from aspenfs.vfs.coherence import Coherence
+from aspenfs.vfs.journal_names import SUFFIXES, WAL_SUFFIXES
 from aspenfs.vfs.kernel_names import Name
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tree import Caller, Tree
 
-_WAL_SUFFIXES: Final = (b"-wal", b"-shm")
-SUFFIXES: Final = (b"-journal", *_WAL_SUFFIXES)
-
 
 def database_of(name: bytes) -> bytes:
     """Returns the name of a journal's database. It is empty for any other file."""
-    stem = name.rpartition(b"-")[0] if name.endswith(SUFFIXES) else b""
+    stem = next((name.removesuffix(suffix) for suffix in SUFFIXES if name.endswith(suffix)), b"")
     return stem if stem.strip(b".") else b""
+
+
+def is_wal_open(name: bytes, flags: int) -> bool:
+    """Whether SQLite opens a file like this to write in WAL mode."""
+    return bool(flags & os.O_RDWR) and name.endswith(WAL_SUFFIXES)
 
 
 class Journals:
@@ -32,8 +35,10 @@ class Journals:
     inode, for as long as it knows that inode.
     """
 
-    def __init__(self, locate: Callable[[int], tuple[Tree, int]], table: Tables) -> None:
-        self._locate = locate
+    def __init__(
+        self, locate: Callable[[int], tuple[Tree, int]], table: Tables, coherence: Coherence
+    ) -> None:
+        self._locate, self._coherence = locate, coherence
         self.names: dict[int, Name] = table("journals.names")
 
     def given(self, directory: int, name: bytes, inode: int) -> None:
@@ -60,8 +65,8 @@ class Journals:
             raise errors.LockLost("the locks on this journal's database were lost: close all its connections")
         if not tree.may_have_locks(ino):
             return 0
-        if name.endswith(_WAL_SUFFIXES) and flags & os.O_RDWR and tree.has_values and not tree.has_keys:
-            raise errors.NotSupported("SQLite's WAL mode does not work in secrets/: use its default journal")
+        if is_wal_open(name, flags) and tree.has_values and not (tree.has_keys or self._coherence.alone):
+            raise errors.NotSupported("SQLite's WAL mode in secrets/ needs a single node: use another mode")
         return ino
 
     async def _find(self, directory: int, name: bytes, caller: Caller | None) -> int:

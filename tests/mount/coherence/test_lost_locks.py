@@ -33,6 +33,7 @@ for line in sys.stdin:
 """
 ROWS = "with c(n) as (values (1) union all select n + 1 from c limit 50) select {}, randomblob(1000) from c"
 WAITS = "pragma busy_timeout = 40000"
+LOCKS = "fcntl.lockf(f := os.open(path, os.O_RDWR), fcntl.LOCK_EX)"
 WAL_PLACES = cases("files/member", "kv/client", long=["files/client", "kv/member"])
 SECRETS = cases("secrets/secret/member", long=["secrets/secret/client", "secrets/keys/plain/member"])
 PLACES = [*WAL_PLACES, *SECRETS]
@@ -94,6 +95,8 @@ def begin(stack, host, at):
         if mode != "wal" or at in WAL_PLACES:
             programs[name] = start(stack, host.mountpoint / at, name)
             assert sql(programs[name], f"{made(mode)}; {text}").startswith("[")
+    programs["duck"] = start(stack, host.mountpoint / at, "duck")
+    assert says(programs["duck"], f"open(path, 'w').close(), {LOCKS}") == "(None, None)"
     return programs
 
 
@@ -128,7 +131,7 @@ def paused():
         programs |= {at: begin(stack, hosts[at.split("/")[-1]], at) for at in PLACES}
         programs["mapped"] = start(stack, node.mountpoint / "files", "mapped")
         node.sh("head -c 16384 /dev/zero | tr '\\0' a > files/mapped/mapped")
-        opening = "fcntl.lockf(f := os.open(path, os.O_RDWR), fcntl.LOCK_EX), (m := mmap.mmap(f, 0))[:1]"
+        opening = f"{LOCKS}, (m := mmap.mmap(f, 0))[:1]"
         assert says(programs["mapped"], opening) == "(None, b'a')"
         with ExitStack() as pause:
             for one in node, client:
@@ -138,6 +141,9 @@ def paused():
             assert says(taker, f"{opening}, os.close(f)") == "(None, b'a', None)"
             for at in *EARLY, *PLACES:
                 programs[at]["spilled"] = spill(stack, other.mountpoint / at, "open.db")
+            for at in PLACES:
+                taker = start(stack, other.mountpoint / at, "duck")
+                assert says(taker, f"{LOCKS}, os.close(f)") == "(None, None)"
             for at, name in product(PLACES, ["reader.db", "journal.db"]):
                 assert once(other.mountpoint / at, name, f"{WAITS}; {insert(2)}") == "[]"
         probe = "flock -n files/probe echo back"
@@ -199,6 +205,28 @@ def test_another_process_does_not_write_beside_a_transaction(scene):
     results = {2: once(own, "writer.db", insert(2)), 1: sql(programs["writer.db"], "commit")}
     programs["writer.db"].communicate("db.close()\n")
     check_stored(other, "writer.db", results)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_duckdb_cannot_begin_a_log_after_another_host_has_had_its_database(scene):
+    """DuckDB opens and locks its log at the first commit after a checkpoint."""
+    program, opening = scene[2]["duck"], "open(path + '.wal', 'a').close()"
+    assert says(program, opening) == "failed"
+    assert says(program, f"os.close(f), {LOCKS}, {opening}") == "(None, None, None)"
+
+
+def test_a_single_node_has_wal_mode_for_one_connection_to_a_secret():
+    with Cluster(1) as cluster, ExitStack() as stack:
+        open_secrets(cluster.start())
+        first = start(stack, place := cluster[1].mountpoint / "secrets/secret", "a.db")
+        assert sql(first, made("wal")) == "[]"
+        assert once(place, "a.db", insert(2)) == "failed"
+        assert says(first, f"sqlite3.connect(path, isolation_level=None).execute({insert(2)!r})") == "failed"
+        assert sql(first, insert(1)) == "[]"
+        first.kill()
+        first.wait()
+        assert once(place, "a.db", insert(3)) == "[]"
+        check_stored(place, "a.db", {1: "[]", 3: "[]"})
 
 
 @pytest.mark.parametrize("place", SECRETS)

@@ -7,8 +7,10 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from aspenfs.vfs import journal_names
+
 TEMPORARY: Final = b".aspen-restore-"  # and the number of its inode: what a restore has not completed
-JOURNALS: Final = b"-journal", b"-wal", b"-shm", b".wal"  # after the name of their database
+JOURNALS: Final = journal_names.SUFFIXES
 HEADER_BYTES: Final = 16
 # The start of an SQLite database; of its two journals, which show an empty or encrypted one; and of DuckDB's.
 HEADER: Final = re.compile(
