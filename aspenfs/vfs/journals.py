@@ -25,11 +25,6 @@ def database_of(name: bytes) -> bytes:
     return stem if stem.strip(b".") else b""
 
 
-def is_wal_open(name: bytes, flags: int) -> bool:
-    """Whether SQLite opens a file like this to write in WAL mode."""
-    return bool(flags & os.O_RDWR) and name.endswith(WAL_SUFFIXES)
-
-
 class Journals:
     """An OPEN carries no name. So `names` has the last journal's name under which the kernel has got an
     inode, for as long as it knows that inode.
@@ -65,7 +60,8 @@ class Journals:
             raise errors.LockLost("the locks on this journal's database were lost: close all its connections")
         if not tree.may_have_locks(ino):
             return 0
-        if is_wal_open(name, flags) and tree.has_values and not (tree.has_keys or self._coherence.alone):
+        writes_wal = flags & os.O_RDWR and name.endswith(WAL_SUFFIXES)
+        if writes_wal and tree.has_values and not (tree.has_keys or self._coherence.alone):
             raise errors.NotSupported("SQLite's WAL mode in secrets/ needs a single node: use another mode")
         return ino
 

@@ -222,6 +222,10 @@ def test_a_single_node_has_wal_mode_for_one_connection_to_a_secret():
         assert sql(first, made("wal")) == "[]"
         assert once(place, "a.db", insert(2)) == "failed"
         assert says(first, f"sqlite3.connect(path, isolation_level=None).execute({insert(2)!r})") == "failed"
+        for _ in range(2):
+            assert once(place, "a.db", "select count(*) from t") == "failed"
+        assert sql(start(stack, cluster[1].mountpoint / "kv", "b.db"), made("wal")) == "[]"
+        assert once(place.with_name("keys"), "b.db", insert(1)) == "failed"
         assert sql(first, insert(1)) == "[]"
         first.kill()
         first.wait()

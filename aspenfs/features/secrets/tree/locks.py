@@ -152,6 +152,11 @@ class SecretLocks:
         """Whether an open file has asked for the lock of a value."""
         return bool(self._at(path))
 
+    def is_held_elsewhere(self, path: str) -> bool:
+        """Whether this node has locked a key through another tree, such as kv/."""
+        number = self.key_number(path)
+        return number is not None and any(one not in self.files for one in self.manager.holders(number))
+
     async def moving_number(self, path: str) -> tuple[int, list[Compare]]:
         """Returns the number that a key's rename must give its target so that its locks follow, or 0 and the
         compares for that rename.

@@ -80,7 +80,7 @@ from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
-from aspenfs.vfs.journals import is_wal_open
+from aspenfs.vfs.journal_names import WAL_SUFFIXES
 from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, QuickReader, SetAttr, Tree, Usage
@@ -512,7 +512,7 @@ class SecretsTree(Tree):
             await area.truncate(who, below, 0)
         file = await area.open(who, below, flags)
         opened = await self._opened(file, area, place, caller)
-        await self._refuse_second_wal_writer(file, place.path, flags)
+        await self._refuse_second_connection(file, place.path)
         if isinstance(file, VersionFile) and file.repetition and not self._client and self.core.seal.is_open:
             self._reads.keep((period, *place), (file.repetition, opened.describe().digest), revision)
         return opened
@@ -542,13 +542,16 @@ class SecretsTree(Tree):
         digest = await self._digest(place, file.content)
         return Reader(file.content, ReaderRecord(caller.uid, caller.gid, caller.pid, version, digest))
 
-    async def _refuse_second_wal_writer(self, file: OpenFile, path: str, flags: int) -> None:
-        """Releases a file and raises NotSupported if two SQLite connections would each have a draft of it."""
-        if not (isinstance(file, SecretWriter) and self._locks and is_wal_open(as_bytes(path), flags)):
+    async def _refuse_second_connection(self, file: OpenFile, path: str) -> None:
+        """Releases a file of SQLite's WAL mode and raises NotSupported if another connection has it, since
+        they would not share its content. Even a reader would replace the pages that the writer has mapped.
+        """
+        if not (self._locks and as_bytes(path).endswith(WAL_SUFFIXES)):
             return
-        database = path.rpartition("-")[0]
-        if file in self._writers_at(path)[1:] and self._locks.is_asked_for(database):
-            file.discard()
+        database, is_second = path.rpartition("-")[0], self._writers_at(path)[:1] not in ([], [file])
+        if self._locks.is_asked_for(database) and (is_second or self._locks.is_held_elsewhere(database)):
+            if isinstance(file, SecretWriter):
+                file.discard()
             await file.release()
             raise errors.NotSupported("SQLite's WAL mode in secrets/ allows one connection: use another mode")
 
@@ -575,7 +578,7 @@ class SecretsTree(Tree):
         place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
         file = await self._opened(await area.create(who, below, flags | os.O_CREAT), area, place, caller)
-        await self._refuse_second_wal_writer(file, place.path, flags)
+        await self._refuse_second_connection(file, place.path)
         found = await area.find(who, below)
         if isinstance(file, SecretWriter) and not flags & os.O_ACCMODE:  # flock(1); no write can follow
             with suppress(errors.AccessDenied, errors.InvalidArgument):  # a lock needs no stored secret
