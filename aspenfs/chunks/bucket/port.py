@@ -11,6 +11,7 @@ from aspenfs import errors
 
 T = TypeVar("T")
 Read = Callable[[int], bytes]  # blocks, and returns exactly so many further bytes
+Rename = Callable[[bytes | bytearray], tuple[str, bytearray]]  # returns a new name and content, in any thread
 
 _URL: Final = re.compile(r"s3://([A-Za-z0-9][\w.-]{2,254})((?:/[\w.=-]+)+)/?", re.ASCII)
 _PREFIX_BYTES_MAX: Final = 512  # half of the longest key in S3
@@ -66,12 +67,17 @@ class Bucket(Protocol):
     def is_sending(self) -> bool:
         """Whether an upload is under way that has neither stalled nor failed, however slow it is."""
 
-    async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
+    async def put(
+        self, name: str, data: bytes | bytearray, *, exclusive: bool = False, rename: Rename | None = None
+    ) -> None:
         """Stores an object atomically. If the call fails or is cancelled, the caller must never change `data`
         again.
 
         With `exclusive` it raises AlreadyExists for a name in use, which is atomic only if the store supports
         conditional writes.
+
+        `rename` is called with the last attempt's data before each retry, so that an attempt which ends late
+        cannot replace the object.
         """
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:

@@ -22,7 +22,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.bucket.logins import Login
-from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read
+from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read, Rename
 from aspenfs.limits import (
     BUCKET_PUTS_MAX,
     BUCKET_REQUESTS_MAX,
@@ -100,15 +100,24 @@ class S3Bucket:
     def is_sending(self) -> bool:
         return any(upload.has_begun and not upload.failures for upload in self._uploads)
 
-    async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
+    async def put(
+        self, name: str, data: bytes | bytearray, *, exclusive: bool = False, rename: Rename | None = None
+    ) -> None:
         upload = _Transfer(len(data), self._retry_window_s)
         held = [data]  # the frames of a failed attempt keep the closure, even when they are cleared
         del data
+        is_retry = False
+
+        def send(s3: "S3Requests") -> None:
+            nonlocal name, is_retry
+            if is_retry and rename is not None:
+                name, held[0] = rename(held[0])
+            is_retry = True
+            s3.put(name, held[0], exclusive, upload.advance)
+
         self._uploads.add(upload)
         try:
-            await self._request(
-                lambda s3: s3.put(name, held[0], exclusive, upload.advance), self._puts, upload
-            )
+            await self._request(send, self._puts, upload)
         finally:
             self._uploads.remove(upload)
             held.clear()

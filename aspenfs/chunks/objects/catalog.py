@@ -152,12 +152,19 @@ class ObjectCatalog:
         if place in self.buckets.in_doubt:  # the address may lead to another store by now
             await self.buckets.confirm(place)
         manifest = Manifest.of_chunks(place, self._entropy.random_bytes(ID_BYTES), chunks.items())
-        seal = partial(fmt.seal, self.key(place), manifest, chunks.values())
+        key = self.key(place)
+
+        def rename(sent: bytes | bytearray) -> tuple[str, bytearray]:
+            nonlocal manifest
+            former, manifest = manifest, manifest._replace(id=self._entropy.random_bytes(ID_BYTES))
+            return manifest.name, fmt.reseal(key, former, sent, manifest.id)
+
+        seal = partial(fmt.seal, key, manifest, chunks.values())
         # A small object is sealed in less time than a thread takes to start.
         body = seal() if manifest.size < SMALL_CHUNK_BYTES else await self._in_thread(seal)
         chunks.clear()
         try:
-            await bucket.put(manifest.name, body)
+            await bucket.put(manifest.name, body, rename=rename)
         finally:
             del body  # an error may keep this frame for a long time
         self.uploads += 1

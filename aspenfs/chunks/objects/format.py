@@ -44,6 +44,16 @@ def seal(key: bytes, manifest: Manifest, chunks: Iterable[bytes]) -> bytearray:
     return body
 
 
+def reseal(key: bytes, manifest: Manifest, body: bytes | bytearray, object_id: bytes) -> bytearray:
+    """Builds an object with the chunks of `body`, which has this manifest, under another id."""
+    cipher = _cipher(key, manifest.id)
+    chunks = (
+        cipher.decrypt(_nonce(offset), body[offset : offset + length + TAG_BYTES], digest)
+        for digest, (_, _, offset, length) in manifest.locations().items()
+    )
+    return seal(key, manifest._replace(id=object_id), chunks)
+
+
 def open_chunks(key: bytes, wanted: Mapping[bytes, Location], read: Read) -> dict[bytes, bytes]:
     """Decrypts and verifies chunks of one object, omitting damaged ones. `read` starts at the
     lowest offset.

@@ -1,4 +1,4 @@
-"""Finds and deletes orphan objects: their uploader died, or lost its majority, before it wrote their row.
+"""Finds and deletes orphan objects: their upload failed, or its node died or lost its majority meanwhile.
 
 A listing only yields candidates, so a stale or incomplete one can delay a deletion but never cause one. The
 fence row, not a clock, ensures that a candidate is never registered afterwards.
@@ -31,11 +31,12 @@ async def find(
 async def identify(catalog: ObjectCatalog, place: int, listed: ListedObject) -> Manifest | None:
     """Reads the manifest inside an object. Returns None unless this cluster wrote it. Raises NotFound."""
     object_id = rows.id_of(listed.name)
-    if object_id is None or not listed.size:
+    if object_id is None:
         return None
     key = catalog.key(place)
-    data = await catalog.buckets.bucket(place).get(listed.name, 0, min(listed.size, fmt.TABLE_END_MAX))
-    table = fmt.open_table(key, object_id, data)
+    length = min(listed.size, fmt.TABLE_END_MAX) or None
+    data = await catalog.buckets.bucket(place).get(listed.name, 0, length)
+    table = fmt.open_table(key, object_id, data) if data else b""  # an upload was cut off before its body
     return None if table is None else Manifest(place, object_id, table)
 
 

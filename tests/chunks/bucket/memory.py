@@ -28,7 +28,7 @@ class MemoryBucket:
         if self.failure is not None:
             raise self.failure
 
-    async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
+    async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False, rename=None) -> None:
         await self._request("put")
         if exclusive and name in self.objects:
             raise errors.AlreadyExists(name)

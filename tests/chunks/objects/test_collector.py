@@ -114,7 +114,7 @@ async def test_an_upload_that_was_swept_as_a_stray_is_not_registered():
     async with site() as s:
         store_it, resumed = s.bucket.put, trio.Event()
 
-        async def stall(name, data):
+        async def stall(name, data, rename=None):
             await store_it(name, data)
             await resumed.wait()
 

@@ -220,6 +220,16 @@ async def test_foreign_objects_and_lost_rows_are_reported_and_nothing_is_deleted
         assert ["not written by this" in flaw.text for flaw in await check(s[1], read=False)] == [True] * 2
 
 
+@virtual
+async def test_the_empty_object_of_an_interrupted_upload_is_an_orphan():
+    async with site() as s:
+        await s.store(f=[chunk(1)])
+        await s.bucket.put(rows.name_of(bytes(16)), b"")
+        assert await check(s[1], read=False) == []
+        await later(SWEEP_S)
+        assert len(s.names()) == 1
+
+
 def test_read_ahead_forgets_the_file_that_was_read_longest_ago():
     ahead = ReadAhead()
     for ino in range(1000):

@@ -1,11 +1,14 @@
 """Three hosts keep more in SeaweedFS than their caches hold, through an outage and the loss of a host."""
 
+import http.client
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 from aspenfs.limits import MIB
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
+from tests.support.object_store.proxy import Proxy
 from tests.support.object_store.servers import Rclone, SeaweedFS
 from tests.support.sizes import long_only, sized
 
@@ -87,3 +90,29 @@ def test_a_move_to_the_disks_names_the_host_that_is_down() -> None:
         cluster.wait_for(lambda: first.call("chunks.status")["incomplete"] == [])
         assert third.call("chunks.status")["cached_bytes"] >= MIB
         assert b"on the disks of all hosts" in aspen(first, "chunks", "status", exit_code=None)
+
+
+def test_a_stalled_upload_does_not_empty_the_object_of_its_retry() -> None:
+    stalled = []
+
+    def stall(request):
+        if request.method != "PUT" or "/objects/" not in request.path or len(stalled) == 2:
+            return request.forward()
+        stalled.append(connection := http.client.HTTPConnection("127.0.0.1", store.port, timeout=60))
+        connection.request("PUT", request.path, None, dict(request.headers))
+        return None
+
+    with SeaweedFS() as store, Proxy(store) as proxy, Cluster(1, network=ProxyNetwork(1)) as cluster:
+        node, proxy.always = cluster[1], stall
+        node.extra.update(proxy.environment)
+        node.init("--chunks", URL)
+        write(node, "data", MIB)
+        wait_moved(node)
+        assert len(stalled) == 2
+        for connection in stalled:
+            connection.sock.shutdown(socket.SHUT_WR)
+            connection.getresponse().read()
+            connection.close()
+        report = aspen(node, "check")
+        assert report.startswith(b"checked ")
+        assert report.endswith(b" objects\nclean\n")

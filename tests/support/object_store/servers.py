@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 from abc import ABC, abstractmethod
 from contextlib import closing, suppress
@@ -17,7 +18,6 @@ from botocore.exceptions import BotoCoreError, ClientError
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.chunks.bucket.session import make_client
-from tests.support.mount.mounting import ROOT
 from tests.support.object_store.isolation import isolate_from_aws
 from tests.support.waiting import wait_for
 
@@ -28,7 +28,7 @@ _START_S: Final = 120.0
 
 
 def program(name: str) -> str:
-    found = shutil.which(name, path=f"{ROOT}/.venv/servers/bin:{ROOT}/.venv/bin")
+    found = shutil.which(name, path=f"{sys.prefix}/servers/bin:{sys.prefix}/bin")
     assert found, f"{name} is missing: tools/test installs it"
     return found
 
