@@ -264,8 +264,12 @@ class Model:
             return None if self.has_keys or drafts[0].is_shown_to(call.process) else DRAFT
         if drafts and (kind in LOOKS or kind == "seek_end"):
             return DRAFT
-        has_replaced = any(one.later_name == call.subject and one.file is not file for one in self.opens())
-        return LARGER if kind == "stat" and has_replaced and not self.has_keys else None
+        is_larger = kind == "stat" and not self.has_keys and self._has_replaced(call.subject, file)
+        return LARGER if is_larger else None
+
+    def _has_replaced(self, name, file):
+        """Whether another file is open that has last followed a rename to this name."""
+        return any(one.later_name == name and one.file is not file for one in self.opens())
 
     def _namesakes(self, file):
         """Returns the open files that a rename has replaced by this one, or the reverse."""
@@ -281,7 +285,7 @@ class Model:
         if "sync" in call.kind:
             return any(one.has_draft for one in strangers)
         if call.kind in ("fstat", "seek_end"):
-            return moved or strangers or own.has_namesake
+            return moved or strangers or own.has_namesake or self._has_replaced(name, file)
         return own is None and any(one.has_draft for one in moved + strangers)
 
     def _meets_writer(self, call, own, drafts):
