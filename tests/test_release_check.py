@@ -1,5 +1,6 @@
 """`tools/stress release`: it leaves out no test, hides no failure, and continues after an interruption."""
 
+import shlex
 import time
 from types import SimpleNamespace
 
@@ -20,7 +21,9 @@ def test_each_test_file_is_in_exactly_one_step():
 
 
 def test_the_stress_runs_know_their_options():
-    for name, *options in map(str.split, STRESS_RUNS):
+    runs = [shlex.split(step) for step in all_steps().values() if step.startswith("tools/stress")]
+    assert len(runs) > len(STRESS_RUNS)
+    for _, name, *options in runs:
         assert load("stress", name)[1].parse_known_args(options)[1] == []
 
 

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from tests.support.mount.networks import without_mounts
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import print_table
-from tools.stress_runs import kernel, pijul, programs
+from tools.stress_runs import kernel, pijul, programs, savers
 
 STEP_S: Final = 3 * 3600  # then a step hangs
 GRACE_S: Final = 90  # for an interrupted step to remove its mounts
@@ -60,7 +60,6 @@ STRESS_RUNS: Final = [
     "hard-clients --minutes 10",
     "durability --faults 20",
     "whole-values --minutes 3",
-    "savers",
     "programs",
     "etcd",
     "vault",
@@ -96,9 +95,11 @@ def all_steps() -> dict[str, str]:
     in_order = sorted(parts, key=lambda name: ("/mount/" not in name, name))
     long_tests = {name: f"{test} {' '.join(sorted(parts[name]))}" for name in in_order}
     mutants = sorted(path.stem for path in ROOT.glob("tests/mutants/*.toml"))
+    save = f"tools/stress savers --seeds {savers.SEQUENCES // len(savers.PLACES)} --places"
     return {
         "check": "tools/check",
         **{words.split()[0]: f"tools/stress {words}" for words in STRESS_RUNS},
+        **{f"savers/{place.replace(' ', '-')}": f'{save} "{place}"' for place in savers.PLACES},
         **long_tests,
         **{f"mutants/{name}": f"tools/mutants {name}" for name in mutants},
     }

@@ -18,13 +18,14 @@ from tools.harness.figures import print_table
 from tools.stress_runs.model import parse_seeds
 
 QUICK = "--seeds 1-20"
+SEQUENCES = 20_000
 NOBODY = 65534
 PLACES = "member kv", "member secrets", "client kv", "client secrets"
 _BATCH = 250  # sequences, after which the next place has its turn
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--seeds", type=parse_seeds, default="20000", metavar="N|A-B")
+    parser.add_argument("--seeds", type=parse_seeds, default=str(SEQUENCES), metavar="N|A-B")
     parser.add_argument("--places", nargs="+", choices=PLACES, default=PLACES, help="they share the seeds")
     parser.add_argument("--faults", type=int, default=1, help="after which it stops")
 
