@@ -13,16 +13,10 @@ from collections.abc import Callable
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import Coherence
-from aspenfs.vfs.journal_names import SUFFIXES, WAL_SUFFIXES
+from aspenfs.vfs.journal_names import SUFFIXES, WAL_SUFFIXES, database_of
 from aspenfs.vfs.kernel_names import Name
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tree import Caller, Tree
-
-
-def database_of(name: bytes) -> bytes:
-    """Returns the name of a journal's database. It is empty for any other file."""
-    stem = next((name.removesuffix(suffix) for suffix in SUFFIXES if name.endswith(suffix)), b"")
-    return stem if stem.strip(b".") else b""
 
 
 class Journals:

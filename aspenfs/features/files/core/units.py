@@ -33,4 +33,4 @@ def is_unit(has: Callable[[bytes], object]) -> bool:
 
 def database_of(name: bytes) -> bytes:
     """Returns the name of the database if `name` is like that of a journal, and else `name`."""
-    return next((name.removesuffix(suffix) for suffix in JOURNALS if name.endswith(suffix)), name)
+    return journal_names.database_of(name) or name

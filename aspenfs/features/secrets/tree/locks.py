@@ -22,7 +22,7 @@ from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.journals import database_of
+from aspenfs.vfs.journal_names import database_of
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 

@@ -80,7 +80,7 @@ from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
-from aspenfs.vfs.journal_names import WAL_SUFFIXES
+from aspenfs.vfs.journal_names import WAL_SUFFIXES, database_of
 from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, QuickReader, SetAttr, Tree, Usage
@@ -548,7 +548,8 @@ class SecretsTree(Tree):
         """
         if not (self._locks and as_bytes(path).endswith(WAL_SUFFIXES)):
             return
-        database, is_second = path.rpartition("-")[0], self._writers_at(path)[:1] not in ([], [file])
+        database = as_text(database_of(as_bytes(path)))
+        is_second = self._writers_at(path)[:1] not in ([], [file])
         if self._locks.is_asked_for(database) and (is_second or self._locks.is_held_elsewhere(database)):
             if isinstance(file, SecretWriter):
                 file.discard()
