@@ -229,16 +229,17 @@ class FileSystem:
             if caller and self.paths.covers(tree):
                 self.paths.suspect_refusal(caller, (parent, name))
             return await self.lookup(parent, name, caller)  # it may have changed meanwhile
-        is_late = (
-            caller
-            and len(self.names.outdated) > 0
-            and await self.paths.check_renamed((parent, name), inode, attr, caller)
-        )
+        is_late = False
+        if caller and self.names.outdated:
+            checking = self.paths.check_renamed((parent, name), inode, attr, caller)
+            is_late = await self.inodes.before_entry(inode, checking)
         timeouts = self.paths.given(
             (parent, name), inode, attr.mode, self.inodes.timeouts(tree, attr.ino), thread
         )
         is_changed = caller is not None and not self._changed.is_quiet(inode) and not self.coherence.alone
-        if (is_changed and await self.paths.expect_open(inode, thread)) or is_late:
+        if (
+            is_changed and await self.inodes.before_entry(inode, self.paths.expect_open(inode, thread))
+        ) or is_late:
             timeouts = timeouts._replace(attr_timeout_s=0.0)
         self.inodes.remember(inode)
         self.journals.given(parent, name, inode)
@@ -402,7 +403,7 @@ class FileSystem:
         except errors.NotFound:
             if (left := self.values.of_removed(inode)) is None:
                 # A removed file is kept only for the connections and the daemon that knew it.
-                if caller and self.paths.covers(tree) and not tree.has_keys:
+                if caller and self.paths.covers(tree):
                     await self.paths.check_gone(inode, caller)
                 raise
             return UNCACHED, left
@@ -1038,6 +1039,7 @@ class FileSystem:
         for fh, handle in self.handles.items():
             self.inodes.handle_records[fh] = handle.inode, handle.target.direct_io, handle.target.describe()
         self.directories.hand_over()
+        self.coherence.hand_over()
         self.paths.hand_over()
         self.lock_guards.hand_over()
         self.values.hand_over()

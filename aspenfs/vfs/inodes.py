@@ -12,7 +12,7 @@ With a ledger, the counts and the meaning of each number are recorded there for 
 """
 
 import stat
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
@@ -174,6 +174,7 @@ class MountInodes:
         self._facts = self.table("mount")
         self.renumbered: list[bytes] = []  # the trees that had other numbers under the previous daemon
         self._most_known = 0  # the largest size of `known` since it was last copied
+        self._found: list[int] = []  # by the LOOKUPs in `before_entry`
         self.doubtful: set[int] = set()  # files that were looked up without a majority
         self.open_counts: dict[int, int] = {}
         self.fronts = Fronts()
@@ -287,6 +288,22 @@ class MountInodes:
             if count == 1 and inode >> INO_BITS in self._describing:
                 self._describe(inode)
 
+    async def before_entry(self, inode: int, check: Awaitable[bool]) -> bool:
+        """Awaits a check between finding an inode and `remember`. A FORGET of its earlier entries may arrive
+        meanwhile, and must not drop it.
+        """
+        was_known = inode in self.known
+        self._found.append(inode)
+        try:
+            result = await check
+        except BaseException:
+            self._found.remove(inode)
+            if was_known and inode not in self.known:
+                self._forgotten(inode)
+            raise
+        self._found.remove(inode)
+        return result
+
     def remember_replied(self, inode: int, count: int) -> None:
         """Counts lookups of a known inode whose replies were sent already."""
         self.forget(inode, -count)
@@ -300,7 +317,11 @@ class MountInodes:
             self.known.pop(inode, None)
         if self.ledger is not None:
             self.ledger.forgot(inode, count)
-        if left > 0:
+        if left <= 0:
+            self._forgotten(inode)
+
+    def _forgotten(self, inode: int) -> None:
+        if inode in self._found:
             return
         self.doubtful.discard(inode)
         self.coherence.inodes.forgotten(inode)
@@ -318,7 +339,9 @@ class MountInodes:
         """Calls `Tree.forgotten` if the kernel and all clients have forgotten the inode, and no handle is
         open.
         """
-        if inode not in self.known and inode not in self.open_counts and not self.is_held(inode):
+        if not (
+            inode in self.known or inode in self.open_counts or inode in self._found or self.is_held(inode)
+        ):
             if inode in self._described:
                 del self._described[inode]
             tree, ino = self.locate(inode)

@@ -473,7 +473,12 @@ class PathTracker:
         outdated = [one for one in outdated if caller.pid not in one.bypassers]
         if self.follows_crash:
             outdated.append(self._unknown)
-        if outdated and not (call and call.repeats([name], outdated)) and await self._exists_elsewhere(name):
+        is_repeated = call is not None and call.repeats([name], outdated)
+        if outdated and is_repeated and call and not call.walked:
+            # A refused revalidation is followed by a LOOKUP of its name, which looks like a repetition in a
+            # working directory. If that is gone, the call would fail in any case.
+            is_repeated = not await self._is_gone(name[0])
+        if outdated and not is_repeated and await self._exists_elsewhere(name):
             await self._changed.wait_queued()
             await self._renew_modes([name[0]], caller)
             self.note_refused(caller, name)
@@ -551,6 +556,10 @@ class PathTracker:
         """
         if (call := self.calls.get(caller.pid)) is not None and call.gone == inode:
             return
+        if self._inodes.locate(inode)[0].has_keys:  # its directories vanish with their last key
+            outdated = [one for one in (*self._names.above([inode]), self._unknown) if one.state == OUTDATED]
+            if not outdated or (call and call.repeats((), outdated)):
+                return
         await self._renew_modes([one.name[0] for one in self._names.of(inode)], caller)
         is_walk = self.follows_crash or bool(self._names.above([inode]))  # otherwise it is mostly fstat(2)
         self.note_refused(caller, is_certain=is_walk).gone = inode
@@ -573,6 +582,13 @@ class PathTracker:
             if await self._look_up(directory, name[1]) is not None:
                 return True
         return False
+
+    async def _is_gone(self, directory: int) -> bool:
+        tree, ino = self._inodes.locate(directory)
+        try:
+            return not (await tree.getattr(ino)).nlink
+        except (errors.NotFound, errors.Stale):
+            return True
 
     async def _look_up(self, directory: int, name: bytes) -> Attr | None:
         tree, ino = self._inodes.locate(directory)
@@ -896,7 +912,6 @@ class PathTracker:
         their timeout. Each has its inode, and whether it is one of `keep_inherited`. The calls go with them,
         because the successor must not refuse a repeated one.
         """
-        self._coherence.hand_over()
         usual = self._ageing.now + WALK_TICKS
         outdated = sorted(self._names.outdated - {self._unknown}, key=lambda one: (one.change, one.name))
         cached = () if self._coherence.alone else self._names.in_state(CACHED)

@@ -23,3 +23,9 @@ def test_the_same_seed_gives_the_same_run() -> None:
 def test_many_seeds_of_a_workload_keep_all_promises(workload: str) -> None:
     """The faults of tests/mutants/model.toml need these."""
     model("--seeds", "1-2000", "--workload", workload)
+
+
+@long_only
+@pytest.mark.timeout(1700)
+def test_many_deploys_keep_all_promises() -> None:
+    model("--seeds", "1-300", "--workload", "deploys")

@@ -48,11 +48,13 @@ def run(arguments: argparse.Namespace) -> int:
         result = job(arguments.seed, wants_transcript=True)
         print(*result.transcript, result.plan, result.message or "all promises kept", sep="\n")
         return bool(result.promise)
+    if arguments.workload == "deploys":  # which has its own seeds
+        arguments.seeds = [runs.DEPLOY_SEEDS[one % len(runs.DEPLOY_SEEDS)] for one in arguments.seeds]
     print(f"seeds {arguments.seeds[0]}-{arguments.seeds[-1]}")
     seeds = [
         one
         for one in arguments.seeds
-        if arguments.workload in (None, runs.choose_plan(random.Random(one)).workload)
+        if arguments.workload in (None, runs.choose_plan(one, random.Random(one)).workload)
     ]
     sums, began_s = Counter(failed=0), time.monotonic()
     with ExitStack() as stack:

@@ -6,7 +6,7 @@
     tap.py, daemons.py      the C part of a daemon; members, clients and keepers, over network.py
     patches.py              connects the product's code to these
     reference.py            the results that the product promises
-    files.py, values.py     the programs with their checks, based on workload.py
+    files.py, values.py     the programs with their checks, based on workload.py; also deploys.py
     known_faults.py         the checks that are switched off
 
 The order of Python's sets depends on PYTHONHASHSEED, so only a process with the same one repeats a run.
@@ -35,7 +35,7 @@ from aspenfs.features.secrets.core.engines import ENGINES
 from aspenfs.state_machine.levels import KNOWN
 from aspenfs.state_machine.types import put
 from tests.support.coherence.hosts import Hosts
-from tests.support.model import files, values
+from tests.support.model import deploys, files, values
 from tests.support.model.daemons import CURRENT, EXPORT, Cluster, open_access
 from tests.support.model.known_faults import KNOWN_FAULTS
 from tests.support.model.workload import CRASH, CUT, RESTART
@@ -54,9 +54,11 @@ WORKLOADS = {
     "logs": files.Logs,
     "values": values.Values,
     "locks": values.Locks,
+    "deploys": deploys.Deploys,
 }
-_WEIGHTS = 4, 2, 3, 2, 2, 1, 1, 5, 1
+_WEIGHTS = 4, 2, 3, 2, 2, 1, 1, 5, 1, 0
 RELATIVE_SEEDS = range(10**9, 2 * 10**9)  # which have working directories
+DEPLOY_SEEDS = range(2 * 10**9, 3 * 10**9)  # apart, so that the seeds of found faults keep their runs
 _RUN_S_MAX = 120  # of virtual time
 
 
@@ -71,8 +73,8 @@ class Result(NamedTuple):
     transcript: list[str]
 
 
-def choose_plan(random: Random) -> Plan:
-    workload = random.choices(list(WORKLOADS), _WEIGHTS)[0]
+def choose_plan(seed: int, random: Random) -> Plan:
+    workload = "deploys" if seed in DEPLOY_SEEDS else random.choices(list(WORKLOADS), _WEIGHTS)[0]
     layouts = [(1, 0)] * (workload in ("values", "locks", "names")) + [(1, 1), (2, 0), (2, 1)] * 2
     members, clients = random.choice([*layouts, (1, 2), (2, 0), (3, 0)])
     visibilities = random.choice((*[(VISIBLE,)] * 4, (HIDDEN,), (OPAQUE,), (VISIBLE, OPAQUE, HIDDEN)))
@@ -213,7 +215,7 @@ def run(seed: int, excused: Collection[str] = KNOWN_FAULTS, *, wants_transcript:
     """The result has a transcript if it is wanted or the run has failed."""
     _first_state()
     random = Random(seed)
-    world = World(replace(choose_plan(random), changes_directory=seed in RELATIVE_SEEDS), random)
+    world = World(replace(choose_plan(seed, random), changes_directory=seed in RELATIVE_SEEDS), random)
     logging.root.addHandler(handler := _Log(world))
     try:
         _in_virtual_time(seed, lambda: _main(world, excused))
