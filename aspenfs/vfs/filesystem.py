@@ -401,10 +401,10 @@ class FileSystem:
                 await self.paths.before_denial(tree, attr, caller, may_lag=may_lag)
                 attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
-            if (left := self.values.of_removed(inode)) is None:
-                # A removed file is kept only for the connections and the daemon that knew it.
-                if caller and self.paths.covers(tree):
-                    await self.paths.check_gone(inode, caller)
+            # A removed file is kept only for the connections and the daemon that knew it.
+            if (left := self.values.of_removed(inode)) is None and caller and self.paths.covers(tree):
+                left = await self.paths.check_gone(inode, caller)
+            if left is None:
                 raise
             return UNCACHED, left
         except errors.Stale:

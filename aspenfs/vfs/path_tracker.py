@@ -68,6 +68,7 @@ class _Call(Record):
     has_waited: bool = False  # the invalidations that its locks may have held up have passed
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
     revalidated: frozenset[int | Name] = frozenset()  # likewise, of a LOOKUP that has seemed a revalidation
+    asks_again: Name | None = None  # its refused revalidation, after which the same attempt looks it up
     is_restarted: bool = False  # that request has ended the attempt, which a revalidation does not
     renewed_at: dict[int, int] = field(default_factory=dict)  # by inode: the last change before its LOOKUP
 
@@ -473,15 +474,13 @@ class PathTracker:
         outdated = [one for one in outdated if caller.pid not in one.bypassers]
         if self.follows_crash:
             outdated.append(self._unknown)
-        is_repeated = call is not None and call.repeats([name], outdated)
-        if outdated and is_repeated and call and not call.walked:
-            # A refused revalidation is followed by a LOOKUP of its name, which looks like a repetition in a
-            # working directory. If that is gone, the call would fail in any case.
-            is_repeated = not await self._is_gone(name[0])
+        is_second = call is not None and call.asks_again == name and not call.walked
+        is_repeated = call and call.repeats([name], outdated) and not is_second
         if outdated and not is_repeated and await self._exists_elsewhere(name):
             await self._changed.wait_queued()
             await self._renew_modes([name[0]], caller)
-            self.note_refused(caller, name)
+            asks_again = not is_second and await self._revalidates_removed(name)
+            self.note_refused(caller, name).asks_again = name if asks_again else None
             raise await self._refusal(caller, repr(outdated[0].name[1]))
         # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
         if call is not None and call.refused_at is not None:
@@ -550,16 +549,23 @@ class PathTracker:
         elif thread in self.calls and self.calls[thread].revalidated:  # an unknown caller may take locks too
             await self.before_walk(thread)
 
-    async def check_gone(self, inode: int, caller: Caller) -> None:
+    async def check_gone(self, inode: int, caller: Caller) -> Attr | None:
         """Checks a GETATTR of an inode that is gone. Raises Stale, because the name that a walk has used can
         lead to another inode by now. A repetition passes, such as one in a removed directory.
+
+        Directories of keys vanish often, and fstat(2) is not repeated, so these are refused only if their
+        path leads elsewhere. Returns the attributes of one that exists again.
         """
         if (call := self.calls.get(caller.pid)) is not None and call.gone == inode:
-            return
-        if self._inodes.locate(inode)[0].has_keys:  # its directories vanish with their last key
+            return None
+        tree, ino = self._inodes.locate(inode)
+        if tree.has_keys:
             outdated = [one for one in (*self._names.above([inode]), self._unknown) if one.state == OUTDATED]
-            if not outdated or (call and call.repeats((), outdated)):
-                return
+            if not (outdated and (own := self._names.of(inode))) or (call and call.repeats((), outdated)):
+                return None
+            found = await self._look_up(*(name := own[-1].name))
+            if found.ino == ino if found else not await self._exists_elsewhere(name):
+                return found
         await self._renew_modes([one.name[0] for one in self._names.of(inode)], caller)
         is_walk = self.follows_crash or bool(self._names.above([inode]))  # otherwise it is mostly fstat(2)
         self.note_refused(caller, is_certain=is_walk).gone = inode
@@ -583,8 +589,12 @@ class PathTracker:
                 return True
         return False
 
-    async def _is_gone(self, directory: int) -> bool:
-        tree, ino = self._inodes.locate(directory)
+    async def _revalidates_removed(self, name: Name) -> bool:
+        """Whether the kernel seems to have an entry in a removed directory, since it keeps its file."""
+        child = self._names.inode_of(name) or 0
+        if not self._inodes.knows(child) or child in self._inodes.open_counts:
+            return False
+        tree, ino = self._inodes.locate(name[0])
         try:
             return not (await tree.getattr(ino)).nlink
         except (errors.NotFound, errors.Stale):

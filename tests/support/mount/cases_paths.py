@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import shutil
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -287,3 +288,25 @@ def test_a_link_of_kv_with_a_new_target_is_a_new_inode(cluster: Cluster) -> None
         assert (here / "current").lstat().st_ino != os.fstat(link).st_ino
     finally:
         os.close(link)
+
+
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_a_removed_directory_gives_no_estale_to_who_has_it_open(cluster: Cluster, tree: str) -> None:
+    """rsync and `rm -f` accept only ENOENT."""
+    changer, user = (cluster[number].mountpoint / tree for number in (1, 3))
+    prepare(changer)
+    (changer / "v2").chmod(0o700)
+    warm(user)
+    directory = os.open(user / "v1/sub", os.O_RDONLY)
+    try:
+        shutil.rmtree(changer / "v1")
+        assert "v1" not in os.listdir(user)
+        with contextlib.suppress(FileNotFoundError):
+            os.fstat(directory)
+        (changer / "v2").rename(changer / "v1")
+        assert "v1" in os.listdir(user)
+        for _ in range(2):
+            with pytest.raises(FileNotFoundError):
+                os.unlink("conf", dir_fd=directory)
+    finally:
+        os.close(directory)
