@@ -177,7 +177,7 @@ def test_the_keys_of_one_change_invalidate_their_directory_once() -> None:
         setup.store.observe(lambda _, events, by: fs.on_change(events, own=False), fs.keyspaces)
         await setup.store.txn([], [put(b"k/" + key, b"") for key in (b"e/1", b"e/2", b"d/1", b"d/2")])
         await setup.store.txn([], [delete_range(b"k/d/", b"k/d0")])
-        assert noted.names == [(kv, b"e"), (kv, b"d"), (kv, b"d")]
+        assert noted.names == [(kv, b"d")]  # for the deletion; no kernel has a new name
 
     run(test)
 

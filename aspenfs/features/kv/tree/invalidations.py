@@ -101,7 +101,15 @@ def _directories(space: KeySpace, prefix: bytes, *, gone: bool) -> Iterator[Inva
             if space.is_kept(directory):
                 continue
         space.advance_times(above)
-        yield Invalidation(parent=above.ino, name=name)
+        # A late invalidation of a new name would detach the directory from those who have entered it by then.
+        is_new = inode is None and not (gone or _has_namesake(space, directory))
+        yield Invalidation(parent=above.ino, name=name, child=0 if is_new else None)
+
+
+def _has_namesake(space: KeySpace, directory: bytes) -> bool:
+    """Whether a kernel may have another inode under a directory's name."""
+    key = KEYS + directory[:-1]
+    return key in space.inodes.files or key in space.inodes.provisional or directory in space.displaced
 
 
 def _entry(space: KeySpace, prefix: bytes, name: bytes) -> Iterator[Invalidation]:

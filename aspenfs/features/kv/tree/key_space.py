@@ -122,6 +122,7 @@ class KeySpace:
         self.inherited_markers = self.facts.get("markers")
         self.edits = RecentEdits(store, mount.table("kv.edits"))
         self.lost: Collection[FileInode] = ()  # open files whose content only the previous daemon had
+        self.displaced: set[bytes] = set()  # the prefixes whose inodes the current events have removed
         self.watched = WatchedDirectories()
         self.moves: list[PendingRename] = []
         self.origin: object = self
@@ -210,6 +211,7 @@ class KeySpace:
         if former and former.absent and ~directory_ownership(attributes, self.uid, self.gid).mode & 0o055:
             for below in [each for each in self.inodes.directories if each.startswith(prefix)]:
                 self.inodes.remove_directory(below)
+            self.displaced.add(prefix)
 
     def file(self, ino: int) -> FileInode:
         """Returns the file inode `ino`. Raises Stale if the number is unknown or forgotten, or

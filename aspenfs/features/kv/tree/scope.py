@@ -162,7 +162,7 @@ class KvScope:
         raise errors.Stale("this key was deleted or renamed")
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
-        """A directory that this member makes or renames may take the place of an empty exported prefix."""
+        """A new or renamed directory may take the place of an empty exported prefix."""
         if invalidation.parent is None or invalidation.child != 0:
             return
         space = self._space

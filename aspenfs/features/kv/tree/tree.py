@@ -479,6 +479,7 @@ class KVTree(Tree):
             self.space.locks.databases.pop(ino, None)
 
     def before_changes(self, events: Sequence[Event]) -> None:
+        self.space.displaced.clear()
         if self.space.inodes.writers:
             follow_renames(self.space, events)
         for key, record, previous in events:

@@ -118,6 +118,20 @@ def test_directories_that_appear_and_vanish_with_a_key_are_touched() -> None:
     run(test)
 
 
+def test_a_new_directory_spares_its_name_unless_that_has_led_to_another_inode() -> None:
+    async def test(kv: KVSetup) -> None:
+        await kv.store.txn([], [put(b"k/file", b""), put(b"k/private/f", b"")])
+        await known(kv, b"file", b"private")
+        await kv.store.txn([], [delete(b"k/private/f")])
+        kv.stale.clear()
+        private = put(MARKERS + b"private/", b"", 0, {"mode": 0o700})
+        await kv.store.txn([], [put(b"k/new/f", b""), put(b"k/file/f", b""), private])
+        children = {one.name: one.child for one in kv.stale if one.name}
+        assert children == {b"new": 0, b"file": None, b"private": None}
+
+    run(test)
+
+
 def test_directories_that_stay_are_never_touched_as_entries() -> None:
     """Or every process in them would find its working directory deleted."""
 
@@ -216,7 +230,7 @@ def test_directory_turned_into_a_file_by_one_transaction_is_touched() -> None:
 def test_below_an_unknown_directory_nothing_is_touched_but_its_entry() -> None:
     async def test(kv: KVSetup) -> None:
         await kv.store.txn([], [put(b"k/a/b/c/d", b"")])
-        assert kv.stale == [Invalidation(parent=kv.tree.root, name=b"a")]
+        assert kv.stale == [Invalidation(parent=kv.tree.root, name=b"a", child=0)]
 
     run(test)
 
