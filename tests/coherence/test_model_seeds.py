@@ -82,9 +82,7 @@ FOUND = {
     1880972323: "a repeated rename obeys the sticky bit although the kernel discards the file's new owner",
     1008921869: "an open whose lookup was refused is not refused again for its working directory",
     1651468273: "a successor does not refuse the rename that a hidden caller repeats",
-    2000000026: "a walk does not end at a directory of keys that another host has replaced",
-    2000000383: "an inode outlasts a FORGET that arrives while its lookup waits",
-    2000000124: "a refused revalidation in a removed directory makes the kernel repeat the call",
+    2000000041: "a walk does not end at a directory of keys that another host has replaced",
 }
 
 

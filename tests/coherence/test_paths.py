@@ -54,6 +54,38 @@ def test_a_repeated_call_that_ended_in_enoent_does_not_admit_the_next_call() -> 
     with_mounts(test)
 
 
+def test_a_revalidation_in_a_removed_directory_is_refused_until_the_kernel_repeats_the_call() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        parent, _ = await cached_file(a, b)
+        await cached_file(a, b, b"new")
+        await a.fs.unlink((await a.fs.lookup(a.files, b"d"))[0], b"f")
+        await a.fs.rename(a.files, b"new", a.files, b"d", 0)
+        for error in errors.Stale, errors.Stale, errors.NotFound:
+            with pytest.raises(error):
+                await b.fs.lookup(parent, b"f", CALLER)
+
+    with_mounts(test)
+
+
+def test_an_inode_outlasts_a_forget_that_arrives_while_its_lookup_waits(monkeypatch) -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        async def forget(*_) -> bool:
+            b.fs.inodes.forget(file, 1)
+            return True
+
+        (parent, file), dropped = await cached_file(a, b), []
+        await a.fs.rename(a.files, b"d", a.files, b"e", 0)
+        await b.caught_up()
+        monkeypatch.setattr(b.fs.paths, "check_renamed", forget)
+        monkeypatch.setattr(b.tree, "forgotten", dropped.append)
+        await b.fs.lookup(parent, b"f", CALLER)
+        assert not dropped
+        await forget()
+        assert len(dropped) == 1
+
+    with_mounts(test)
+
+
 def test_a_repeated_walk_admits_only_a_request_for_what_it_has_looked_up() -> None:
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         (_, first), (_, second) = await cached_file(a, b), await cached_file(a, b, b"other")
