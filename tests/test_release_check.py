@@ -6,18 +6,20 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.mount.fleets import LAYOUTS
 from tests.support.waiting import pause
 from tools.harness.dispatch import ROOT, load
 from tools.stress_runs import release
 from tools.stress_runs.release import STRESS_RUNS, Check, all_steps
 
 
-def test_each_test_file_is_in_exactly_one_step():
+def test_each_test_file_is_in_exactly_one_step_or_in_one_for_each_layout():
     named = [
         ROOT / word for step in all_steps().values() for word in step.split() if word.startswith("tests/")
     ]
     files = [file for path in named for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
-    assert sorted(files) == sorted(ROOT.glob("tests/**/test_*.py"))
+    repeated = [ROOT / release.BY_LAYOUT] * (len(LAYOUTS) - 1)
+    assert sorted(files) == sorted([*ROOT.glob("tests/**/test_*.py"), *repeated])
 
 
 def test_the_stress_runs_know_their_options():

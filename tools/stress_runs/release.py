@@ -23,6 +23,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tests.support.mount.fleets import LAYOUTS
 from tests.support.mount.networks import without_mounts
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import print_table
@@ -45,6 +46,7 @@ PACKAGES: Final = [
     *(f"{name} dpkg -s {name}" for name in f"{programs.PACKAGES} {pijul.PACKAGES}".split()),
 ]
 BY_FILE: Final = ("tests/mount/clients", "tests/mount/coherence")  # each is too long to repeat as one step
+BY_LAYOUT: Final = "tests/mount/clients/test_coherence.py"  # likewise
 # The model is the likeliest to find a fault, whose fix starts the check anew. The longest come next, so that
 # none of them is left to run alone at the end.
 STRESS_RUNS: Final = [
@@ -94,12 +96,14 @@ def all_steps() -> dict[str, str]:
     parts["upgrades"] = parts.pop("tests/mount/upgrades")
     in_order = sorted(parts, key=lambda name: ("/mount/" not in name, name))
     long_tests = {name: f"{test} {' '.join(sorted(parts[name]))}" for name in in_order}
+    in_layout = f'env ASPEN_TEST_LAYOUTS="{{}}" {long_tests.pop(BY_LAYOUT)}'
     mutants = sorted(path.stem for path in ROOT.glob("tests/mutants/*.toml"))
     save = f"tools/stress savers --seeds {savers.SEQUENCES // len(savers.PLACES)} --places"
     return {
         "check": "tools/check",
         **{words.split()[0]: f"tools/stress {words}" for words in STRESS_RUNS},
         **{f"savers/{place.replace(' ', '-')}": f'{save} "{place}"' for place in savers.PLACES},
+        **{f"tests/layouts/{layout.replace(' ', '-')}": in_layout.format(layout) for layout in LAYOUTS},
         **long_tests,
         **{f"mutants/{name}": f"tools/mutants {name}" for name in mutants},
     }

@@ -24,10 +24,10 @@ from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, NAMES_MAX
 from aspenfs.features.client_mounts.service.client_cache import INODES_MAX
 from tests.support.mount import cases_coherence, cases_locks, cases_paths
 from tests.support.mount.calls import Directory
-from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.container import MOUNTED, Container
 from tests.support.mount.differential import Differential
-from tests.support.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_cluster
+from tests.support.mount.fleets import LAYOUTS, Fleet, catch_up, catch_up_nth, exporting_cluster
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import sized
@@ -37,19 +37,6 @@ pytestmark = pytest.mark.mount
 SMALL_LOG = True
 STARTS_FIRST = True  # with --long, this file takes most of the run
 
-# The number of members, of which the second has `nowsync`; and the hosts, as `Fleet` takes them. Most tests
-# change something on their first host and look on the second; those of paths look on the third.
-LAYOUTS: Final = (
-    "1 m1 c1 c1",
-    "1 c1 m1 c1",
-    "1 c1 c1 m1",
-    "3 c1 c1 m1",
-    "3 c1 m3 m2",
-    "3 m2 c1 c2",
-    "3 c2 m2 c2",
-    "3 m1 c1 c3 strict",
-    "3 m1 c1 c3 subtree",
-)
 MORE_ROUNDS: Final = ("1 m1 c1 c1", "3 m2 c1 c2")  # the others keep the usual sizes with --long
 USUAL: Final = {
     "1 m1 c1 c1": "every_kind|random_calls|lock_file|closed_anywhere|sqlite|one_name_at_once|inside_a",
@@ -259,8 +246,11 @@ def test_files_that_a_client_has_just_read_free_their_space_when_removed(cluster
 # --- large directories ---
 
 
-def check_large_directory(maker: Node, reader: Node, changer: Node, count: int) -> None:
+def check_large_directory(cluster: Fleet, count: int) -> None:
     """Lists a directory while another host changes it, and removes it."""
+    maker, reader, changer = cluster
+    for host in (*cluster.members, *cluster.clients):
+        host.extend(host.deadline_s + 0.15 * count)  # a name takes up to 0.09 s in a busy release check
     made, read, changed = (f"{host.mountpoint}/files/large/" for host in (maker, reader, changer))
     os.mkdir(made)
     names = {f"name-{number}" for number in range(count)}
@@ -290,16 +280,15 @@ def check_large_directory(maker: Node, reader: Node, changer: Node, count: int) 
     assert not os.listdir(changer.mountpoint / "files")
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("count", [ENTRIES_MAX + 44, NAMES_MAX + 52][: sized(1, long=2)])
 def test_a_large_directory_is_listed_while_another_client_changes_it(cluster: Fleet, count: int) -> None:
-    check_large_directory(cluster[1], cluster[2], cluster[3], count)
+    check_large_directory(cluster, count)
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(3000)
 def test_a_client_lists_more_names_than_a_member_records(cluster: Fleet) -> None:
-    for host in (*cluster.members, *cluster.clients):
-        host.extend(1190)
-    check_large_directory(cluster[1], cluster[2], cluster[3], INODES_MAX + 616)
+    check_large_directory(cluster, INODES_MAX + 616)
 
 
 # --- what depends on the kernel's names ---

@@ -18,6 +18,19 @@ SUBTREE: Final = "files/deep/er"
 OWNER: Final = (
     4000  # the user of an export in a layout with `owned`; a client shows this user's files as root's
 )
+# The number of members, of which the second has `nowsync`; and the hosts, as `Fleet` takes them. Most tests
+# change something on their first host and look on the second; those of paths look on the third.
+LAYOUTS: Final = (
+    "1 m1 c1 c1",
+    "1 c1 m1 c1",
+    "1 c1 c1 m1",
+    "3 c1 c1 m1",
+    "3 c1 m3 m2",
+    "3 m2 c1 c2",
+    "3 c2 m2 c2",
+    "3 m1 c1 c3 strict",
+    "3 m1 c1 c3 subtree",
+)
 _names: Final = itertools.count(1)
 
 
