@@ -115,8 +115,8 @@ def test_two_members_behind_nat_are_named_and_still_share_files_and_locks():
         shares = first.aspen("secrets", "init")
         for node in cluster:
             node.catch_up()
-        office.aspen("secrets", "unseal", "--cluster", stdin=shares)
-        assert not home.figure("secrets_sealed")
+        said = office.aspen("secrets", "unseal", "--cluster", stdin=shares)
+        assert not home.figure("secrets_sealed"), said.decode()
         office.aspen("member", "demote", "n4")
         cluster.wait_for(lambda: "stays a learner" not in str(told(first, "warnings")))
         assert roles(first) == {"n1": "voter", "n2": "voter", "n3": "voter", "n4": "learner"}
