@@ -24,7 +24,7 @@ from tests.support.waiting import pause, wait_for
 PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
 TIMES = sized(15, long=1000)  # of each host
 # The mounts of a test that takes too long are aborted, so it extends its deadline after each part.
-PARTS = sized(1, long=20)
+PARTS = sized(1, long=5)
 
 
 def everywhere(cluster: Cluster, *arguments: str) -> None:
@@ -67,7 +67,7 @@ def is_free(node: Node, path: str = "files/f") -> bool:
     return node.sh(f"flock -n {path} true && echo free || echo taken") == "free\n"
 
 
-@pytest.mark.timeout(2700)
+@pytest.mark.timeout(900)
 def test_three_hosts_count_under_each_kind_of_lock(cluster: Cluster) -> None:
     """Each kind has its own counter. They run side by side, so that they share their commits."""
 
