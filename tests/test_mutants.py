@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tomllib
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.sizes import long_only
+from tests.support.waiting import wait_for
 
 TOOL = Path(__file__).resolve().parents[1] / "tools" / "mutants"
 PRODUCT = "def double(n: int) -> int:\n    return n * 2\n\n\ndef triple(n: int) -> int:\n    return n * 3\n"
@@ -91,6 +93,21 @@ def test_a_fault_that_shows_nothing_is_broken(project: Path) -> None:
         + fault("n * 2", "n * 4", file="absent.py")
     )
     assert mutants(project) == (1, ["broken"] * 9)
+
+
+@long_only
+def test_runs_share_no_temporary_files_and_end_at_an_interruption(project: Path) -> None:
+    runs = project / "runs"
+    (project / "tests/test_product.py").write_text(
+        f"def test_double(tmp_path):\n    print(tmp_path, file=open('{runs}', 'a'), flush=True)\n"
+    )
+    (project / "tests/mutants/a.toml").write_text(20 * fault("n * 2", "n * 4"))
+    with subprocess.Popen([sys.executable, project / "tools/mutants"]) as tool:
+        assert wait_for(lambda: runs.exists() and runs.read_text().count("\n") > 1, 60)
+        tool.send_signal(signal.SIGINT)
+    paths = runs.read_text().splitlines()
+    assert len(set(paths)) == len(paths) < 20
+    assert not any(Path(path).exists() for path in paths)
 
 
 def test_each_fault_of_the_project_still_fits_its_file_and_its_tests():
