@@ -1,0 +1,150 @@
+"""Declares every kind of condition that the status can report. `tools/reference` lists them in the manual.
+
+A part raises a condition by returning a finding from one of its checks, for as long as the cause lasts:
+
+    return [conditions.DISK_FULL(cause, advice)] if is_full else []
+
+Names are released like those of metrics. Member and start are added in `daemon/status/`.
+"""
+
+from collections.abc import Sequence
+from typing import Final, Literal, NamedTuple
+
+from aspenfs.host.problem import ClusterProblem
+
+Severity = Literal["problem", "warning"]
+PROBLEM: Final = "problem"  # the cluster is not healthy
+WARNING: Final = "warning"  # it needs attention, but a load balancer or a rolling upgrade need not stop
+HOST: Final = "sys/host-info"  # the subject of details that are for administrators
+
+
+class Finding(ClusterProblem):
+    """A cause and an advice with their kind. It is still the pair that released features return."""
+
+    kind: "ConditionKind"
+    subject: str
+    members: Sequence[str]
+
+
+class ConditionKind(NamedTuple):
+    name: str
+    severity: Severity
+    summary: str  # for the manual, and for readers who may not see the cause
+    is_shared: bool = False  # each member finds it by itself, in the cluster's state or its own connections
+
+    def __call__(self, cause: str, advice: str, *, subject: str = "", members: Sequence[str] = ()) -> Finding:
+        """Returns a finding of this kind.
+
+        Without a `subject`, every user sees `cause` and `advice`. With one, which is a path of policies, only
+        its readers do. `members` names those that a shared condition concerns, if not the whole cluster.
+        """
+        found = Finding(cause, advice)
+        found.kind = self
+        found.subject = subject
+        found.members = members
+        return found
+
+
+KINDS: Final[dict[str, ConditionKind]] = {}
+
+
+def _problem(name: str, summary: str, *, shared: bool = False) -> ConditionKind:
+    return KINDS.setdefault(name, ConditionKind(name, PROBLEM, summary, shared))
+
+
+def _warning(name: str, summary: str, *, shared: bool = False) -> ConditionKind:
+    return KINDS.setdefault(name, ConditionKind(name, WARNING, summary, shared))
+
+
+# --- members ---
+
+NO_QUORUM = _problem("no_quorum", "a majority of the voters is unreachable", shared=True)
+NO_LEADER = _problem("no_leader", "the voters have elected no leader", shared=True)
+VOTER_UNREACHABLE = _problem("voter_unreachable", "a voter is unreachable", shared=True)
+LEARNER_UNREACHABLE = _problem("learner_unreachable", "a learner is unreachable", shared=True)
+MEMBER_REMOVED = _problem("member_removed", "this node was removed from the cluster", shared=True)
+MEMBER_REFUSED = _problem("member_refused", "the other members refuse this node", shared=True)
+MEMBER_DUPLICATED = _problem("member_duplicated", "a second process claims to be a member")
+MEMBERS_APART = _problem("members_apart", "two members that need each other have no link", shared=True)
+MEMBERS_RELAYED = _warning("members_relayed", "two members communicate through a third one", shared=True)
+LEARNER_NOT_PROMOTED = _warning("learner_not_promoted", "a learner cannot become a voter", shared=True)
+IROH_MISSING = _problem("iroh_missing", "this host needs Iroh to reach a member", shared=True)
+CLOCK_WRONG = _problem("clock_wrong", "the clocks of the members show different times", shared=True)
+CLOCK_DRIFTING = _problem("clock_drifting", "the clocks of the members run at different rates", shared=True)
+NODE_CERTIFICATE_EXPIRING = _problem("node_certificate_expiring", "a member's certificate was not renewed")
+OUTAGE_READS = _warning("outage_reads", "without a quorum, the mount reads from its own copy or fails")
+
+# --- stored data ---
+
+DISK_FULL = _problem("disk_full", "the disk of the state directory is full")
+DISK_NEARLY_FULL = _problem("disk_nearly_full", "the disk of the state directory is nearly full")
+STORE_FAILED = _problem("store_failed", "the store has stopped after a fault of its disk")
+STATE_DIVERGED = _problem("state_diverged", "a member's state differs or is being replaced", shared=True)
+STATE_DAMAGED = _problem("state_damaged", "the state database has damaged rows")
+CHUNKS_DAMAGED = _problem("chunks_damaged", "chunks of files are damaged on disk")
+CHUNKS_UNAVAILABLE = _problem("chunks_unavailable", "no reachable member has some chunks of files")
+CHANGES_LOST = _problem("changes_lost", "changes were lost under the option nowsync")
+VALUE_NOT_STORED = _warning("value_not_stored", "a key or secret was not stored after its last write")
+OBJECT_STORE_FAILING = _problem("object_store_failing", "an object store is unreachable or refuses")
+OBJECTS_LOST = _problem("objects_lost", "an object store has lost or damaged content of files")
+UPLOADS_STALLED = _warning("uploads_stalled", "chunks wait for their upload to the object store")
+
+# --- backups and snapshots ---
+
+BACKUP_FAILED = _warning("backup_failed", "the scheduled backup has failed, or its schedule is damaged")
+BACKUP_OVERDUE = _warning("backup_overdue", "the scheduled backup has not run")
+BACKUP_OLD = _warning("backup_old", "the cluster has no recent backup", shared=True)
+BACKUP_UNSCHEDULED = _warning("backup_unscheduled", "the schedule has ended with its member", shared=True)
+BACKUP_MISSING = _warning("backup_missing", "the file of the last scheduled backup is gone")
+BACKUP_IN_CONTAINER = _warning("backup_in_container", "backups go into a container's own layer")
+SNAPSHOT_OVERDUE = _warning("snapshot_overdue", "a scheduled snapshot has not been taken", shared=True)
+SNAPSHOTS_HOLD_SPACE = _warning("snapshots_hold_space", "snapshots keep data on a nearly full disk")
+PRUNING_PAUSED = _warning("pruning_paused", "old snapshots and trash stay after a restore", shared=True)
+
+# --- secrets and certificates ---
+
+SECRETS_SEALED = _warning("secrets_sealed", "the secrets are sealed on a member")
+UNSEAL_FAILED = _problem("unseal_failed", "the file of unseal= has not opened the secrets")
+UNSEAL_FILE_OUTDATED = _warning("unseal_file_outdated", "the file of unseal= will fail at the next start")
+AUDIT_DISK_FULL = _problem("audit_disk_full", "the disk of the audit trail is full or nearly full")
+AUDIT_DEVICE_FAILING = _problem("audit_device_failing", "an audit device cannot write its file")
+AUDIT_RECORDS_LOST = _warning("audit_records_lost", "audit records could not be written")
+ACCOUNT_MISMATCH = _warning("account_mismatch", "a host has another number for an account than its grant")
+CERTIFICATE_EXPIRING = _warning("certificate_expiring", "the certificate of an address expires soon")
+CERTIFICATE_EXPIRED = _problem("certificate_expired", "the certificate of an address has expired")
+ISSUERS_EXPIRING = _warning("issuers_expiring", "issuers or trusted certificates expire soon")
+RENEWAL_FAILING = _warning("renewal_failing", "a certificate is due, but is not renewed")
+
+# --- hooks, topics and the forge ---
+
+HOOK_STRANDED = _problem("hook_stranded", "no member can run a hook", shared=True)
+HOOK_BLOCKED = _problem("hook_blocked", "a hook has no space for more dead letters", shared=True)
+HOOK_REFUSED = _problem("hook_refused", "a hook was paused by its receiver", shared=True)
+HOOK_FAILING = _warning("hook_failing", "the deliveries of a hook fail, and are retried", shared=True)
+HOOK_DEAD_LETTERS = _warning("hook_dead_letters", "hooks have dead letters", shared=True)
+HOOK_GAPS = _warning("hook_gaps", "hooks have missed events", shared=True)
+HOOK_LAGGING = _warning("hook_lagging", "events wait long for a hook", shared=True)
+HOOK_WITHOUT_STANDBY = _warning("hook_without_standby", "only one member can run a hook", shared=True)
+TOPIC_DEAD_LETTERS = _warning("topic_dead_letters", "consumer groups have dead letters", shared=True)
+TOPIC_MESSAGES_SKIPPED = _warning("topic_messages_skipped", "retention took unread messages", shared=True)
+MIRROR_FAILING = _warning("mirror_failing", "the mirror of a repository is not updated", shared=True)
+
+# --- the daemon and its mount ---
+
+DAEMON_UNREACHABLE = _problem("daemon_unreachable", "the daemon does not run, or does not answer")
+DAEMON_CRASHED = _warning("daemon_crashed", "a successor has replaced a crashed daemon")
+KEEPER_GONE = _warning("keeper_gone", "the keeper has ended, so a crash would end the mount")
+NEXT_START_AT_RISK = _warning("next_start_at_risk", "something that the next start needs has changed")
+TASK_FAILING = _warning("task_failing", "a recurring task keeps failing")
+MOUNT_FAILED = _problem("mount_failed", "the mount is gone, or does not answer")
+MOUNT_WITHOUT_LOCKS = _problem("mount_without_locks", "other hosts do not see the locks of a mount")
+MOUNT_WITHOUT_ACL = _problem("mount_without_acl", "a mount ignores the ACLs that the cluster uses")
+CALLERS_HIDDEN = _warning("callers_hidden", "the daemon cannot see the open files of some programs")
+LOCK_LOST = _warning("lock_lost", "an open file has lost its lock")
+INOTIFY_INCOMPLETE = _warning("inotify_incomplete", "inotify does not report all changes of other hosts")
+LISTENER_DOWN = _problem("listener_down", "an address is not served")
+HTTP_CROWDED = _warning("http_crowded", "HTTP clients have had to wait for a connection")
+EXPORT_MISSING = _warning("export_missing", "an exported directory is missing")
+CLIENT_DISCONNECTED = _problem("client_disconnected", "no member serves this client")
+OTHER_PROBLEM = _problem("other_problem", "an older release or an added feature reports a problem")
+OTHER_WARNING = _warning("other_warning", "an added feature reports a warning")
