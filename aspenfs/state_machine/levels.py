@@ -61,8 +61,9 @@ SECRET_DIRECTORIES: Final = 6  # mkdir(2) in secrets/ stores a row, which older 
 PIJUL: Final = (
     6  # Pijul repositories, which older releases would serve as git, and whose chunks they would free
 )
+VALUE_ENDINGS: Final = 7  # tombstones have a time, and compaction notes when and how a spared value has ended
 
-KNOWN: Final = 6  # the highest level that this release supports
+KNOWN: Final = 7  # the highest level that this release supports
 
 # What a cluster below each level lacks. Messages for users show it after "until then".
 MISSING: Final[Mapping[int, str]] = {
@@ -74,6 +75,7 @@ MISSING: Final[Mapping[int, str]] = {
         "compaction spares no values of keys, rights are not bound to names and repositories, and a member's "
         "death can fail a client's call"
     ),
+    VALUE_ENDINGS: "compaction forgets when and how the earlier values of keys have ended",
 }
 
 
