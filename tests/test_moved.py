@@ -12,7 +12,7 @@ import pytest
 from aspenfs import moved
 
 COMPAT = Path(__file__).parent / "compat"
-RELEASES = "0.2.0", "0.3.0", "0.4.0"
+RELEASES = "0.2.0", "0.3.0", "0.4.0", "0.5.0"
 WHEELS = [COMPAT / f"aspenfs-{release}.dev0-py3-none-linux_x86_64.whl" for release in RELEASES]
 # It finds the same names in these wheels as `ast` does, which takes seconds.
 DEFINITION = re.compile(r"^(?:class|def|async def) ([A-Za-z]\w*)[(:]", re.MULTILINE)

@@ -32,7 +32,7 @@ from tests.support.sizes import cases
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes.world import git
 
-SECOND, THIRD, FOURTH = "d8a8600", "909ee45", "801300d"
+SECOND, THIRD, FOURTH, FIFTH = "d8a8600", "909ee45", "801300d", "4e879c6"
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -52,6 +52,7 @@ LISTINGS = {
     "threads": "review threads team/art 1",
     "schedule": "snapshot schedule",
     "draft": "patch show team/bare 1",
+    "lock timeout": "lock-timeout",
 }
 # Commands whose JSON the manifests lack, with their arguments.
 UNLISTED = {
@@ -151,6 +152,11 @@ def digest(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
+def read_as(uid: int, path: Path) -> str:
+    read = subprocess.run(["cat", path], capture_output=True, user=uid, group=uid, extra_groups=[])
+    return "refused" if read.returncode else read.stdout.decode()
+
+
 def narrowed(found: Any, expected: Any) -> Any:
     """Drops the fields that later releases have added to an answer."""
     if isinstance(found, dict) and isinstance(expected, dict):
@@ -210,9 +216,7 @@ def secrets(node: FrozenNode) -> dict[str, Any]:
         plain = node.vault("transit/decrypt/orders", ciphertext=text)["plaintext"]
         found[f"ciphertext {number}"] = base64.b64decode(plain).decode()
     for path in ("secret/app/db.d/password", "secret/other/key"):
-        nobody = {"user": 65534, "group": 65534, "extra_groups": []}
-        read = subprocess.run(["cat", node.mountpoint / "secrets" / path], capture_output=True, **nobody)
-        found[f"nobody reads {path}"] = "refused" if read.returncode else read.stdout.decode()
+        found[f"nobody reads {path}"] = read_as(65534, node.mountpoint / "secrets" / path)
     return found
 
 
@@ -410,14 +414,39 @@ def check_what_level_5_stores(node: FrozenNode, *, is_restored: bool) -> None:
             check_client_with_several_users(node)
 
 
+def check_what_level_6_stores(node: FrozenNode) -> None:
+    """`listings` has compared the lock timeout."""
+    theory, top = node.mountpoint / "forge/team/theory", node.mountpoint / "secrets/secret"
+    node.check(
+        {
+            "Pijul channels": {
+                one.name: [(one / name).read_text() for name in ("state", "log")]
+                for one in (theory / "channels").iterdir()
+            },
+            "Pijul changes": {one.name: digest(one) for one in (theory / "changes").iterdir()},
+            "empty directory of secrets": os.listdir(top / "empty"),
+            "grant by name": [read_as(uid, top / "named") for uid in (1, 2)],
+        }
+    )
+    if IS_UNEXPIRED:
+        clone, token = "forge/team/{}.git/info/refs?service=git-upload-pack", node.facts["following_token"]
+        follows = [node.request(clone.format(name), token)["status"] == 200 for name in ("after", "before")]
+        revoked = node.request("v1/auth/token/lookup-self", node.facts["revoked_token"])["status"]
+        node.check({"a token follows its repository": follows, "revoked token": revoked})
+
+
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
-        (FOURTH, "state"),
-        (FOURTH, "encrypted_backup"),
+        (FIFTH, "state"),
+        (FIFTH, "encrypted_backup"),
         (THIRD, "state"),
         (SECOND, "state"),
-        long=[(FOURTH, "backup"), (THIRD, "encrypted_backup"), (THIRD, "backup"), (SECOND, "backup")],
+        long=[
+            (FOURTH, "state"),
+            *((commit, "encrypted_backup") for commit in (FOURTH, THIRD)),
+            *((commit, "backup") for commit in (FIFTH, FOURTH, THIRD, SECOND)),
+        ],
     ),
 )
 def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None:
@@ -436,8 +465,10 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check(access_of_identities(node))
             if source == "state":  # a restored cluster has another CA
                 check_saved_client_mounts(node)
-        if commit == FOURTH:
+        if commit in (FOURTH, FIFTH):
             check_what_level_5_stores(node, is_restored=source != "state")
+        if commit == FIFTH:
+            check_what_level_6_stores(node)
         check_work_goes_on(node)
         if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
@@ -446,8 +477,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.4.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(FOURTH)) as node:
+    """The rest of `surface-0.5.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(FIFTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount

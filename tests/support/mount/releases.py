@@ -45,8 +45,9 @@ FIRST: Final = functools.partial(Release, "aspenfs-0.1.0-py3-none-any.whl")
 SECOND: Final = functools.partial(Release, "aspenfs-0.2.0.dev0-py3-none-linux_x86_64.whl")
 THIRD: Final = functools.partial(Release, "aspenfs-0.3.0.dev0-py3-none-linux_x86_64.whl")
 FOURTH: Final = functools.partial(Release, "aspenfs-0.4.0.dev0-py3-none-linux_x86_64.whl")
+FIFTH: Final = functools.partial(Release, "aspenfs-0.5.0.dev0-py3-none-linux_x86_64.whl")
 # The releases that have a keeper and clients, by name, with the newest last.
-RECENT: Final = {"0.3.0": THIRD, "0.4.0": FOURTH}
+RECENT: Final = {"0.3.0": THIRD, "0.4.0": FOURTH, "0.5.0": FIFTH}
 
 
 def recent_cases() -> list[str]:
@@ -70,7 +71,7 @@ def unpack_state(directory: Path, commit: str = "61cef80") -> None:
 
 
 def surface(kind: str) -> list[str]:
-    """Returns the items of one kind, such as `option`, that release 0.4.0 offers to scripts."""
-    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.4.0.txt").read_text())
+    """Returns the items of one kind, such as `option`, that release 0.5.0 offers to scripts."""
+    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.5.0.txt").read_text())
     assert items
     return items
