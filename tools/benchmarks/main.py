@@ -1,6 +1,6 @@
 """Measures the main job: keys, secrets, files and git through the mount.
 
-    tools/bench main --against tests/compat/aspenfs-0.4.0.dev0-py3-none-linux_x86_64.whl
+    tools/bench main --against tests/compat/aspenfs-0.5.0.dev0-py3-none-linux_x86_64.whl
     tools/bench main --nodes 3 --only read_file,grep_files --peer gluster
 
 It starts a node alone and a cluster of three, and works on the first and on a follower. The local disk and

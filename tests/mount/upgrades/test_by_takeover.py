@@ -214,7 +214,7 @@ def holding(release, member, other, *clients, crashes=False):
         yield holders.hold_key_readers(*places(host, "kv/readers"), opened, is_handed_over=is_handed_over)
         # After its member's restart, a client of 0.4.0 stores the draft of a renamed secret under the former
         # name.
-        secrets, renames = places(host, "secrets/secret/held"), host is member
+        secrets, renames = places(host, "secrets/secret/held"), host is member or release.name != "0.4.0"
         yield holders.hold_secrets(*secrets, opened, is_handed_over=is_handed_over, renames=renames)
         for tree in ("files", "kv"):
             yield holders.hold_names(*places(host, f"{tree}/names"), stack)
@@ -345,7 +345,7 @@ def test_a_daemon_that_crashes_after_the_installation_has_a_successor_of_the_new
 
 
 @long_only
-@pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
+@pytest.mark.parametrize("release", ["0.5.0", "0.4.0"], indirect=True)
 def test_the_old_release_takes_the_mount_back_from_a_successor_that_fails(release):
     """So a successor must leave the ledger in a form that the old release can read."""
     with member_and_client(Loopback) as (cluster, client), socket.create_server(("127.0.0.1", 0)) as taken:
@@ -388,8 +388,9 @@ def test_a_client_mount_and_the_python_client_work_with_a_member_of_the_other_re
 
         member.aspen("topic", "create", "jobs")
         python = "env", f"PYTHONPATH={client.environment['PYTHONPATH']}", sys.executable, "-"
-        examples = releases.COMPAT / f"client-{release.name}.py.txt"
+        written_for = "0.3.0" if release.name == "0.3.0" else "0.4.0"  # 0.5.0 has the same examples
+        examples = releases.COMPAT / f"client-{written_for}.py.txt"
         printed = member.run(*python, stdin=examples.read_bytes()).stdout
         assert printed.endswith(b"b'resize 1.png' {'from': b'web'} 1\nb'stop' {'from': b'web'} 1\n")
         if release.name != "0.3.0":
-            check_service_follows(member, [*python[:-1], releases.COMPAT / f"service-{release.name}.py.txt"])
+            check_service_follows(member, [*python[:-1], releases.COMPAT / f"service-{written_for}.py.txt"])

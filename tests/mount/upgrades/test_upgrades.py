@@ -277,6 +277,14 @@ def check_level_5_is_shared(maker: Node, user: Node) -> None:
     assert f'writers = ["renamed-{name}"]' in user.sh(f"cat forge/{name}/policy.toml")
 
 
+def check_level_6_is_shared(maker: Node, user: Node) -> None:
+    """A key's history is erased, and a directory of secrets is made. The key is left with a former value."""
+    maker.sh(f"mkdir secrets/secret/of-{maker.number}; printf old > kv/undone; printf good > kv/undone")
+    maker.aspen("kv", "history", "--erase", "undone")
+    assert user.sh(f"cat .kv-history/undone/*; rmdir secrets/secret/of-{maker.number}") == "good"
+    user.aspen("kv", "put", "undone", "bad")
+
+
 def check_nothing_is_spared(new: Node, old: Node) -> None:
     """The new release leads, and must compact by the command that the old one knows."""
     new.insist("leader", "transfer", f"n{new.number}")
@@ -295,8 +303,12 @@ def check_nothing_is_spared(new: Node, old: Node) -> None:
 @pytest.mark.parametrize(
     ("unpack", "old_level"),
     cases(
-        pytest.param(releases.FOURTH, 5, id="0.4.0"),
-        long=[pytest.param(releases.THIRD, 4, id="0.3.0"), pytest.param(releases.SECOND, 3, id="0.2.0")],
+        pytest.param(releases.FIFTH, 6, id="0.5.0"),
+        long=[
+            pytest.param(releases.FOURTH, 5, id="0.4.0"),
+            pytest.param(releases.THIRD, 4, id="0.3.0"),
+            pytest.param(releases.SECOND, 3, id="0.2.0"),
+        ],
     ),
 )
 def test_a_cluster_is_upgraded_one_host_at_a_time(own_cluster: Cluster, unpack, old_level: int) -> None:
@@ -323,7 +335,11 @@ def test_a_cluster_is_upgraded_one_host_at_a_time(own_cluster: Cluster, unpack, 
         if old_level >= levels.FORMER_NAMES:
             check_level_5_is_shared(first, last)
             check_level_5_is_shared(last, first)
-        check_nothing_is_spared(first, last)
+        if old_level >= levels.SPARED_VALUES:
+            check_level_6_is_shared(first, last)
+            check_level_6_is_shared(last, first)
+        else:
+            check_nothing_is_spared(first, last)
         assert len(set(cluster.digests().values())) == 1
         outdated = ["n2", "n3"] if old_level < levels.KNOWN else []
         assert (level(first), to_upgrade(first)) == (old_level, outdated)
