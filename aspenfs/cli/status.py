@@ -43,7 +43,7 @@ _PATHS_SHOWN: Final = 3  # of each loss, on the first screen
 _HEAD: Final = ("NAME", "ROLE", "STATE", "LAG", "RELEASE", "ADDRESS")
 # On the first screen already, or meant for programs.
 _NOT_SHOWN: Final = ("health", "problems", "metrics", "losses", "figures", "members", "events", "upgrade",
-                     "chunks", "warnings", "client")  # fmt: skip
+                     "chunks", "warnings", "client", "listeners")  # fmt: skip
 _NAMES: Final = {"state": "own state"}  # "ok" also while the cluster has no quorum
 
 
@@ -200,6 +200,8 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     click.echo(f"  {', '.join(words)}")
     if client:
         _print_client(client)
+    if listeners := [f"{one['address']} ({one['service']})" for one in daemon.get("listeners", ())]:
+        click.echo(f"  listens on {', '.join(listeners)}")
     if count := daemon.get("figures", {}).get("clients_connected"):
         click.echo(f"  clients: {count} connected to this node; aspen client list shows all")
     if chunks := daemon.get("chunks"):

@@ -232,6 +232,7 @@ class Node:
             self.losses,
             notifier,
             filesystem,
+            listeners=self.listeners.ports.described,
         )
         self._requests = requests = RequestMonitor(filesystem.inodes)
         requests.timings["commit", "", ""] = store.consensus.commits

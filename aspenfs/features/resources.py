@@ -34,8 +34,11 @@ class TcpPorts(Protocol):
     """Listening sockets that stay open through a takeover. `host/ports.py` implements and describes them."""
 
     drains: list[Callable[[], Awaitable[None]]]
+    open: dict[str, list[str]]
 
-    def bind(self, addresses: Iterable[tuple[int, Any]], *, dualstack: bool = False) -> list[Any]: ...
+    def bind(
+        self, addresses: Iterable[tuple[int, Any]], *, dualstack: bool = False, service: str = "other"
+    ) -> list[Any]: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,15 +19,21 @@ _DRAIN_S: Final = 2.0  # for the requests under way, while the mount still serve
 
 
 class Ports:
-    """The listening sockets of one daemon. Each of `drains` stops accepting, and waits for its requests."""
+    """The listening sockets of one daemon. Each of `drains` stops accepting, and waits for its requests.
+
+    `open` has the addresses of each service, for the status. A service that binds by itself adds its own.
+    """
 
     def __init__(self, inherited: Mapping[str, int] = {}) -> None:
         self._inherited = {name: socket.socket(fileno=number) for name, number in inherited.items()}
         self._own: dict[str, int] = {}  # they stay open for as long as the daemon serves
         self._leave: Callable[[str, int], None] = _forget
         self.drains: list[Callable[[], Awaitable[None]]] = []
+        self.open: dict[str, list[str]] = {}
 
-    def bind(self, addresses: Iterable[tuple[int, Any]], *, dualstack: bool = False) -> list[socket.socket]:
+    def bind(
+        self, addresses: Iterable[tuple[int, Any]], *, dualstack: bool = False, service: str = "other"
+    ) -> list[socket.socket]:
         """Returns a listening socket for each (family, address) that the kernel supports, if possible the
         previous daemon's. The caller closes them. Raises OSError.
         """
@@ -47,7 +53,12 @@ class Ports:
         for name, listener in bound.items():
             self._own[name] = listener.fileno()
             self._leave(name, listener.fileno())
+            self.open.setdefault(service, []).append(_shown(*listener.getsockname()[:2], dualstack=dualstack))
         return list(bound.values())
+
+    def described(self) -> list[dict[str, str]]:
+        """Returns the field `listeners` of the status."""
+        return [{"service": name, "address": one} for name in sorted(self.open) for one in self.open[name]]
 
     def _open(self, name: str, family: int, address: Any, dualstack: bool) -> socket.socket:
         found = self._inherited.get(name)
@@ -78,6 +89,10 @@ class Ports:
             async with trio.open_nursery() as nursery:
                 for drain in self.drains:
                     nursery.start_soon(drain)
+
+
+def _shown(host: str, port: int, *, dualstack: bool) -> str:
+    return f"*:{port}" if dualstack else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _forget(name: str, descriptor: int) -> None:

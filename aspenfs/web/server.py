@@ -128,7 +128,8 @@ class HttpServer:
             found = await trio.socket.getaddrinfo(
                 address.host or None, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )
-            bound = ports.bind((one[0], one[4]) for one in found)
+            service = name or ("http" if certificate is None else "https")
+            bound = ports.bind(((one[0], one[4]) for one in found), service=service)
         except OSError as error:
             raise Busy(f"cannot serve {name or 'HTTP'} on {where}: {error.strerror or error}") from error
         listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(one)) for one in bound]

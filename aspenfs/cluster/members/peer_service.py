@@ -210,10 +210,9 @@ class PeerService:
         self._nursery.start_soon(certificates.run)
         self._nursery.start_soon(self._lags.run, network)
         self._nursery.start_soon(self._follow_addresses, network, made)
+        self._listeners.ports.open["cluster"] = [] if unopened else list(settings.listeners)
         for where in unopened:
-            await self._listeners.open(
-                "listen", functools.partial(self._nursery.start, network.listen, where)
-            )
+            await self._listeners.open("listen", functools.partial(self._listen, network, where))
         if self._store.alone:
             try:
                 await self._introduce(made)
@@ -224,6 +223,11 @@ class PeerService:
             await certificates.establish()
         else:
             self._nursery.start_soon(self._introduce_with_retries, made)
+
+    async def _listen(self, network: PeerNetwork, where: str) -> None:
+        assert self._nursery is not None
+        await self._nursery.start(network.listen, where)
+        self._listeners.ports.open["cluster"].append(where)
 
     def _check_iroh(self) -> None:
         """Raises UpgradeNeeded if this member is changing to Iroh while another one has an older release."""

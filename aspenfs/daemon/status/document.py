@@ -13,6 +13,7 @@ The control method `status` returns it as a map:
   appear with `--verbose`.
 - `losses` lists lost changes: `time`, `count` (null if not known), `cause` and `paths`. `wsync` is false if
   the mount option `nowsync` is in effect.
+- `listeners` has the `service` and `address` of each open network address.
 - `health` and `metrics` are for `cluster/` and Prometheus; `aspen status` shows them with `--json` only.
 """
 
@@ -54,7 +55,9 @@ class NodeStatus:
         losses: LostChanges,
         notifier: Notifier,
         filesystem: FileSystem,
+        listeners: Callable[[], Sequence[Mapping[str, str]]] = tuple,
     ) -> None:
+        self._listeners = listeners
         self._options, self._store, self._chunk_store, self._chunks = options, store, chunk_store, chunks
         self._cluster, self._volume, self._events, self._losses = cluster, volume, events, losses
         self._notifier, self._filesystem = notifier, filesystem
@@ -101,6 +104,7 @@ class NodeStatus:
             "installation": installation.digest if (installation := installation_guard.pinned()) else "",
             "mountpoint": options.mountpoint,
             "subtree": options.subtree,
+            "listeners": self._listeners(),
             "wsync": not options.nowsync,
             "health": {"ok": not problems, **(problems[0] if problems else {})},
             "problems": problems,

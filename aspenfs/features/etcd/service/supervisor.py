@@ -64,7 +64,8 @@ class EtcdSupervisor:
                 # The previous daemon's socket is found by its address, and a name may have a new one.
                 found = await trio.socket.getaddrinfo(host, port, family, socket.SOCK_STREAM) if host else ()
                 address = found[0][4] if found else (host, port)
-                self._listener: socket.socket = self._ports.bind([(family, address)], dualstack=both)[0]
+                listeners = self._ports.bind([(family, address)], dualstack=both, service="etcd")
+                self._listener: socket.socket = listeners[0]
                 bound = self._listener.getsockname()
                 shown = addresses.parse_tcp(self._advertised) if self._advertised else bound
                 self.url = client_urls.url_of(shown[0], shown[1], has_tls=bool(self._tls))

@@ -146,6 +146,8 @@ class ForwardReceiver:
         except (OSError, errors.AspenError) as error:
             self._close()
             self.trouble = str(error)
+        if (ports := self._resources.ports) is not None:
+            ports.open["forwards"] = [self._listening] if self._listening else []
 
     def _close(self) -> None:
         """Ends the listener and its connections."""
