@@ -28,6 +28,7 @@ from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.daemon import last_mount, logs, readiness
 from aspenfs.daemon.keeper_messages import PLAN_VARIABLE, Plan
 from aspenfs.daemon.mount_options import (
+    FORGET,
     MountOptions,
     given_options,
     is_client,
@@ -182,7 +183,7 @@ def _mount(arguments: argparse.Namespace) -> int:
         print(f"mount.aspen: {options.to_json()}", file=sys.stderr)
     if fake:
         return ExitCode.OK
-    if remembered := remembered_text(options.words):
+    if FORGET not in options.words and (remembered := remembered_text(options.words)):
         print(f"mount.aspen: {remembered}", file=sys.stderr, flush=True)
     if (directory.path / schedule.FILE_NAME).exists():
         from aspenfs.cli import backup_timer  # imported late: it loads click

@@ -8,7 +8,7 @@ repeated or given with its opposite, the last one wins, as in mount(8). The exce
 `nodev`, which always win, because mount(8) moves them to the front.
 
 The options in REMEMBERED configure the node rather than one mount. A mount inherits them from the previous
-one, unless it gives another value or clears them with `NAME=`.
+one, unless it gives another value or clears them: one with `NAME=`, or all with `forget_options`.
 """
 
 import dataclasses
@@ -48,6 +48,7 @@ REMEMBERED = (
     "outage_reads",
     *_OF_FEATURES,
 )
+FORGET = "forget_options"
 _WITH_TLS = tuple(name for name in REMEMBERED if f"{name}_cert" in REMEMBERED)
 _FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "joinable", "listen", "advertise"})
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
@@ -306,6 +307,8 @@ def _inherited(last_words: Sequence[str], words: Sequence[str]) -> list[str]:
     Clearing an address, its certificate or its key clears both the certificate and the key.
     """
     replaced = {_key(word) for word in words}
+    if FORGET in words:  # `acl` stays, because a mount without it would widen rights
+        replaced |= {*REMEMBERED, "inotify"}
     replaced |= {name for name in ("acl", "inotify", "joinable") if f"no{name}" in replaced}
     for name in _WITH_TLS:
         if {f"{name}=", f"{name}_cert=", f"{name}_key="} & {*words}:
@@ -348,11 +351,11 @@ def given_options(option_lists: Iterable[str], *, sloppy: bool = False) -> dict[
     barred: set[str] = set()
     for option in split_options(option_lists):
         key, has_value, text = option.partition("=")
+        if has_value and (key in _SWITCHES or key == FORGET):
+            raise errors.InvalidArgument(f"option {key} takes no value, but there is {text!r}")
         if key in _DROPPED or key.startswith(("x-", "X-")):
             continue
         if key in _SWITCHES:
-            if has_value:
-                raise errors.InvalidArgument(f"option {key} takes no value, but there is {text!r}")
             field, value = _SWITCHES[key]
             values[field] = value
             if key in _WINNING:
@@ -412,7 +415,7 @@ def _escaped(text: str) -> str:
 
 
 def _unknown(key: str) -> str:
-    near = difflib.get_close_matches(key, [*_SWITCHES, *_VALUES], n=3)
+    near = difflib.get_close_matches(key, [*_SWITCHES, *_VALUES, FORGET], n=3)
     hint = f" (did you mean {' or '.join(near)}?)" if near else ""
     return f"unknown option {key!r}{hint}"
 
@@ -581,6 +584,7 @@ _DROPPED = frozenset({
     "defaults", "comment", "default_permissions", "diratime", "nodiratime", "lazytime", "nolazytime",
     "norelatime", "nostrictatime", "iversion", "noiversion", "mand", "nomand", "silent", "loud", "symfollow",
     "bg",  # `MountOptions.bg` finds it among the words
+    FORGET,  # and so does `_inherited`
 })
 # fmt: on
 

@@ -312,6 +312,8 @@ HTTPS = "http=*:8200,http_cert=/a.crt,http_key=/a.key"
         (HTTPS, "http=127.0.0.1:1,http_cert=", "http=127.0.0.1:1"),
         (HTTPS, "http_cert=/b.crt", "http=*:8200,http_key=/a.key,http_cert=/b.crt"),
         ("acl", "noacl", "noacl"),
+        (f"{HTTPS},acl,inotify,unseal=/a", "hooks=/h,forget_options", "acl,hooks=/h,forget_options"),
+        ("forget_options,hooks=/h", "", "hooks=/h"),
     ],
 )  # fmt: skip
 def test_a_node_remembers_the_options_that_configure_it(last: str, now: str, same: str) -> None:
