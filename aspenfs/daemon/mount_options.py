@@ -13,10 +13,8 @@ one, unless it gives another value or clears them: one with `NAME=`, or all with
 
 import dataclasses
 import difflib
-import grp
 import json
 import os
-import pwd
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Self, get_args
@@ -25,6 +23,7 @@ from aspenfs import errors
 from aspenfs.durations import OUTAGE_S_MAX, OUTAGE_S_MIN, parse_duration_s
 from aspenfs.features import records
 from aspenfs.features.options import absolute_path, address, check_tls
+from aspenfs.host.accounts import getgrnam, getpwnam
 from aspenfs.host.paths import StateDirectory, client_directory, state_directory
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 
@@ -472,11 +471,11 @@ def _mode_mask(key: str, text: str) -> int:
 
 
 def _user(key: str, text: str) -> int:
-    return _id(key, text, lambda name: pwd.getpwnam(name).pw_uid)
+    return _id(key, text, lambda name: getpwnam(name).pw_uid)
 
 
 def _group(key: str, text: str) -> int:
-    return _id(key, text, lambda name: grp.getgrnam(name).gr_gid)
+    return _id(key, text, lambda name: getgrnam(name).gr_gid)
 
 
 def _id(key: str, text: str, by_name: Callable[[str], int]) -> int:

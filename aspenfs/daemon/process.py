@@ -34,7 +34,7 @@ from aspenfs.daemon.readiness import (
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.daemon.takeover import NotBegun, Takeover
 from aspenfs.fuse import mounts
-from aspenfs.host import hangups
+from aspenfs.host import accounts, hangups
 from aspenfs.host.disk import FULL_ERRNOS
 from aspenfs.host.paths import StateDirectory, state_directory
 
@@ -118,6 +118,7 @@ def main() -> int:
     os.umask(0o077)
     start_reserve.release_if_needed(directory.path)
     try:
+        accounts.load()
         if takeover is None or takeover.lock is None:
             lock = StateLock.acquire(directory, wait_s=ENDING_S)
         else:

@@ -14,7 +14,6 @@ holders. They come in this order, and the commands use the first and mention the
 A name may be inside a label (`identity/labels.py`). A sealed node knows only entities and local users.
 """
 
-import grp
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -34,7 +33,7 @@ from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.tokens.token_rows import StoredToken
-from aspenfs.host.accounts import find_account, look_up
+from aspenfs.host.accounts import find_account, getgrnam, look_up
 
 _NAME_BYTES_MAX: Final = 256  # no longer one fits into the name of a row
 _LABEL_BYTES_MAX: Final = 4096
@@ -258,7 +257,7 @@ class _Search:
         granted = {one.gid: one.account_name for one in rules if one.gid is not None}
         gid = next((gid for gid, named in granted.items() if named and named.name == name), None)
         with suppress(KeyError, ValueError):
-            gid = int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
+            gid = int(name) if name.isdecimal() else getgrnam(name).gr_gid
         if gid is None or gid >= ID_MAX:
             return None
         return Holder(

@@ -1,6 +1,5 @@
 """Lists the credentials of a cluster, each resolved to its subject by the code that resolves real callers."""
 
-import pwd
 from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from typing import Final
@@ -19,7 +18,7 @@ from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.tokens.token_rows import SPENT, Token
 from aspenfs.access.service.holders import SHARED_ROLES, stored_tokens
 from aspenfs.access.service.rights.ports import Credential
-from aspenfs.host.accounts import find_account
+from aspenfs.host.accounts import find_account, getpwall
 from aspenfs.host.local_user import LocalUser
 
 _ROLES: Final = {"approle": "role", "userpass": "users", **SHARED_ROLES}
@@ -27,7 +26,7 @@ _ROLES: Final = {"approle": "role", "userpass": "users", **SHARED_ROLES}
 
 async def known_users(core: AccessCore) -> set[str]:
     """Returns the users that this host lists, and the uids and @gids that entities and rules name."""
-    index, listed = IdentityIndex(core.store), await trio.to_thread.run_sync(pwd.getpwall)
+    index, listed = IdentityIndex(core.store), await trio.to_thread.run_sync(getpwall)
     found = {str(uid) for uid in (core.owner, ID_MAX, *(entry.pw_uid for entry in listed))}
     found.update(index.account_of(id_) or index.name_of(id_).lower() for id_ in index.below(ENTITY))
     for rule in await core.opened().users.all() if core.seal.is_open else ():

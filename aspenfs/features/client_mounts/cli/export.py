@@ -1,8 +1,6 @@
 """`aspen export`: creates, lists and deletes the subtrees that clients may mount."""
 
-import grp
 import os
-import pwd
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -24,6 +22,7 @@ from aspenfs.features.client_mounts.cli.client import (
     print_line,
 )
 from aspenfs.features.client_mounts.core.export import TRUSTS, paths_text, users_text
+from aspenfs.host.accounts import getgrnam, getpwnam, getpwuid
 
 _MISTYPED: Final = re.compile(r":(r[ow0]?|wr?|or|read.?(only|write))(,[^/]*)?$", re.IGNORECASE)
 
@@ -44,12 +43,12 @@ def _user(ctx: click.Context, param: click.Parameter, text: str | None) -> list[
         return None
     user, _, group = text.partition(":")
     try:
-        uid = int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid
+        uid = int(user) if user.isdecimal() else getpwnam(user).pw_uid
         gid = uid
         with suppress(KeyError, OverflowError):
-            gid = pwd.getpwuid(uid).pw_gid
+            gid = getpwuid(uid).pw_gid
         if group:
-            gid = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
+            gid = int(group) if group.isdecimal() else getgrnam(group).gr_gid
     except KeyError:
         raise click.BadParameter(
             f"this host does not know {text!r}: give numbers, such as 1000:1000"
@@ -71,7 +70,7 @@ def _path(text: str, mountpoint: str, *, read_only: bool) -> tuple[bytes, bool]:
 def _user_text(described: Mapping[str, Any]) -> str:
     ids = f"{described['uid']}:{described['gid']}"
     with suppress(KeyError):
-        ids = f"{pwd.getpwuid(described['uid']).pw_name} ({ids})"
+        ids = f"{getpwuid(described['uid']).pw_name} ({ids})"
     return users_text(described, ids)
 
 

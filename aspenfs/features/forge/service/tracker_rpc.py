@@ -7,7 +7,6 @@ and the owner of the state directory, who could write any row anyway. `METHODS` 
 else, on the users' socket and over HTTP, with the rights and bounds of the pages.
 """
 
-import pwd
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -43,6 +42,7 @@ from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.git_process import ConcurrencyLimit
 from aspenfs.features.forge.service.requester import Requester, known_fields
+from aspenfs.host.accounts import getpwnam
 from aspenfs.limits import CONTROL_PAGE_BYTES
 from aspenfs.text import json_bytes
 
@@ -136,7 +136,7 @@ def _uid(user: str) -> int:
     if user.isdecimal() and len(user) <= 10 and int(user) < 2**32 - 1:
         return int(user)
     try:
-        return pwd.getpwnam(user).pw_uid
+        return getpwnam(user).pw_uid
     except (KeyError, ValueError):
         raise errors.NotFound(f"this host has no user {user!r}: give a name or a uid") from None
 

@@ -1,8 +1,5 @@
 """Maps a uid of this host, or an entity, to the user and group names that repository policies use."""
 
-import grp
-import os
-import pwd
 from collections.abc import Callable, Hashable
 from typing import Final
 
@@ -11,7 +8,7 @@ from aspenfs.access.core.identity.former_names import FormerNames
 from aspenfs.access.core.identity.index import IdentityIndex, generated_name
 from aspenfs.access.core.unsealed import TOKENS
 from aspenfs.features.forge.core.ports import NO_UID, Principal
-from aspenfs.host.accounts import find_account, has_group
+from aspenfs.host.accounts import find_account, getgrgid, getgrouplist, getpwuid, has_group
 from aspenfs.lru import Lru
 
 CACHE_NS: Final = 5_000_000_000
@@ -114,15 +111,15 @@ class PrincipalResolver:
         names = {"*", str(uid)}
         groups = [] if gid is None else [gid]
         try:
-            user = pwd.getpwuid(uid)
+            user = getpwuid(uid)
             names.add(user.pw_name)
-            groups = os.getgrouplist(user.pw_name, user.pw_gid if gid is None else gid)
+            groups = getgrouplist(user.pw_name, user.pw_gid if gid is None else gid)
         except (KeyError, OSError):
             pass  # a number without a name, as in a container
         for group in groups:
             names.add(f"@{group}")
             try:
-                names.add(f"@{grp.getgrgid(group).gr_name}")
+                names.add(f"@{getgrgid(group).gr_name}")
             except KeyError:
                 continue
         return Principal(uid, frozenset(names), self._host())

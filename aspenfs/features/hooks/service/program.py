@@ -18,6 +18,7 @@ from aspenfs import errors
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import host_file, supervisor
 from aspenfs.host import children, python_child
+from aspenfs.host.accounts import getgrouplist, getpwnam
 from aspenfs.host.supervisor import GRACE_S
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -42,7 +43,7 @@ def account_for(program: str, user: str) -> Account:
     user.
     """
     try:
-        entry = pwd.getpwnam(user)
+        entry = getpwnam(user)
     except KeyError:
         raise errors.NotPermitted(f"the host has no user {user!r}") from None
     if os.geteuid() not in (0, entry.pw_uid):
@@ -50,7 +51,7 @@ def account_for(program: str, user: str) -> Account:
     host_file.check_local(program)
     if not os.path.isfile(program) or not os.access(program, os.X_OK):
         raise errors.NotPermitted(f"{program} is missing or not executable")
-    return Account(entry, os.getgrouplist(user, entry.pw_gid))
+    return Account(entry, getgrouplist(user, entry.pw_gid))
 
 
 async def run(

@@ -2,9 +2,7 @@
 to unsealing.
 """
 
-import grp
 import os
-import pwd
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +23,7 @@ from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts, warn_if_in_mount
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.host import user_files
+from aspenfs.host.accounts import getgrnam, getpwnam
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import HTTP_JSON_BYTES_MAX
 
@@ -179,7 +178,7 @@ def _numbers(settings: GlobalOptions, user: str) -> tuple[str, str, int]:
     if name.isdecimal():
         return name, kind, int(name)
     with suppress(KeyError):
-        return name, kind, grp.getgrnam(name).gr_gid if is_group else pwd.getpwnam(name).pw_uid
+        return name, kind, getgrnam(name).gr_gid if is_group else getpwnam(name).pw_uid
     known = None
     with suppress(Failure):
         known = None if is_group or prefers_login(settings) else resolve(settings, name, to_grant=True)

@@ -1,7 +1,5 @@
 """The arguments and options that several commands of `aspen topic` share."""
 
-import grp
-import pwd
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -10,6 +8,7 @@ import click
 from aspenfs.console.amounts import RETENTION, SIZE, TIME
 from aspenfs.console.options import json_option
 from aspenfs.features.topics.core.model import NUMBER_MAX
+from aspenfs.host.accounts import getgrnam, getpwnam
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 WORKERS_MAX: Final = 64  # each is a thread with a connection to the control socket
@@ -39,8 +38,8 @@ def _users(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
             return "all"
         try:
             if who == name:
-                return f"uid:{int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid}"
-            return f"gid:{int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid}"
+                return f"uid:{int(name) if name.isdecimal() else getpwnam(name).pw_uid}"
+            return f"gid:{int(name) if name.isdecimal() else getgrnam(name).gr_gid}"
         except KeyError:
             raise click.BadParameter(
                 f"this host knows no {who!r}: give a user, @group, a number or '*'"
