@@ -11,6 +11,7 @@ from aspenfs import errors
 from aspenfs.host import identity
 
 FILE_NAME: Final = "backup-schedule.json"
+RECIPIENTS_FILE: Final = "backup-recipients"  # in the state directory
 PERIODS_S: Final = {"hour": 3600, "day": 86_400, "week": 7 * 86_400}
 
 

@@ -29,6 +29,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "check": ("aspenfs.cli.check", "check", "Verify every row and every byte; repair offline."),
     "chunks": ("aspenfs.cli.chunks", "chunks", "Keep the bytes of files in an object store: move, status."),
     "completion": ("aspenfs.cli.completion", "completion", "Print the completion script of a shell."),
+    "config": ("aspenfs.cli.config", "config", "Print every setting in force, and how to change it."),
     "help": ("aspenfs.console.guesses", "help_", "Show the help of a command."),
     "init": ("aspenfs.cli.init", "init", "Make a new cluster of one node, and mount it."),
     "install-system": (
@@ -67,7 +68,7 @@ SECTIONS = {
     "Messages and events": ("topic", "watch", "hook"),
     "People and access": ("account", "login", "logout", "identity", "access", "audit"),
     "Clients": ("export", "client", "attach"),
-    "Run the cluster": ("member", "leader", "top", "requests", "restart", "ca", "chunks"),
+    "Run the cluster": ("config", "member", "leader", "top", "requests", "restart", "ca", "chunks"),
     "Back up and repair": ("backup", "restore", "pruning", "check", "recover"),
     "This installation": ("help", "version", "completion", "install-system"),
 }

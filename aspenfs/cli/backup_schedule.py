@@ -18,7 +18,7 @@ import click
 from aspenfs import errors
 from aspenfs.backup import encoding, verification
 from aspenfs.backup import schedule as schedule_file
-from aspenfs.backup.schedule import PERIODS_S, BackupSchedule
+from aspenfs.backup.schedule import PERIODS_S, RECIPIENTS_FILE, BackupSchedule
 from aspenfs.cli import backup, backup_timer
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
@@ -31,7 +31,6 @@ from aspenfs.host.directory_lock import locked_directory
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.system import SystemEntropy
 
-RECIPIENTS_FILE: Final = "backup-recipients"  # in the state directory
 _SUFFIX: Final = ".aspen.zst.age"
 
 

@@ -10,7 +10,7 @@ from typing import Final, Self
 from aspenfs import errors
 from aspenfs.cli import remount
 from aspenfs.daemon.keeper_messages import Message, Plan, receive, send
-from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.mount_options import FIXED_FIELDS, MountOptions
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts
 from aspenfs.host import echo
@@ -121,7 +121,7 @@ class KeptMount:
 
     def _check(self, options: MountOptions) -> None:
         running = self.options
-        fixed = [name for name in remount.FIXED_FIELDS if getattr(options, name) != getattr(running, name)]
+        fixed = [name for name in FIXED_FIELDS if getattr(options, name) != getattr(running, name)]
         if "mountpoint" in fixed:
             raise errors.InvalidArgument(
                 f"this node is mounted at {running.mountpoint}, not {options.mountpoint}"

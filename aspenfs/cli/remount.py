@@ -15,25 +15,18 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.daemon import last_mount
-from aspenfs.daemon.mount_options import MountOptions, given_options, join_options, split_options
+from aspenfs.daemon.mount_options import (
+    FIXED_FIELDS,
+    MountOptions,
+    given_options,
+    join_options,
+    split_options,
+)
 from aspenfs.daemon.readiness import OPTIONS_VARIABLE
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory
 
 REMOUNT: Final = "remount"
-# The fields of MountOptions that not even a new daemon can change, because the kernel keeps them.
-FIXED_FIELDS: Final = (
-    "name",
-    "subtree",
-    "mountpoint",
-    "state_dir",
-    "allow_other",
-    "fsname",
-    "acl",
-    "joinable",
-    "keeper",
-    "client",
-)
 MS_REMOUNT: Final = 32  # mount(2)
 _FLAGS: Final = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8, "nosymfollow": 256}
 _ATIME_FLAGS: Final = {"noatime": 1 << 10, "relatime": 1 << 21}

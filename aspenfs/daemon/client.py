@@ -23,6 +23,8 @@ from aspenfs.control.server import ControlServer
 from aspenfs.daemon import callers
 from aspenfs.daemon.cache_expiry import TICK_S
 from aspenfs.daemon.client_users import name_callers
+from aspenfs.daemon.config.mount import client_settings
+from aspenfs.daemon.config.rpc import config_commands
 from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
@@ -141,6 +143,7 @@ class Client:
                 self._status,
                 {"sync": Command(self._sync)}
                 | dict.fromkeys(("kv.history", "kv.erase"), Command(_no_history)),
+                config_commands([lambda: client_settings(options, link.credentials, remote.export)]),
                 requests.commands(),
                 release=installed.release(),
                 late_writes=filesystem.values,

@@ -17,7 +17,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Self, get_args
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, get_args
 
 from aspenfs import errors
 from aspenfs.durations import OUTAGE_S_MAX, OUTAGE_S_MIN, parse_duration_s
@@ -50,6 +50,19 @@ REMEMBERED = (
 FORGET = "forget_options"
 _WITH_TLS = tuple(name for name in REMEMBERED if f"{name}_cert" in REMEMBERED)
 _FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "joinable", "listen", "advertise"})
+# The fields of MountOptions that not even a new daemon can change, because the kernel keeps them.
+FIXED_FIELDS = (
+    "name",
+    "subtree",
+    "mountpoint",
+    "state_dir",
+    "allow_other",
+    "fsname",
+    "acl",
+    "joinable",
+    "keeper",
+    "client",
+)
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
 
 if TYPE_CHECKING:
@@ -57,6 +70,13 @@ if TYPE_CHECKING:
 else:  # fields beside the others, because keepers and daemons of all releases exchange them so
     _FIELDS = [(name, str | None, option.default) for name, option in _OF_FEATURES.items()]
     _FeatureFields = dataclasses.make_dataclass("_FeatureFields", _FIELDS, frozen=True, kw_only=True)
+
+
+class DescribedOption(NamedTuple):
+    name: str
+    value: Any
+    is_given: bool  # or remembered
+    usage: str  # the words that set it, such as ro|rw
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,6 +158,22 @@ class MountOptions(_FeatureFields):
         """Returns the files that the remembered options name."""
         names = [name for name in REMEMBERED if _VALUES[name][1] is absolute_path and getattr(self, name)]
         return [getattr(self, name) for name in names if not only_tls or name.rpartition("_")[0] in _WITH_TLS]
+
+    def described(self) -> Iterator[DescribedOption]:
+        """Yields each option that this kind of mount can have, under the first of its names."""
+        keys = {"state_dir", *map(_key, filter(is_for_daemon, self.words))}
+        foreign = {"create", "joinable", *((*_FOR_MEMBERS, "wsync") if self.client else ("client",))}
+        for key, (field, _) in _VALUES.items():
+            if key not in foreign:
+                value = f"{self.umask:03o}" if key == "umask" and self.umask else getattr(self, field)
+                yield DescribedOption(key, value, key in keys, f"{key}=VALUE")
+        for field in {field for field, _ in _SWITCHES.values()} - foreign:
+            words = [word for word, (its_field, _) in _SWITCHES.items() if its_field == field]
+            opposite = next((word for word in words if _SWITCHES[word] != _SWITCHES[words[0]]), "")
+            usage = f"{words[0]}|{opposite}".rstrip("|")
+            yield DescribedOption(words[0], getattr(self, field), not keys.isdisjoint(words), usage)
+        word = "bg" if self.client else FORGET
+        yield DescribedOption(word, word in self.words, word in self.words, word)
 
     def check_unseal_file(self) -> None:
         """Raises InvalidArgument if the key that opens the secrets is in the mount, and so in its backups."""

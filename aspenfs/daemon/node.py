@@ -36,6 +36,8 @@ from aspenfs.daemon.check.node import OnlineCheck
 from aspenfs.daemon.check.object_stores import ObjectsCheck
 from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.cluster_parts import ClusterParts
+from aspenfs.daemon.config.member import MemberSettings
+from aspenfs.daemon.config.rpc import config_commands
 from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.loop_steps import LoopSteps
 from aspenfs.daemon.mount_options import MountOptions
@@ -528,9 +530,15 @@ class Node:
             **self.cluster.handlers(),
             **self.chunks_control.handlers,
         }
+        settings = MemberSettings(self.options, store, self.cluster, self._schedules)
         return ControlServer(
             partial(self.status.document, with_paths=True),
             *self.trees.control({method: ControlCommand(handler) for method, handler in handlers.items()}),
+            config_commands(
+                [*settings.host, *self.trees.host_settings()],
+                [*settings.cluster, *self.trees.cluster_settings()],
+                store.barrier,
+            ),
             self._requests.commands(),
             release=installed.release(),
             has_leader=lambda: bool(store.consensus.replica.raft.leader),

@@ -20,6 +20,7 @@ from aspenfs.access.service.rights.ports import ResourceRights
 from aspenfs.access.service.rights.rpc import RightsMethods
 from aspenfs.access.service.rpc import audited
 from aspenfs.control.command import Command
+from aspenfs.daemon.config.rpc import Source
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features import Feature, records
 from aspenfs.features.record import Monitor, Startup
@@ -124,6 +125,12 @@ class Trees:
 
     def _rights(self) -> Sequence[ResourceRights]:
         return [record.rights(*rest) for record, *rest in self._parts if record.rights is not None]
+
+    def host_settings(self) -> list[Source]:
+        return [partial(one.host_settings, *rest) for one, *rest in self._parts if one.host_settings]
+
+    def cluster_settings(self) -> list[Source]:
+        return [partial(one.cluster_settings, *rest) for one, *rest in self._parts if one.cluster_settings]
 
     def routes(self) -> "Sequence[BaseRoute]":
         """Returns the HTTP routes of all features."""

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from aspenfs.control.command import Call, Command
     from aspenfs.features.resources import Resources
     from aspenfs.host.problem import ClusterProblem
+    from aspenfs.host.setting import Setting
 
 LOOK_S: Final = 10  # between two looks whether anything is due
 _DENIALS_S: Final = 2  # until a `deny` that its own request has not copied holds for local users
@@ -254,6 +255,12 @@ async def _wants_certificates(core: AccessCore) -> bool:
         return False
 
 
+async def _cluster_settings(resources: Resources, core: AccessCore) -> list[Setting]:
+    from aspenfs.access.service.config import cluster_settings
+
+    return await cluster_settings(core)
+
+
 FEATURE: Final = Feature(
     name="access",
     options=(MountOption("unseal"),),  # the file with the key material that unseals at the start
@@ -270,6 +277,7 @@ FEATURE: Final = Feature(
         "logout": (_LOGIN, "logout", "Revoke the token of a login."),
         "git-credential": (_LOGIN, "git_credential", "What git runs to get the token of a login."),
     },
+    cluster_settings=_cluster_settings,
     control=_control,
     startup=_startup,
     begin=_begin,

@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay qui
     from aspenfs.features.options import MountOption
     from aspenfs.features.resources import Resources
     from aspenfs.host.problem import ClusterProblem
+    from aspenfs.host.setting import Setting
     from aspenfs.state_machine.state import Scannable
     from aspenfs.vfs.tree import Tree
 
@@ -75,6 +76,7 @@ class Feature:
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
     `monitor`: warnings, and metrics with labels. `metric_prefix`: begins their names, in place of `name`.
     `rights`: who may use its resources, for `aspen access`.
+    `host_settings`, `cluster_settings`: for `aspen config`. Only the latter is called after a barrier.
     `events`: turns changes of its rows into events; the feature must come before "events" in the list.
     """
 
@@ -102,6 +104,8 @@ class Feature:
     events: Callable[[Resources, Any], EventDecoder] | None = None
     rights: Callable[[Resources, Any], ResourceRights] | None = None
     figures: Callable[[Any], Mapping[str, int]] | None = None
+    host_settings: Callable[[Resources, Any], Awaitable[Sequence[Setting]]] | None = None
+    cluster_settings: Callable[[Resources, Any], Awaitable[Sequence[Setting]]] | None = None
     metric_prefix: str = ""
 
     def __post_init__(self) -> None:

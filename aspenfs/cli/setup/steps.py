@@ -17,8 +17,8 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.mounts import HTTPS_CA
+from aspenfs.backup.schedule import RECIPIENTS_FILE
 from aspenfs.cli import mount
-from aspenfs.cli.backup_schedule import RECIPIENTS_FILE
 from aspenfs.cli.bootstrap import check_listen
 from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.mount_advice import boot_advice

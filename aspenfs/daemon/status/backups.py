@@ -70,6 +70,9 @@ class ClusterSchedules:
                 (active if is_active else orphaned)[key] = SharedSchedule._make(fields)
         return active, orphaned
 
+    def active(self) -> list[SharedSchedule]:
+        return list(self._read()[0].values())
+
     async def publish(self, *, forgets: bool = False) -> None:
         """Updates this node's row from its file. With `forgets`, it deletes the orphaned rows."""
         try:

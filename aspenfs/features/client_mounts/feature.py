@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from aspenfs.control.command import Command
     from aspenfs.features.client_mounts.service.server import ClientServer
     from aspenfs.features.resources import Resources
+    from aspenfs.host.setting import Setting
 
 
 def _make_service(resources: Resources) -> ClientServer:
@@ -38,6 +39,12 @@ def _rights(resources: Resources, server: ClientServer) -> ResourceRights:
     return ExportRights(server.registry)
 
 
+async def _cluster_settings(resources: Resources, server: ClientServer) -> list[Setting]:
+    from aspenfs.features.client_mounts.service.config import cluster_settings
+
+    return await cluster_settings(resources, server)
+
+
 FEATURE: Final = Feature(
     name="client_mounts",
     requires=("files", "kv", "access", "secrets", "snapshots"),
@@ -56,6 +63,7 @@ FEATURE: Final = Feature(
             "Who mounts exports: add, list, revoke.",
         ),
     },
+    cluster_settings=_cluster_settings,
     control=_control,
     run=lambda resources, server: server.run(),
     drain=lambda server, hands_over: server.drain(hands_over),

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.files.tree.tree import FilesTree
     from aspenfs.features.resources import Resources
+    from aspenfs.host.setting import Setting
     from aspenfs.vfs.tree import Tree
 
 
@@ -76,6 +77,12 @@ def _events(resources: Resources, tree: FilesTree) -> EventDecoder:
     return decoder(resources.store, resources.directory)
 
 
+async def _cluster_settings(resources: Resources, tree: FilesTree) -> list[Setting]:
+    from aspenfs.features.files.service.config import cluster_settings
+
+    return await cluster_settings(tree)
+
+
 # The chunks that its extents name are counted and checked by `core/check.py`, for all trees.
 FEATURE: Final = Feature(
     name="files",
@@ -91,6 +98,7 @@ FEATURE: Final = Feature(
         "quota": ("aspenfs.features.files.cli.quota", "quota", "Limits for directories: set, list, remove."),
         "trash": ("aspenfs.features.files.cli.trash", "trash", "Removed files: keep, list, restore, empty."),
     },
+    cluster_settings=_cluster_settings,
     control=_control,
     begin=_begin,
     run=_run,

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from aspenfs.features.forge.service.ssh_socket import Handler
     from aspenfs.features.forge.tree.tree import ForgeTree
     from aspenfs.features.resources import Resources
+    from aspenfs.host.setting import Setting
     from aspenfs.state_machine.state import Scannable
 
 TIDY_S: Final = 60  # between two looks for what killed pushes have left
@@ -140,6 +141,18 @@ def _rights(resources: Resources, tree: ForgeTree) -> ResourceRights:
     return RepositoryRights(_service(resources, tree))
 
 
+async def _host_settings(resources: Resources, tree: ForgeTree) -> list[Setting]:
+    from aspenfs.features.forge.service.config import host_settings
+
+    return await host_settings(_service(resources, tree))
+
+
+async def _cluster_settings(resources: Resources, tree: ForgeTree) -> list[Setting]:
+    from aspenfs.features.forge.service.config import cluster_settings
+
+    return await cluster_settings(_service(resources, tree))
+
+
 FEATURE: Final = Feature(
     name="forge",
     requires=("access", "secrets", "site"),
@@ -166,6 +179,8 @@ FEATURE: Final = Feature(
             "Reviews of patches: approve, comment on lines.",
         ),
     },
+    host_settings=_host_settings,
+    cluster_settings=_cluster_settings,
     control=_control,
     routes=_routes,
     run=_run,

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from aspenfs.control.command import Command
     from aspenfs.features.hooks.service.service import HookService
     from aspenfs.features.resources import Resources
+    from aspenfs.host.setting import Setting
 
 HOOKS_FILE: Final = "/etc/aspenfs/hooks.toml"  # says what hooks may do on this host
 
@@ -46,6 +47,18 @@ def _monitor(resources: Resources, hooks: HookService) -> Monitor:
     return HooksMonitor(hooks.described, resources.clock)
 
 
+async def _host_settings(resources: Resources, hooks: HookService) -> list[Setting]:
+    from aspenfs.features.hooks.service.config import host_settings
+
+    return await host_settings(resources)
+
+
+async def _cluster_settings(resources: Resources, hooks: HookService) -> list[Setting]:
+    from aspenfs.features.hooks.service.config import cluster_settings
+
+    return await cluster_settings(hooks)
+
+
 FEATURE: Final = Feature(
     name="hooks",
     requires=("access", "secrets", "topics", "events", "cluster_status"),
@@ -54,6 +67,8 @@ FEATURE: Final = Feature(
     commands={
         "hook": ("aspenfs.features.hooks.cli.hook", "hook", "Act on events: programs, webhooks, forwards.")
     },
+    host_settings=_host_settings,
+    cluster_settings=_cluster_settings,
     control=_control,
     run=lambda resources, hooks: hooks.run(),
     end=lambda resources, hooks: hooks.end(),

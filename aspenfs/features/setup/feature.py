@@ -9,6 +9,7 @@ from aspenfs.features.record import Feature
 if TYPE_CHECKING:
     from aspenfs.features.resources import Resources
     from aspenfs.features.setup.service.rpc import SetupMethods
+    from aspenfs.host.setting import Setting
 
 
 def _make(resources: Resources) -> SetupMethods:
@@ -17,10 +18,24 @@ def _make(resources: Resources) -> SetupMethods:
     return SetupMethods(resources)
 
 
+async def _host_settings(resources: Resources, methods: SetupMethods) -> list[Setting]:
+    from aspenfs.features.setup.service.config import host_settings
+
+    return await host_settings(resources)
+
+
+async def _cluster_settings(resources: Resources, methods: SetupMethods) -> list[Setting]:
+    from aspenfs.features.setup.service.config import cluster_settings
+
+    return await cluster_settings(resources)
+
+
 FEATURE: Final = Feature(
     name="setup",
     requires=("access",),
     make_service=_make,
+    host_settings=_host_settings,
+    cluster_settings=_cluster_settings,
     control=lambda _, methods: methods.commands(),
     run=lambda _, methods: methods.run(),
     monitor=lambda _, methods: methods.certificate,

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from aspenfs.features.resources import Resources
     from aspenfs.features.snapshots.service.maintenance import SnapshotsMonitor
     from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+    from aspenfs.host.setting import Setting
     from aspenfs.state_machine.state import Scannable
     from aspenfs.state_machine.types import Record
 
@@ -53,6 +54,12 @@ def _check(state: Scannable) -> Iterable[Problem]:
     return problems(state)
 
 
+async def _cluster_settings(resources: Resources, tree: SnapshotsTree) -> list[Setting]:
+    from aspenfs.features.snapshots.service.config import cluster_settings
+
+    return await cluster_settings(resources)
+
+
 FEATURE: Final = Feature(
     name="snapshots",
     requires=("files", "kv", "forge"),
@@ -71,6 +78,7 @@ FEATURE: Final = Feature(
             "Earlier states: create, diff, restore, schedule.",
         ),
     },
+    cluster_settings=_cluster_settings,
     control=_control,
     run=lambda resources, tree: _monitor(resources, tree).run(),
     monitor=_monitor,

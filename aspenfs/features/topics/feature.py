@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from aspenfs.features.resources import Resources
     from aspenfs.features.site.api import Site
     from aspenfs.features.topics.tree.tree import TopicsTree
+    from aspenfs.host.setting import Setting
     from aspenfs.state_machine.state import Scannable
     from aspenfs.state_machine.types import Record
 
@@ -128,6 +129,12 @@ def _rights(resources: Resources, tree: TopicsTree) -> ResourceRights:
     return TopicRights(tree, resources.part(AccessCore))
 
 
+async def _cluster_settings(resources: Resources, tree: TopicsTree) -> list[Setting]:
+    from aspenfs.features.topics.service.config import cluster_settings
+
+    return await cluster_settings(tree.topics)
+
+
 FEATURE: Final = Feature(
     name="topics",
     requires=("access", "site"),
@@ -142,6 +149,7 @@ FEATURE: Final = Feature(
         )
     },
     essential=_essential,
+    cluster_settings=_cluster_settings,
     control=_control,
     run=_run,
     drain=_drain,

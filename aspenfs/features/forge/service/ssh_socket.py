@@ -57,7 +57,7 @@ class SshSocket:
     def __init__(self, state: Path) -> None:
         self.path = users_socket(state, os.geteuid()).with_suffix(".ssh")
         self.settings: SshSettings | None = None
-        self._file = state / "ssh.json"
+        self.file = state / "ssh.json"
         self._listening: tuple[socket.socket, int] | None = None
         self._changed = trio.Event()
 
@@ -70,15 +70,15 @@ class SshSocket:
             raise errors.InvalidArgument("the account must be neither root nor the user who runs the daemon")
         try:
             if settings is None:
-                self._file.unlink(missing_ok=True)
+                self.file.unlink(missing_ok=True)
                 self._close()
             else:
                 self._open()
-                with (fresh := self._file.with_suffix(".new")).open("w") as file:
+                with (fresh := self.file.with_suffix(".new")).open("w") as file:
                     print(json.dumps(settings._asdict()), file=file, flush=True)
                     os.fsync(file)
-                fresh.replace(self._file)
-            sync_directory(self._file.parent)
+                fresh.replace(self.file)
+            sync_directory(self.file.parent)
         except OSError as error:
             raise errors.StorageError(f"cannot set up SSH: {error}") from None
         if self.settings is not None and self.settings != settings:
@@ -88,7 +88,7 @@ class SshSocket:
     async def run(self, load: Callable[[], Handler]) -> None:
         """Serves until cancelled. `load` is called once there is a socket, in a thread since it imports."""
         try:
-            self.settings = SshSettings(**json.loads(self._file.read_bytes()))
+            self.settings = SshSettings(**json.loads(self.file.read_bytes()))
             self._open()
         except FileNotFoundError:
             pass

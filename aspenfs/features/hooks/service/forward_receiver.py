@@ -30,6 +30,7 @@ from aspenfs.features.hooks.service.handlers import HookHandlers
 from aspenfs.features.resources import Resources
 from aspenfs.host import identity
 from aspenfs.limits import MIB, PEER_ADDRESSES_MAX, PEER_HANDSHAKE_S
+from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import absent, delete, exists, prefix_end, put
 
 log = logging.getLogger(__name__)
@@ -40,6 +41,11 @@ LINKS_MAX: Final = 16  # of one ticket
 IDLE_S: Final = 60.0
 _FRAME_BYTES_MAX: Final = 2 * MIB
 _SERIES_CHARS_MAX: Final = 64
+
+
+def read_tickets(store: Store) -> dict[str, dict[str, Any]]:
+    found = store.range(TICKET, prefix_end(TICKET))
+    return {key.removeprefix(TICKET).decode(): msgpack.unpackb(record.value) for key, record in found}
 
 
 class ForwardReceiver:
@@ -68,8 +74,7 @@ class ForwardReceiver:
     # --- tickets ---
 
     def tickets(self) -> dict[str, dict[str, Any]]:
-        found = self._store.range(TICKET, prefix_end(TICKET))
-        return {key.removeprefix(TICKET).decode(): msgpack.unpackb(record.value) for key, record in found}
+        return read_tickets(self._store)
 
     async def create(self, name: str, topic: str, places: Sequence[str], ttl_s: int) -> forward.ForwardTicket:
         """Creates a ticket that may publish to `topic` for `ttl_s`.

@@ -23,7 +23,7 @@ from aspenfs.features.setup.service.certificate import LOOK_S, HostCertificate, 
 from aspenfs.features.setup.service.requests import as_root, change_row
 from aspenfs.host.periodic import repeat
 
-_SHARED_ROW: Final = "setup/shared"
+SHARED_ROW: Final = "setup/shared"
 _ANSWER_S: Final = 20.0  # for the three commits of `grants.redeem`
 
 
@@ -99,7 +99,7 @@ class SetupMethods:
 
     async def _shared(self, call: Call) -> JSON:
         """Adds the parameters to the settings that further hosts inherit, and returns all of them."""
-        return await change_row(self._core, _SHARED_ROW, lambda shared: {**shared, **call.params})
+        return await change_row(self._core, SHARED_ROW, lambda shared: {**shared, **call.params})
 
     async def _certify(self, call: Call) -> None:
         await create_authority(self._core, self._cluster)

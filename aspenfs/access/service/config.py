@@ -1,0 +1,145 @@
+"""The seal, policies, login methods, engines, roles and identities, for `aspen config`.
+
+They are read by audited requests of Vault's API, at paths that never return a secret. Each setting is named
+by its path, so `aspen secrets write` changes it.
+"""
+
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.identity.index import generated_name
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.host.setting import CLUSTER, DEFAULT, Setting, settings_of
+
+# By the type of a mount. A path that ends with a slash stands for all that it lists.
+PATHS: Final[Mapping[str, Sequence[str]]] = {
+    "approle": ("role/",),
+    "cert": ("config", "certs/", "crls/"),
+    "jwt": ("config", "role/"),
+    "oidc": ("config", "role/"),
+    "token": ("roles/",),
+    "unix": ("users/",),
+    "userpass": ("users/",),
+    "keys": (),
+    "kv": ("config",),
+    "pki": (
+        "roles/",
+        *(f"config/{one}" for one in ("auto-tidy", "cluster", "crl", "issuers", "keys", "urls")),
+    ),
+    "ssh": ("roles/",),
+    "transit": ("config/keys",),
+}
+_OF_TRANSIT_KEYS: Final = (
+    "allow_plaintext_backup", "auto_rotate_period", "deletion_allowed", "exportable",
+    "min_decryption_version", "min_encryption_version",
+)  # fmt: skip
+
+
+async def cluster_settings(core: AccessCore) -> list[Setting]:
+    """Raises Sealed."""
+    if core.seal.config is None:
+        return [Setting("seal.shares", None, DEFAULT, "aspen secrets init")]
+    reader = _Reader(core)
+    await reader.add_system()
+    await reader.add_mounts("sys/mounts", "")
+    await reader.add_mounts("sys/auth", "auth/")
+    await reader.add_identities()
+    return reader.found
+
+
+class _Reader:
+    def __init__(self, core: AccessCore) -> None:
+        self._core = core
+        self.found: list[Setting] = []
+
+    async def add_system(self) -> None:
+        seal, openers = self._core.seal.status(), await self._list("sys/openers")
+        self.found += settings_of(
+            "seal", {"shares": seal["n"], "threshold": seal["t"]}, "aspen secrets rekey"
+        )
+        self.found.append(Setting("seal.openers", openers, CLUSTER, "aspen secrets opener add NAME FILE"))
+        for name in await self._list("sys/policies/acl"):
+            if text := (await self._read(f"sys/policies/acl/{name}")).get("policy"):
+                command = f"aspen secrets policy put {shlex.quote(name)} FILE"
+                self.found.append(Setting(f"policy.{name}", text, CLUSTER, command))
+        for name, device in (await self._read("sys/audit")).items():
+            if device["local"]:  # each host's own trail, which is always on
+                continue
+            path, values = f"sys/audit/{name.rstrip('/')}", {one: device[one] for one in ("type", "options")}
+            command = f"aspen secrets delete {shlex.quote(path)}, and write it anew"
+            self.found += settings_of(f"secrets.{path}", values, command)
+
+    async def add_mounts(self, table: str, prefix: str) -> None:
+        for place, mount in (await self._read(table)).items():
+            kind, options = mount["type"], mount.get("options") or {}
+            if kind in ("system", "identity"):
+                continue
+            name = f"secrets.{table}/{place.rstrip('/')}.type"
+            self.found.append(Setting(name, kind, CLUSTER, "fixed when it is enabled"))
+            self._add(f"{table}/{place}tune", await self._read(f"{table}/{place}tune"))
+            if kind == "kv" and options.get("version") != "2":  # its `config` would be somebody's secret
+                continue
+            for path in (prefix + place + below for below in PATHS.get(kind, ())):
+                for name in await self._list(path) if path.endswith("/") else [""]:
+                    self._add(path + name, await self._read(path + name), is_whole=kind != "kv")
+            for key in await self._list(f"{place}keys") if kind == "transit" else ():
+                values = await self._read(path := f"{place}keys/{key}")
+                self._add(f"{path}/config", {one: values[one] for one in values.keys() & _OF_TRANSIT_KEYS})
+            for issuer in await self._list(f"{place}issuers") if kind == "pki" else ():
+                values = await self._read(path := f"{place}issuer/{issuer}")
+                fields = values.keys() - {"certificate", "ca_chain"}
+                self._add(path, {one: values[one] for one in fields}, is_whole=True)
+
+    async def add_identities(self) -> None:
+        """Leaves out what logins make: plain entities, and the members of external groups."""
+        entities, groups = [await self._by_id(kind) for kind in ("entity", "group")]
+        names = {id_: one["name"] for id_, one in (entities | groups).items()}
+        for id_, one in entities.items():
+            name, logins = one["name"], sorted(map(_login, one["aliases"]))
+            values = {field: one[field] for field in ("policies", "disabled", "metadata")}
+            if any(values.values()) or len(logins) > 1 or name != generated_name("entity", id_):
+                self._add(path := f"identity/entity/name/{name}", values)
+                command = f"aspen identity link {shlex.quote(name)} METHOD:NAME"
+                self.found.append(Setting(f"secrets.{path}.logins", logins, CLUSTER, command))
+        for one in groups.values():
+            ids = one["member_entity_ids"] if one["type"] == "internal" else ()
+            values = {
+                "policies": one["policies"],
+                "alias": _login(one["alias"]) if one["alias"] else None,
+                "members": sorted(names.get(id_, id_) for id_ in (*ids, *(one["member_group_ids"] or ()))),
+            }
+            path = f"identity/group/name/{one['name']}"
+            command = f"aspen identity group {shlex.quote(one['name'])} OPTIONS"
+            self.found += settings_of(f"secrets.{path}", values, command)
+            self._add(path, {"metadata": one["metadata"]})
+
+    def _add(self, path: str, values: JSON, *, is_whole: bool = False) -> None:
+        """`is_whole` means that a write may reset the fields that it does not give, as in Vault."""
+        for field in values.keys() - {"name"}:
+            command = f"aspen secrets write {shlex.quote(path)} {field}=VALUE" + " OTHER_FIELDS..." * is_whole
+            self.found.append(Setting(f"secrets.{path}.{field}", values[field], CLUSTER, command))
+
+    async def _by_id(self, kind: str) -> dict[str, JSON]:
+        path = f"identity/{kind}/id/"
+        return {id_: one for id_ in await self._list(path) if (one := await self._read(path + id_))}
+
+    async def _list(self, path: str) -> list[str]:
+        return sorted((await self._read(path, SecretsOperation.LIST)).get("keys", ()))
+
+    async def _read(self, path: str, operation: SecretsOperation = SecretsOperation.READ) -> JSON:
+        await trio.lowlevel.checkpoint()
+        caller = CallerCredentials(uid=os.geteuid(), gid=os.getegid())
+        try:
+            return (await self._core.request(caller, operation, path, {})).data or {}
+        except errors.NotFound:
+            return {}
+
+
+def _login(alias: JSON) -> str:
+    return f"{alias['mount_path'].removeprefix('auth/').rstrip('/')}:{alias['name']}"

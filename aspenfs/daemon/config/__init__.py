@@ -1,0 +1,1 @@
+"""Collects the settings in force for `aspen config`. The features add theirs by their records."""

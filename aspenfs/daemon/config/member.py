@@ -1,0 +1,98 @@
+"""The settings of a member that belong to no feature: its files, the membership, chunks and backups."""
+
+import re
+import shlex
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from aspenfs.backup import schedule
+from aspenfs.chunks.bucket import logins
+from aspenfs.chunks.bucket import settings as chunk_settings
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.daemon.cluster_parts import ClusterParts
+from aspenfs.daemon.config.mount import mount_settings, without_secrets
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.status.backups import ClusterSchedules
+from aspenfs.host.setting import CLUSTER, DEFAULT, Setting, settings_of
+from aspenfs.text import decode_text
+
+
+class MemberSettings:
+    """`host` and `cluster` are sources for `config_commands`."""
+
+    def __init__(
+        self, options: MountOptions, store: NodeStore, parts: ClusterParts, schedules: ClusterSchedules
+    ) -> None:
+        self._options, self._store, self._parts, self._schedules = options, store, parts, schedules
+        self._state = Path(options.state_dir)
+        self.host = self._mount, self._backup, self._logins
+        self.cluster = self._members, self._chunks
+
+    async def _mount(self) -> list[Setting]:
+        """Returns the options. One that is not given has the value that holds in its place."""
+        chunks, found = chunk_settings.read(self._store), []
+        others: dict[str, tuple[Any, str]] = {
+            "acl": (self._parts.acl.is_on, CLUSTER),
+            "upload": (chunks.upload, CLUSTER),
+            "cache_bytes": (chunks.cache_bytes, CLUSTER),
+        }
+        if (peer := self._parts.peering.settings) is not None:
+            file = str(self._state / peer_settings.FILE_NAME)
+            others["listen"] = peer.listen, file
+            others["advertise"] = peer.advertise, "detected" if peer.found else file
+            found.append(Setting("name", peer.name, file, "remove the member, and join with --name NAME"))
+        for one in await mount_settings(self._options):
+            other = others.get(one.name.removeprefix("option.")) if one.source == DEFAULT else None
+            found.append(one if other is None else one._replace(value=other[0], source=other[1]))
+        return found
+
+    async def _backup(self) -> list[Setting]:
+        command, file = "aspen backup schedule DIR [OPTIONS]", self._state / schedule.RECIPIENTS_FILE
+        found = [Setting("backup.directory", None, DEFAULT, command)]
+        if (plan := schedule.read(self._state)) is not None:
+            chosen = "directory", "every", "at", "keep", "recipients", "has_timer"
+            values = {name: getattr(plan, name) for name in chosen}
+            found = settings_of("backup", values, command, source=str(self._state / schedule.FILE_NAME))
+        with suppress(FileNotFoundError):
+            public_keys = re.findall(r"(?m)^\s*(age1\w+)", decode_text(file.read_bytes()))
+            found.append(Setting("backup.default_recipients", public_keys, str(file), "edit that file"))
+        return found
+
+    async def _logins(self) -> list[Setting]:
+        found, file = [], str(self._state / logins.FILE_NAME)
+        for place in chunk_settings.read(self._store).places.values():
+            url, login = place.address.url, without_secrets(logins.find(self._state, place.address))
+            command = f"aspen chunks login {shlex.quote(url)}"
+            found += settings_of(f"chunks.login.{url}", login, command, source=file)
+        return found
+
+    async def _members(self) -> list[Setting]:
+        members, is_on = self._parts.members, self._parts.acl.is_recorded
+        found = [Setting("acl", is_on, CLUSTER if is_on else DEFAULT, "mount a member with -o acl")]
+        for node, member in members.table().items():
+            if self._parts.is_member(node):
+                name, role = member.name, members.role(node).replace("leader", "voter")
+                change = f"aspen member {'demote' if role == 'voter' else 'promote'} {name}"
+                move = f"on {name}: aspen restart -o advertise=HOST:PORT"
+                found.append(Setting(f"member.{name}.role", role, CLUSTER, change))
+                found.append(Setting(f"member.{name}.addresses", member.addresses, CLUSTER, move))
+        for plan in self._schedules.active():
+            values = {name: getattr(plan, name) for name in ("directory", "every", "at", "keep")}
+            command = f"on {plan.member}: aspen backup schedule DIR [OPTIONS]"
+            found += settings_of(f"member.{plan.member}.backup", values, command)
+        return found
+
+    async def _chunks(self) -> list[Setting]:
+        now, usual = chunk_settings.read(self._store), chunk_settings.ChunkSettings()
+        target: dict[str, Any] = {"target": "local"}
+        if (place := now.places.get(now.target)) is not None:
+            address = place.address
+            target = {"target": address.url, "endpoint": address.endpoint, "region": address.region}
+        found = settings_of("chunks", target, "aspen chunks move URL", defaults={"target": "local"})
+        for name in ("upload", "cache_bytes"):
+            value = getattr(now, name)
+            source = DEFAULT if value == getattr(usual, name) else CLUSTER
+            found.append(Setting(f"chunks.{name}", value, source, f"aspen chunks set {name}=VALUE"))
+        return found

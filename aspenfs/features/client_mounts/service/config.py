@@ -1,0 +1,19 @@
+"""The exports and the names of their clients, for `aspen config`."""
+
+from aspenfs.access.core.router import AccessCore
+from aspenfs.features.client_mounts.service.server import ClientServer
+from aspenfs.features.resources import Resources
+from aspenfs.host.setting import CLUSTER, Setting, settings_of
+
+
+async def cluster_settings(resources: Resources, server: ClientServer) -> list[Setting]:
+    if resources.part(AccessCore).seal.config is None:
+        return []
+    found = [
+        Setting(f"client.{one['name']}.export", one["export"], CLUSTER, f"aspen client revoke {one['name']}")
+        for one in await server.registry.clients()
+    ]
+    for export in await server.registry.exports():
+        values, command = export.described(), f"aspen export create --replace {export.name} PATH... [OPTIONS]"
+        found += settings_of(f"export.{values.pop('name')}", values, command)
+    return found

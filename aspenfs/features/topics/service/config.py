@@ -1,0 +1,35 @@
+"""The settings of topics and their groups for `aspen config`."""
+
+from contextlib import suppress
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.model import GroupSettings, TopicSettings
+from aspenfs.host.setting import CLUSTER, Setting, settings_of
+
+
+async def cluster_settings(topics: Topics) -> list[Setting]:
+    found = []
+    for name in topics.names():
+        with suppress(errors.NotFound):  # deleted meanwhile
+            found += _of_topic(topics, name)
+        await trio.lowlevel.checkpoint()
+    return found
+
+
+def _of_topic(topics: Topics, name: str) -> list[Setting]:
+    topic, place, command = topics.topic(name), f"topic.{name}", f"aspen topic set {name} OPTIONS"
+    found = settings_of(place, topic.settings._asdict(), command, defaults=TopicSettings()._asdict())
+    found.append(
+        Setting(f"{place}.partitions", len(topic.partitions), CLUSTER, "fixed by aspen topic create")
+    )
+    for group in topics.group_names(name):
+        values, below = topics.group(name, group)[0].settings._asdict(), f"{place}.group.{group}"
+        found.append(
+            Setting(f"{below}.mode", values.pop("mode"), CLUSTER, "fixed by aspen topic group create")
+        )
+        command = f"aspen topic group set {name} {group} OPTIONS"
+        found += settings_of(below, values, command, defaults=GroupSettings()._asdict())
+    return found
