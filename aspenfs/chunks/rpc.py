@@ -46,7 +46,7 @@ from aspenfs.cluster.members import manager
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Handler
 from aspenfs.control.keepalive import with_keepalive
-from aspenfs.host import identity
+from aspenfs.host import conditions, identity
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
@@ -122,7 +122,9 @@ class ChunksControl:
         if not texts and self._objects.failure is not None:
             texts = [str(self._objects.failure)]
         parts = (text.partition("; ") for text in texts)
-        return [ClusterProblem(f"object store: {cause}", advice) for cause, _, advice in parts]
+        return [
+            conditions.OBJECT_STORE_FAILING(f"object store: {cause}", advice) for cause, _, advice in parts
+        ]
 
     def summary(self) -> dict[str, Any]:
         """Returns the field `chunks` of the node's status, or {} if the cluster uses no object store."""

@@ -5,7 +5,6 @@ runs.
 daemon's response is described in `daemon/status/document.py`.
 """
 
-import os
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -31,8 +30,8 @@ from aspenfs.console.output import (
 from aspenfs.console.table import print_table
 from aspenfs.features.client_mounts.core.export import paths_text, users_text
 from aspenfs.fuse import mounts
-from aspenfs.host import installation_guard, installed
-from aspenfs.host.disk import is_nearly_full
+from aspenfs.host import conditions, installation_guard, installed
+from aspenfs.host.disk import check_space
 from aspenfs.host.display import loss_text
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.problem import ClusterProblem
@@ -43,7 +42,7 @@ _PATHS_SHOWN: Final = 3  # of each loss, on the first screen
 _HEAD: Final = ("NAME", "ROLE", "STATE", "LAG", "RELEASE", "ADDRESS")
 # On the first screen already, or meant for programs.
 _NOT_SHOWN: Final = ("health", "problems", "metrics", "losses", "figures", "members", "events", "upgrade",
-                     "chunks", "warnings", "client", "listeners")  # fmt: skip
+                     "chunks", "warnings", "client", "listeners", "conditions", "tasks")  # fmt: skip
 _NAMES: Final = {"state": "own state"}  # "ok" also while the cluster has no quorum
 
 
@@ -55,7 +54,8 @@ Examples:
   aspen status --json | jq .problems
 
 \b
-With --json: {{"running", "healthy", "problems", "warnings", "state_directory", "daemon"}}.
+With --json: {{"running", "healthy", "conditions", "problems", "warnings", "state_directory", "daemon"}}.
+Each condition is {{"name", "member", "severity", "since", "cause", "advice"}}.
 Each problem and warning is {{"cause", "advice"}}; "daemon" is what the daemon says about itself,
 null if none answers.
 
@@ -91,19 +91,23 @@ def _report(settings: GlobalOptions, is_chosen: bool, verbose: bool, as_json: bo
                 daemon = client.call("status").result
                 serving = str(client.greeting.get("release", ""))
         except errors.Unreachable:
-            problems, running = [diagnose(directory)], is_locked(directory)
+            outside: list[ClusterProblem] = [diagnose(directory)]
+            running = is_locked(directory)
             if not running:
                 from aspenfs.cli.status_damage import find_damage  # imported late: it loads LMDB
 
-                problems += find_damage(directory)
+                outside += find_damage(directory)
         else:
-            problems, running = _problems(directory, daemon), True
+            outside, running = _seen_from_outside(directory, daemon), True
+    problems = _listed(daemon or {}, "problems") + outside
+    named = [*(daemon or {}).get("conditions", ())]
     warnings = _listed(daemon or {}, "warnings")
     if as_json:
         print_json(
             {
                 "running": running,
                 "healthy": not problems,
+                "conditions": _named(outside, daemon or {}) + named,
                 "problems": [problem._asdict() for problem in problems],
                 "warnings": [warning._asdict() for warning in warnings],
                 "state_directory": str(directory.path),
@@ -111,7 +115,7 @@ def _report(settings: GlobalOptions, is_chosen: bool, verbose: bool, as_json: bo
             }
         )
     else:
-        _print_verdict(running, problems, warnings)
+        _print_verdict(running, problems, warnings, named)
         if daemon is not None:
             _print_node(daemon, serving)
             _print_losses(daemon.get("losses", ()), verbose)
@@ -131,45 +135,46 @@ def _listed(daemon: Mapping[str, Any], field: str) -> list[ClusterProblem]:
     ]
 
 
-def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[ClusterProblem]:
-    """Returns the problems that the daemon reports, plus those found from outside: a dead mount or a nearly
-    full disk.
-    """
-    problems = _listed(daemon, "problems")
+def _named(problems: Sequence[ClusterProblem], daemon: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Returns this command's own findings as conditions. Their start is not known."""
+    own = next((row["name"] for row in daemon.get("members", ()) if row["state"] == "here"), "")
+    return [
+        conditions.Condition(one.kind.name, own, one.kind.severity, 0, *one).fields() | {"since": None}
+        for one in map(conditions.DAEMON_UNREACHABLE.by_default, problems)
+    ]
+
+
+def _seen_from_outside(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[ClusterProblem]:
+    """Returns the problems that the daemon does not see: a dead mount, and up to 0.5.0 a nearly full disk."""
+    problems: list[ClusterProblem] = []
     if mountpoint := daemon.get("mountpoint"):
         match mounts.probe(mountpoint):
             case mounts.MountState.ABSENT:
                 problems.append(
-                    ClusterProblem(
+                    conditions.MOUNT_FAILED(
                         f"the daemon runs, but {mountpoint} is not its mount any more",
                         f"stop it (kill {daemon.get('pid', 'its pid')}) and mount again",
                     )
                 )
             case mounts.MountState.HUNG | mounts.MountState.STALE:
                 problems.append(
-                    ClusterProblem(
+                    conditions.MOUNT_FAILED(
                         f"the mount at {mountpoint} does not answer",
                         f"read {directory.log}; if it stays so: umount -l {mountpoint}, and mount again",
                     )
                 )
             case mounts.MountState.SERVED:
                 pass
-    disk = os.statvfs(directory.path)
-    is_low = is_nearly_full(disk.f_blocks, disk.f_bavail)
-    if is_low and daemon.get("state") != "full" and "client" not in daemon:
-        problems.append(
-            ClusterProblem(
-                f"the disk of {directory.path} is nearly full: "
-                f"{format_size(disk.f_bavail * disk.f_frsize)} left",
-                "free some space there; when it is full, writes get ENOSPC "
-                "and nothing that was written is lost",
-            )
-        )
+    if daemon.get("state") != "full" and not daemon.keys() & {"client", "conditions"}:
+        problems += check_space(directory.path)
     return problems
 
 
 def _print_verdict(
-    running: bool, problems: Sequence[ClusterProblem], warnings: Sequence[ClusterProblem]
+    running: bool,
+    problems: Sequence[ClusterProblem],
+    warnings: Sequence[ClusterProblem],
+    named: Sequence[Mapping[str, Any]],
 ) -> None:
     """Prints the verdict, problems and warnings. Scripts parse the first line and the lines that begin with "
     ! ".
@@ -178,11 +183,18 @@ def _print_verdict(
         click.echo("not running")
     else:
         click.echo("healthy" if not problems else "not healthy")
+    if warnings:
+        click.echo(f"  {len(warnings)} warning{'s' if len(warnings) > 1 else ''}")
     for mark, found in ("!", problems), ("*", warnings):
         for cause, advice in found:
             click.echo(f"  {mark} {cause}")
             if advice:
                 click.echo(f"    {advice}")
+            if alike := [one for one in named if cause in (one["cause"], f"{one['member']}: {one['cause']}")]:
+                members = ", ".join(sorted({one["member"] or "the cluster" for one in alike}))
+                click.echo(
+                    f"    ({alike[0]['name']} on {members}, since {min(one['since'] for one in alike)})"
+                )
 
 
 def _print_node(daemon: Mapping[str, Any], serving: str) -> None:

@@ -10,6 +10,7 @@ from aspenfs import errors
 from aspenfs.cli.status_diagnosis import is_locked
 from aspenfs.cluster.state import quarantine, scrubber
 from aspenfs.cluster.state.check import is_unfinished
+from aspenfs.host import conditions
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.state_swap import STATE_DIRECTORY
@@ -21,7 +22,7 @@ def find_damage(directory: StateDirectory) -> list[ClusterProblem]:
     try:
         found = _scan(directory)
     except errors.Corrupt as error:
-        found = [ClusterProblem(f"the state is damaged: {str(error).partition('; ')[0]}", _CHECK)]
+        found = [conditions.STATE_DAMAGED(f"the state is damaged: {str(error).partition('; ')[0]}", _CHECK)]
     except (errors.AspenError, OSError):  # it cannot be read just now, or by this user or release
         return []
     return [] if is_locked(directory) else found  # a daemon that has started meanwhile changes the file
@@ -29,7 +30,9 @@ def find_damage(directory: StateDirectory) -> list[ClusterProblem]:
 
 def _scan(directory: StateDirectory) -> list[ClusterProblem]:
     if (marker := quarantine.read(directory.path)) is not None:
-        return [ClusterProblem(marker.cause, "mount it: it then fetches the state of another member")]
+        return [
+            conditions.STATE_DAMAGED(marker.cause, "mount it: it then fetches the state of another member")
+        ]
     state = directory.path / STATE_DIRECTORY
     try:
         summary = scrubber.before_start(state)
@@ -37,7 +40,7 @@ def _scan(directory: StateDirectory) -> list[ClusterProblem]:
         if not is_unfinished(str(state / "data.mdb")):
             raise
         advice = f"a node that was killed at its very first start can just be mounted; otherwise {_CHECK}"
-        return [ClusterProblem("the state is damaged or unfinished: its file is empty", advice)]
+        return [conditions.STATE_DAMAGED("the state is damaged or unfinished: its file is empty", advice)]
     if summary is None or not summary.damaged:
         return []
-    return [ClusterProblem(f"the state has damaged rows: {len(summary.damaged):,}", _CHECK)]
+    return [conditions.STATE_DAMAGED(f"the state has damaged rows: {len(summary.damaged):,}", _CHECK)]

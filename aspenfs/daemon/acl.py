@@ -20,6 +20,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import ACL_ANSWERS_S
 from aspenfs.seams import PeerRequests
@@ -90,7 +91,7 @@ class ClusterAcl:
         if self.is_on or not self._is_decided or not self.is_recorded:
             return None
         how = "without noacl" if self._options.acl is False else "to turn it on"
-        return ClusterProblem(
+        return conditions.MOUNT_WITHOUT_ACL(
             f"{self._options.mountpoint} on {node_name()} is mounted without acl, which the "
             "cluster uses: files that an ACL closes may be open to their group there",
             f"unmount it, and mount it again {how}",

@@ -8,7 +8,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.fuse.waiting import own_abandoned
-from aspenfs.host import callers, children, python_child
+from aspenfs.host import callers, children, conditions, python_child
 from aspenfs.host.callers import Callers, Search
 
 _SEARCH_S: Final = 2.0
@@ -50,24 +50,30 @@ class DaemonCallers(Callers):
         return None
 
 
-def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[tuple[str, str]]:
+def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[conditions.Finding]:
     """Returns what this daemon cannot know of its callers, each with the remedy. The status leaves out a PID
     namespace until a program outside it has used the mount.
     """
     able, found = callers.abilities(), []
     if not able.has_proc:
         cause = f"/proc is not that of the daemon's PID namespace, so it sees no caller: {_UNKNOWN}"
-        return [(cause, f"mount /proc in that namespace (unshare --mount-proc), {_SYNC}")]
+        return [
+            conditions.CALLERS_HIDDEN(cause, f"mount /proc in that namespace (unshare --mount-proc), {_SYNC}")
+        ]
     if has_hidden_callers and not able.sees_all:
         cause = f"the daemon cannot see programs outside its PID namespace: {_UNKNOWN}"
-        found.append((cause, f"share the namespace (docker run --pid=host, hostPID: true), {_SYNC}"))
+        found.append(
+            conditions.CALLERS_HIDDEN(
+                cause, f"share the namespace (docker run --pid=host, hostPID: true), {_SYNC}"
+            )
+        )
     if not able.may_trace and has_other_users:
         cause = (
             "the daemon lacks CAP_SYS_PTRACE, so it cannot see the open files of other users: their keys and "
             "secrets are stored just after close(2), which reports no error"
         )
-        found.append((cause, f"grant it (docker run --cap-add SYS_PTRACE), {_SYNC}"))
+        found.append(conditions.CALLERS_HIDDEN(cause, f"grant it (docker run --cap-add SYS_PTRACE), {_SYNC}"))
     if not able.sees_children:
         cause = f"this kernel does not list the children of callers: {_UNKNOWN}"
-        found.append((cause, f"use a kernel with CONFIG_PROC_CHILDREN, {_SYNC}"))
+        found.append(conditions.CALLERS_HIDDEN(cause, f"use a kernel with CONFIG_PROC_CHILDREN, {_SYNC}"))
     return found

@@ -28,6 +28,7 @@ from aspenfs.daemon.config.rpc import config_commands
 from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
+from aspenfs.daemon.status.condition_list import ConditionStarts, status_fields
 from aspenfs.daemon.status.requests import RequestMonitor
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
@@ -51,7 +52,7 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
-from aspenfs.host import free_memory, installation_guard, installed
+from aspenfs.host import conditions, free_memory, installation_guard, installed
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import repeat
 from aspenfs.host.system import SystemClock
@@ -65,6 +66,7 @@ _FIRST_S: Final = 10.0  # for which a new mount looks for a member, as while the
 _BACKGROUND_S: Final = 3.0  # between its later attempts, with `bg`
 _LAST_CALLS_S: Final = 12.0  # for the writes that are on their way when the daemon ends
 _SWEEP_S: Final = 0.5
+_CONDITIONS_S: Final = 5.0
 _LOSS_WARNING_S: Final = 3600.0
 _FLAGS: Final = (
     handshake.PARALLEL_DIROPS | handshake.CACHE_SYMLINKS | handshake.DIRECT_IO_ALLOW_MMAP
@@ -114,7 +116,8 @@ class Client:
         self._is_kept = takeover is not None and takeover.is_successor
         self._is_unmounting = self._is_unmounted = False
         self._calls_at_tick = self._calls_at_trim = 0
-        self._warnings: list[Callable[[], list[tuple[str, str]]]] = []
+        self._warnings: list[Callable[[], list[conditions.Finding]]] = []
+        self._starts = ConditionStarts(time.time_ns)
 
     async def run(self, progress: MountCallbacks) -> None:
         """Serves until unmounted, stopped by a signal, or asked to hand over."""
@@ -154,6 +157,7 @@ class Client:
             nursery.start_soon(self._outage.run)
             nursery.start_soon(repeat, TICK_S, self._tick)
             nursery.start_soon(repeat, _SWEEP_S, self._sweep)
+            nursery.start_soon(repeat, _CONDITIONS_S, self._note_starts)
             nursery.start_soon(self._admit_writers_at_stop)
             if takeover is not None:
                 nursery.start_soon(takeover.listen, self._stop.set, self._keeper_gone)
@@ -352,22 +356,27 @@ class Client:
         )
         return f"on a member, `aspen {command}` prints a new line for this host"
 
-    def _status(self) -> Mapping[str, Any]:
+    async def _note_starts(self) -> None:
+        self._conditions()
+
+    def _conditions(self) -> list[conditions.Condition]:
         link, remote, options = self._link, self._remote, self._options
         problems, warnings = [], [] if self._takeover is None else list(self._takeover.warnings())
         if link.refusal is not None:
-            problems.append(self._refused())
+            problems.append(conditions.CLIENT_DISCONNECTED(*self._refused()))
         elif not link.is_connected:
             cause, advice = self._disconnected()
             fate = "wait" if link.is_hard else f"fail after {WAIT_S:g} s without one"
-            problems.append((cause, f"{advice}; it keeps trying, and calls {fate}"))
+            problems.append(
+                conditions.CLIENT_DISCONNECTED(cause, f"{advice}; it keeps trying, and calls {fate}")
+            )
         elif link.login.failure:
-            warnings.append(self._login_failed())
+            warnings.append(conditions.CLIENT_LOGIN_FAILING(*self._login_failed()))
         if link.is_file_outdated:
             cause = (
                 f"{options.client} names only a replaced CA and cannot be updated, so a new mount may fail"
             )
-            warnings.append((cause, self._new_line()))
+            warnings.append(conditions.CLIENT_OUTDATED(cause, self._new_line()))
         warnings += *remote.warnings(), *self._value_failures.warnings()
         has_hidden_callers = self._filesystem.coherence.has_hidden_callers
         warnings += callers.warnings(options.allow_other, has_hidden_callers=has_hidden_callers)
@@ -377,14 +386,22 @@ class Client:
         if time.time() - lost_at_s < _LOSS_WARNING_S:
             cause = f"lost with a member: unsynced changes of {lost_files} files, locks of {lost_locks}"
             advice = f"their programs get EIO; {self._directory.log} has the inodes; shown for an hour"
-            warnings.append((cause, advice))
+            warnings.append(conditions.CLIENT_CHANGES_LOST(cause, advice))
         if new := [TREES[path.tree] for path in remote.export.reachable if path.tree not in remote.tables]:
             warnings.append(
-                (f"the export has {new[0]}/ now, which this mount does not show", "run `aspen restart`")
+                conditions.CLIENT_OUTDATED(
+                    f"the export has {new[0]}/ now, which this mount does not show", "run `aspen restart`"
+                )
             )
         if remote.export.trust and not self._facts.get("acl", True):
             cause = "the export trusts this host's users now, and this kernel does not check their ACLs"
-            warnings.append((cause, "unmount, and mount again"))
+            warnings.append(conditions.CLIENT_OUTDATED(cause, "unmount, and mount again"))
+        name = link.attached.client if link.attached else link.credentials.client
+        return self._starts.date(problems + warnings, 0, lambda _: name)
+
+    def _status(self) -> Mapping[str, Any]:
+        link, remote, options = self._link, self._remote, self._options
+        lost_files, lost_locks, _ = self._losses()
         installation = installation_guard.pinned()
         return {
             "name": link.credentials.cluster,
@@ -392,8 +409,7 @@ class Client:
             "installation": installation.digest if installation else "",
             "mountpoint": options.mountpoint,
             "subtree": options.subtree,
-            "problems": [{"cause": cause, "advice": advice} for cause, advice in problems],
-            "warnings": [{"cause": cause, "advice": advice} for cause, advice in warnings],
+            **status_fields(self._conditions()),
             "client": {
                 "name": link.attached.client if link.attached else link.credentials.client,
                 "export": remote.export.described(),

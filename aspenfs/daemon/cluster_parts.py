@@ -39,10 +39,12 @@ from aspenfs.daemon.acl import ClusterAcl
 from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.status.cluster import ClusterFacts, ClusterStatus, StateFacts, describe_cluster
+from aspenfs.daemon.status.condition_list import ConditionList, status_fields
 from aspenfs.daemon.status.damaged_rows import DamagedRows
 from aspenfs.daemon.status.health_checks import HealthChecks
 from aspenfs.events.core import cluster_events
 from aspenfs.host import identity, installed
+from aspenfs.host.conditions import PROBLEM
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.problem import ClusterProblem
@@ -96,7 +98,12 @@ class ClusterParts:
             damaged=self.damaged,
             has_network=self.has_network,
         )
-        self.reports = MemberReports(peers, clock, self.health_checks, installed.release())
+        self.conditions = ConditionList(
+            store.node_id, partial(name_of, self.members), self.health_checks.findings, clock.time_ns
+        )
+        self.reports = MemberReports(
+            peers, clock, self.health_checks, installed.release(), conditions=self.conditions.own
+        )
         peers.detour = lambda to: self.reports.reach(store.node_id).between(store.node_id, to)
         self.roles = Roles(self.members, self.reports, store.node_id)
         self.catching_up = StateFetcher(store, peers, path)
@@ -135,17 +142,23 @@ class ClusterParts:
             lambda: self.catching_up.progress,
             lambda: StateFacts(self.divergence.latest, self._store.quarantine),
             self.clocks.rates,
-            self.health_checks,
+            self.conditions,
             self.reports,
             self.upgrades,
             self.roles,
         )
         return describe_cluster(facts, self._clock.time_ns())
 
+    def examine(self) -> ClusterStatus:
+        """Like `describe`, but runs all checks anew."""
+        self.health_checks.expire()
+        return self.describe()
+
     def summary(self) -> Mapping[str, Any]:
         """Returns the part of the status that `cluster/events` needs besides `view`."""
         status = self.describe()
-        return {**status.fields, "problems": [problem._asdict() for problem in status.problems]}
+        problems = [one.public() for one in status.conditions if one.severity == PROBLEM]
+        return {**status.fields, **status_fields(problems, self._store.node_id)}
 
     def view(self) -> cluster_events.ObservedCluster:
         """Returns the leader and the members, as this node sees them."""

@@ -26,6 +26,7 @@ import trio
 from aspenfs import errors
 from aspenfs.daemon.open_writers import ANSWER_S
 from aspenfs.fuse.echo import Echo
+from aspenfs.host import conditions
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.filesystem import FileSystem
@@ -109,9 +110,13 @@ class Inotify:
         self._has_gap = True
         self._changed.set()
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         advice = "they follow once the cause is fixed; the mount must be writable and at its mountpoint"
-        return [(f"inotify events are held up: {self._failure}", advice)] if self._failure else []
+        return (
+            [conditions.INOTIFY_INCOMPLETE(f"inotify events are held up: {self._failure}", advice)]
+            if self._failure
+            else []
+        )
 
     async def run(self, echo: Echo, stop: trio.Event) -> None:
         """Raises events until `stop` is set. Call it when the mount answers."""

@@ -44,6 +44,7 @@ from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.open_writers import OpenWriters
 from aspenfs.daemon.outage_reads import OUTAGE_TABLE, OutageReads
 from aspenfs.daemon.readiness import MountCallbacks
+from aspenfs.daemon.status import condition_list
 from aspenfs.daemon.status.backups import BackupStatus, ClusterSchedules
 from aspenfs.daemon.status.certificates import CertificateExpiry
 from aspenfs.daemon.status.document import NodeStatus
@@ -73,7 +74,7 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
-from aspenfs.host import descriptors, identity, installed, state_swap
+from aspenfs.host import conditions, descriptors, identity, installed, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.echo import obstacle as inotify_obstacle
 from aspenfs.host.listeners import Listeners
@@ -228,7 +229,7 @@ class Node:
             store,
             self.chunk_store,
             self.chunks_control,
-            cluster.describe,
+            cluster.examine,
             volume,
             self.events,
             self.losses,
@@ -276,6 +277,7 @@ class Node:
                 open_listener=self.listeners.open,
                 ports=self.listeners.ports,
                 timings=requests.timings,
+                conditions=lambda: cluster.conditions.latest,
             ),
             filesystem,
         )
@@ -306,28 +308,30 @@ class Node:
         )
         cluster.health_checks.add(self.listeners.problems, self._certificates.problems)
         status.figures.extend((self._backups.figures, self._next_start.figures))
-        status.warnings.extend(
-            (self._certificates.warnings, self._next_start.warnings, self._backups.warnings)
+        cluster.health_checks.add(
+            self._certificates.warnings, self._next_start.warnings, self._backups.warnings
         )
         status.series.append(self._certificates.series)
         status.figures.extend(
             (self.listeners.figures, trees.figures, chunks.objects.figures, self.front.figures)
         )
-        status.warnings.extend((trees.warnings, chunks.objects.warnings, self.front.warnings))
-        status.warnings.append(lambda: cluster.roles.describe().warnings)
+        cluster.health_checks.add(chunks.objects.warnings, self.front.warnings)
+        cluster.health_checks.add(*trees.warning_checks(), unnamed=conditions.OTHER_WARNING)
+        cluster.health_checks.add(partial(filesystem.lock_guards.warnings, with_paths=True))
+        status.series.append(lambda: condition_list.series(cluster.conditions.latest))
         self._value_failures = filesystem.values.failures
-        status.warnings.append(self._value_failures.warnings)
-        status.warnings.append(
+        cluster.health_checks.add(self._value_failures.warnings)
+        cluster.health_checks.add(
             lambda: callers.warnings(options.allow_other, has_hidden_callers=coherence.has_hidden_callers)
         )
         self._steps = LoopSteps()
         status.series.extend((trees.series, self._steps.figures))
         if outage is not None:
             status.figures.append(outage.figures)
-            status.warnings.append(outage.warnings)
+            cluster.health_checks.add(outage.warnings)
         if takeover is not None:
             status.figures.append(takeover.figures)
-            status.warnings.append(takeover.warnings)
+            cluster.health_checks.add(takeover.warnings)
         store.replaced.extend((filesystem.replaced, volume.delegations.state_replaced))
         store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
         store.suspended.extend((volume.forget_ids, filesystem.invalidate_all))
@@ -335,10 +339,14 @@ class Node:
         self._inotify: Inotify | None = None
         if obstacle := inotify_obstacle() if options.inotify else options.inotify_conflict:
             advice = "fix that and mount again, or clear the option with `aspen restart -o noinotify`"
-            status.warnings.append(lambda: [(f"the option inotify has no effect: {obstacle}", advice)])
+            cluster.health_checks.add(
+                lambda: [
+                    conditions.INOTIFY_INCOMPLETE(f"the option inotify has no effect: {obstacle}", advice)
+                ]
+            )
         elif options.inotify:
             self._inotify = Inotify(filesystem, store, self._writers, is_successor=self._is_kept)
-            status.warnings.append(self._inotify.warnings)
+            cluster.health_checks.add(self._inotify.warnings)
         store.replaced.append(filesystem.fronts.report_gap)
         store.ahead.ended.append(filesystem.fronts.report_gap)
         self._is_unmounting = self._is_unmounted = False

@@ -17,6 +17,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.members.overview import quorum
 from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.host import conditions
 from aspenfs.host.display import utc
 from aspenfs.seams import Clock
 from aspenfs.vfs.ledger import Tables
@@ -132,16 +133,24 @@ class OutageReads:
         left_s = self._left_ns() // 10**9
         return {"outage_reads_active": int(self.serves_copy), "outage_reads_left_seconds": left_s}
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice during an outage."""
         if self.serves_copy:
             end = utc(self._clock.time_ns() + self._left_ns())
             cause = f"outage_reads: without a quorum, the mount reads from this node's copy until {end}"
-            return [(cause, "restore the quorum; changes and revocations do not reach this host")]
+            return [
+                conditions.OUTAGE_READS(
+                    cause, "restore the quorum; changes and revocations do not reach this host"
+                )
+            ]
         if not self.has_begun or self._left_ns():
             return []
         if "current at" in self._facts:
             advice = "restore the quorum, or allow more time: aspen restart -o outage_reads=DURATION"
-            return [("outage_reads: the duration has expired, so reads fail", advice)]
+            return [conditions.OUTAGE_READS("outage_reads: the duration has expired, so reads fail", advice)]
         cause = "outage_reads: no quorum has confirmed this node's copy, so reads fail"
-        return [(cause, "restore the quorum, or mount with -o consistency=stale,outage_reads=")]
+        return [
+            conditions.OUTAGE_READS(
+                cause, "restore the quorum, or mount with -o consistency=stale,outage_reads="
+            )
+        ]

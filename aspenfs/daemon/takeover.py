@@ -60,7 +60,7 @@ from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, receive, send
 from aspenfs.daemon.readiness import ReadinessReport
 from aspenfs.fuse import slots, tap
 from aspenfs.fuse.session import Keeping
-from aspenfs.host import linux, ports
+from aspenfs.host import conditions, linux, ports
 from aspenfs.host.display import utc
 from aspenfs.host.paths import StateDirectory
 from aspenfs.vfs.ledger import FORMAT
@@ -73,7 +73,7 @@ _NO_MEMORY: Final = (
     "the memory that outlives the daemon cannot be made: {}; it is sparse, but counts as 25 GiB for "
     "`ulimit -f` and `ulimit -v`: lift those, or mount with -o nokeeper"
 )
-_KEEPER_GONE: Final = (
+_KEEPER_GONE: Final = conditions.KEEPER_GONE(
     "the keeper of this mount has exited, so the mount cannot outlive its daemon",
     "unmount it and mount it again, when programs can do without it",
 )
@@ -244,12 +244,16 @@ class Takeover:
     def figures(self) -> dict[str, int]:
         return {"takeovers": self.generation, "crashes": self.facts.get("crashes", 0)}
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice for each warning."""
         found = [_KEEPER_GONE] if self.is_keeper_gone else []
         if time.time_ns() - (crashed_ns := self.facts.get("crashed at", 0)) < _CRASH_WARNING_NS:
             cause = f"the daemon crashed or was killed, and a successor took over at {utc(crashed_ns)}"
-            found.append((cause, "daemon.log has the cause; this warning clears after an hour"))
+            found.append(
+                conditions.DAEMON_CRASHED(
+                    cause, "daemon.log has the cause; this warning clears after an hour"
+                )
+            )
         return found
 
 

@@ -5,7 +5,7 @@ particular feature.
 import importlib
 import logging
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any
@@ -178,8 +178,8 @@ class Trees:
             for problem in record.problems(part)
         ]
 
-    def warnings(self) -> Sequence[ClusterProblem]:
-        return [warning for _, monitor in self._monitors for warning in monitor.warnings()]
+    def warning_checks(self) -> Sequence[Callable[[], Sequence[ClusterProblem]]]:
+        return [monitor.warnings for _, monitor in self._monitors]
 
     def series(self) -> Mapping[str, float]:
         return {

@@ -32,6 +32,7 @@ def make(resources: Resources) -> EventStream:
         [*resources.decoders(), cluster_events.DECODER],
         trio.lowlevel.checkpoint,
         resources.view,
+        resources.conditions,
     )
 
 

@@ -38,7 +38,7 @@ class Startup(Protocol):
 
 
 class Monitor(Protocol):
-    """What a feature reports only on request, because that may take a walk over its rows."""
+    """What a feature reports on request or every few seconds, since that may take a walk over its rows."""
 
     def warnings(self) -> Sequence[ClusterProblem]:
         """What needs attention although the node is healthy, for `aspen status`: a few, however many rows."""

@@ -8,7 +8,8 @@ Names are released like those of metrics. Member and start are added in `daemon/
 """
 
 from collections.abc import Sequence
-from typing import Final, Literal, NamedTuple
+from datetime import UTC, datetime
+from typing import Any, Final, Literal, NamedTuple
 
 from aspenfs.host.problem import ClusterProblem
 
@@ -44,6 +45,41 @@ class ConditionKind(NamedTuple):
         found.members = members
         return found
 
+    def by_default(self, pair: tuple[str, str]) -> Finding:
+        """Gives this kind to a cause and an advice that have none."""
+        return pair if isinstance(pair, Finding) else self(*pair)
+
+
+class Condition(NamedTuple):
+    """A finding with its member and its start. Members send these fields to each other, in this order."""
+
+    name: str
+    member: str  # "" for the whole cluster
+    severity: str
+    since_ns: int
+    cause: str
+    advice: str
+    subject: str = ""
+    node: int = 0  # the member that reports it about itself; 0 if each member finds it
+
+    def public(self) -> "Condition":
+        """Returns what everybody may see of it."""
+        if not self.subject:
+            return self
+        cause = KINDS[self.name].summary if self.name in KINDS else self.name.replace("_", " ")
+        return self._replace(cause=cause, advice="`aspen status` shows the details to root", subject="")
+
+    def fields(self) -> dict[str, Any]:
+        """Returns it as the status and the events have it."""
+        return {
+            "name": self.name,
+            "member": self.member or None,
+            "severity": self.severity,
+            "since": f"{datetime.fromtimestamp(self.since_ns // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}",
+            "cause": self.cause,
+            "advice": self.advice,
+        }
+
 
 KINDS: Final[dict[str, ConditionKind]] = {}
 
@@ -62,13 +98,13 @@ NO_QUORUM = _problem("no_quorum", "a majority of the voters is unreachable", sha
 NO_LEADER = _problem("no_leader", "the voters have elected no leader", shared=True)
 VOTER_UNREACHABLE = _problem("voter_unreachable", "a voter is unreachable", shared=True)
 LEARNER_UNREACHABLE = _problem("learner_unreachable", "a learner is unreachable", shared=True)
-MEMBER_REMOVED = _problem("member_removed", "this node was removed from the cluster", shared=True)
-MEMBER_REFUSED = _problem("member_refused", "the other members refuse this node", shared=True)
+MEMBER_REMOVED = _problem("member_removed", "this node was removed from the cluster")
+MEMBER_REFUSED = _problem("member_refused", "the other members refuse this node")
 MEMBER_DUPLICATED = _problem("member_duplicated", "a second process claims to be a member")
 MEMBERS_APART = _problem("members_apart", "two members that need each other have no link", shared=True)
 MEMBERS_RELAYED = _warning("members_relayed", "two members communicate through a third one", shared=True)
 LEARNER_NOT_PROMOTED = _warning("learner_not_promoted", "a learner cannot become a voter", shared=True)
-IROH_MISSING = _problem("iroh_missing", "this host needs Iroh to reach a member", shared=True)
+IROH_MISSING = _problem("iroh_missing", "this host needs Iroh to reach a member")
 CLOCK_WRONG = _problem("clock_wrong", "the clocks of the members show different times", shared=True)
 CLOCK_DRIFTING = _problem("clock_drifting", "the clocks of the members run at different rates", shared=True)
 NODE_CERTIFICATE_EXPIRING = _problem("node_certificate_expiring", "a member's certificate was not renewed")
@@ -112,7 +148,8 @@ AUDIT_RECORDS_LOST = _warning("audit_records_lost", "audit records could not be 
 ACCOUNT_MISMATCH = _warning("account_mismatch", "a host has another number for an account than its grant")
 CERTIFICATE_EXPIRING = _warning("certificate_expiring", "the certificate of an address expires soon")
 CERTIFICATE_EXPIRED = _problem("certificate_expired", "the certificate of an address has expired")
-ISSUERS_EXPIRING = _warning("issuers_expiring", "issuers or trusted certificates expire soon")
+ISSUERS_EXPIRING = _warning("issuers_expiring", "issuers of certificates expire soon")
+TOKENS_EXPIRING = _warning("tokens_expiring", "long-lived tokens expire soon")
 RENEWAL_FAILING = _warning("renewal_failing", "a certificate is due, but is not renewed")
 
 # --- hooks, topics and the forge ---
@@ -146,5 +183,8 @@ LISTENER_DOWN = _problem("listener_down", "an address is not served")
 HTTP_CROWDED = _warning("http_crowded", "HTTP clients have had to wait for a connection")
 EXPORT_MISSING = _warning("export_missing", "an exported directory is missing")
 CLIENT_DISCONNECTED = _problem("client_disconnected", "no member serves this client")
+CLIENT_LOGIN_FAILING = _warning("client_login_failing", "this client cannot renew its login")
+CLIENT_OUTDATED = _warning("client_outdated", "this client has not followed a change of its export or CA")
+CLIENT_CHANGES_LOST = _warning("client_changes_lost", "this client has lost changes or locks with a member")
 OTHER_PROBLEM = _problem("other_problem", "an older release or an added feature reports a problem")
 OTHER_WARNING = _warning("other_warning", "an added feature reports a warning")

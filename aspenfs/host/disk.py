@@ -12,6 +12,7 @@ import errno
 import os
 from typing import Final
 
+from aspenfs.host import conditions
 from aspenfs.limits import FREE_SHARE_MIN
 
 FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT
@@ -134,6 +135,18 @@ def is_nearly_full(total: int, free: int) -> bool:
     The rule AspenDiskFull in `system/alerts.yml` must agree.
     """
     return free < total * FREE_SHARE_MIN
+
+
+def check_space(directory: os.PathLike[str]) -> list[conditions.Finding]:
+    """Returns a problem if the disk of a state directory is nearly full."""
+    disk = os.statvfs(directory)
+    if not is_nearly_full(disk.f_blocks, disk.f_bavail):
+        return []
+    advice = (
+        f"{disk.f_bavail * disk.f_frsize >> 20:,} MiB are left: free some space there; when it is full, "
+        "writes get ENOSPC and nothing that was written is lost"
+    )
+    return [conditions.DISK_NEARLY_FULL(f"the disk of {directory} is nearly full", advice)]
 
 
 def sync_directory(path: str | os.PathLike[str]) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.host import conditions
 from aspenfs.host.ports import Ports
 from aspenfs.host.problem import ClusterProblem
 
@@ -78,7 +79,10 @@ class Listeners:
             self._failed.pop((option, attempt), None)
 
     def problems(self) -> list[ClusterProblem]:
-        return [ClusterProblem(f"a listener is down: {cause}", _ADVICE) for cause in self._failed.values()]
+        return [
+            conditions.LISTENER_DOWN(f"a listener is down: {cause}", _ADVICE)
+            for cause in self._failed.values()
+        ]
 
     def figures(self) -> dict[str, int]:
         return {"listeners_down": len(self._failed)}

@@ -189,6 +189,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "`aspen status` on {{ $labels.instance }} names {{ $value }} problems"
+      - alert: AspenCondition
+        expr: max without (instance) (aspen_condition) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "`aspen status` reports {{ $labels.name }} on {{ or $labels.member `the cluster` }}"
       - alert: AspenReleasesDiffer
         expr: count(count by (release) (aspen_build_info)) > 1
         for: 1d

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.host import conditions
 from aspenfs.state_machine.types import Compare
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel_names import Name
@@ -94,13 +95,14 @@ class LockGuards:
 
     # --- status ---
 
-    def warnings(self, *, with_paths: bool) -> list[tuple[str, str]]:
+    def warnings(self, *, with_paths: bool) -> list[conditions.Finding]:
         """Returns a cause and an advice for the first files that have lost a lock."""
         return [
-            (
+            conditions.LOCK_LOST(
                 f"{self._path(guard) if with_paths and guard.name else f'inode {guard.inode}'} has lost its "
                 f"lock, so renames and removals by uid {guard.uid} fail in its directory and below",
                 "end the program that has the file open, and run it again",
+                subject=conditions.HOST,
             )
             for guard in list(self._lost())[:_WARNINGS_MAX]
         ]

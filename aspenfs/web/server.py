@@ -21,7 +21,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.control import server as control
 from aspenfs.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.errors import Busy
-from aspenfs.host import descriptors
+from aspenfs.host import conditions, descriptors
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.ports import Ports
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
@@ -147,7 +147,7 @@ class HttpServer:
             for name, figure in address.figures().items()
         }
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         """Returns (cause, advice) for `aspen status` for each address at which clients recently had
         to wait.
         """
@@ -160,7 +160,11 @@ class HttpServer:
                         f"the limit on open files allows only {address.limit} connections: raise it "
                         "(ulimit -Hn, LimitNOFILE=) and mount again"
                     )
-                found.append((f"HTTP clients have had to wait at the {address.name} address", advice))
+                found.append(
+                    conditions.HTTP_CROWDED(
+                        f"HTTP clients have had to wait at the {address.name} address", advice
+                    )
+                )
         return found
 
     async def _serve(

@@ -25,7 +25,7 @@ from aspenfs.features.forge.cli import remotes
 from aspenfs.features.forge.core.remotes import read_listing
 from aspenfs.features.secrets.cli import sops_files
 from aspenfs.fuse import mounts
-from aspenfs.host import identity, paths
+from aspenfs.host import disk, identity, paths
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
 from tests.support.control.calling import REFUSED, Aspen
@@ -125,8 +125,8 @@ def test_status_reports_a_hung_mount_and_a_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mounts, "probe", lambda _: mounts.MountState.HUNG)
-    replace_os(monkeypatch, status, statvfs=lambda _: SimpleNamespace(f_bavail=1, f_blocks=999, f_frsize=512))
-    hung, full = status._problems(StateDirectory(tmp_path), {"mountpoint": "/m"})
+    replace_os(monkeypatch, disk, statvfs=lambda _: SimpleNamespace(f_bavail=1, f_blocks=999, f_frsize=512))
+    hung, full = status._seen_from_outside(StateDirectory(tmp_path), {"mountpoint": "/m"})
     assert "umount -l /m" in hung.advice
     assert "nearly full" in full.cause
 

@@ -47,7 +47,7 @@ def _no_other_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _enough_room(monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk of this host may be nearly full."""
-    monkeypatch.setattr("aspenfs.cli.status.is_nearly_full", lambda total, free: False)
+    monkeypatch.setattr("aspenfs.host.disk.is_nearly_full", lambda total, free: False)
 
 
 def status(directory: Path, *arguments: str, code: int) -> Result:
@@ -121,7 +121,7 @@ def test_a_warning_follows_the_verdict_and_does_not_change_it(directory: Path) -
     with Daemon(directory / "ctl.sock", lambda: {"warnings": warnings}):
         output = status(directory, "--verbose", code=HEALTHY).output
         body = json.loads(status(directory, "--json", code=HEALTHY).output)
-    assert output.startswith("healthy\n  * the secrets are sealed\n    unseal them\n")
+    assert output.startswith("healthy\n  1 warning\n  * the secrets are sealed\n    unseal them\n")
     assert output.count("sealed") == 1
     assert (body["healthy"], body["warnings"]) == (True, warnings)
 

@@ -180,5 +180,13 @@ def test_every_node_reports_a_hook_that_lags_gives_up_or_has_no_standby() -> Non
 
 
 def test_a_gap_in_the_events_of_a_hook_is_a_warning() -> None:
-    hook = {"name": "h", "dead": 0, "gaps": 2, "lag_ms": 0, "standbys": [], "no_standbys": {}}
+    hook = {
+        "name": "h",
+        "state": "active",
+        "dead": 0,
+        "gaps": 2,
+        "lag_ms": 0,
+        "standbys": [],
+        "no_standbys": {},
+    }
     assert causes(HooksMonitor(lambda: [hook], FakeClock())) == ["hooks have had gaps in their events: h (2)"]

@@ -11,6 +11,7 @@ from tools.reference_pages.markdown import escaped, prose, table
 _LABELS = {  # by the beginning of a name; the last one that fits
     "build_info": "{release}",
     "cluster_hook_": "{hook}",
+    "condition": "{name,member,severity}",
     "etcd_": "{method}",
     "fuse_": "{tree,operation}",
     "fuse_request_duration": "{tree}",

@@ -12,8 +12,8 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
 from aspenfs.access.core.router import AccessCore
+from aspenfs.host import conditions
 from aspenfs.host.accounts import look_up
-from aspenfs.host.problem import ClusterProblem
 from aspenfs.seams import PeerRequests
 
 _KIND: Final = "access.names"
@@ -56,7 +56,7 @@ class NameMismatches:
 
     def __init__(self) -> None:
         self._compared = 0, 0
-        self.warnings: list[ClusterProblem] = []
+        self.warnings: list[conditions.Finding] = []
 
     async def refresh(self, core: AccessCore) -> None:
         """Compares again if a rule has changed, or a minute has passed. Raises Sealed."""
@@ -70,6 +70,8 @@ class NameMismatches:
         )
         advice = "number the account alike on all members, or grant each number with --host"
         self.warnings, self._compared = (
-            [ClusterProblem(text, advice) for text in found][:_WARNINGS_MAX],
+            [conditions.ACCOUNT_MISMATCH(text, advice, subject=conditions.HOST) for text in found][
+                :_WARNINGS_MAX
+            ],
             state,
         )

@@ -7,6 +7,7 @@ from aspenfs import errors
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.access.service.account_names import NameMismatches
 from aspenfs.access.service.audit.trail import AuditTrail
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 
 
@@ -36,13 +37,18 @@ class SecretsMonitor:
         losses += self._names.warnings if self._names else []
         if (failure := self._seal.file_warning) and self._seal.is_open:
             cause = f"the file of unseal= will not open the secrets at this node's next start: {failure}"
-            return [ClusterProblem(cause, "put a current opener's key or unseal_key into it"), *losses]
+            return [
+                conditions.UNSEAL_FILE_OUTDATED(
+                    cause, "put a current opener's key or unseal_key into it", subject=conditions.HOST
+                ),
+                *losses,
+            ]
         if not figures(self._seal).get("sealed"):
             return losses
         advice = "run `aspen secrets unseal`; with -o unseal=FILE a node opens them when it is mounted"
         if self._seal.is_outdated:
             advice = str(self._seal.refusal())
-        return [ClusterProblem("the secrets are sealed on this node", advice), *losses]
+        return [conditions.SECRETS_SEALED("the secrets are sealed on this node", advice), *losses]
 
     def series(self) -> dict[str, float]:
         return {"unseal_file_unusable": int(bool(self._seal.file_warning) and self._seal.is_open)}

@@ -20,6 +20,7 @@ from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.catalog import InThread, ObjectCatalog
 from aspenfs.chunks.objects.tier import BucketTier
 from aspenfs.chunks.replication.replicator import ChunkReplicator
+from aspenfs.host import conditions
 from aspenfs.host.periodic import repeat
 from aspenfs.limits import OBJECT_GRACE_S
 from aspenfs.seams import Clock, Entropy, PeerRequests
@@ -131,7 +132,7 @@ class ObjectService:
         of_maintenance = tier.collector.failure or tier.generations.failure
         return tier.uploader.failure or tier.reader.failure or of_maintenance
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         """Returns (cause, advice) for `aspen status` if uploads fail or have stalled."""
         if self.tier is None:
             return []
@@ -140,7 +141,11 @@ class ObjectService:
         if uploader.failure is None and stalled_s < _STALLED_S:
             return []
         cause = f"{uploader.waiting_bytes:,} bytes wait, and no upload has succeeded for {stalled_s:,} s"
-        return [(cause, "they stay on the nodes' disks; check the object store and the link to it")]
+        return [
+            conditions.UPLOADS_STALLED(
+                cause, "they stay on the nodes' disks; check the object store and the link to it"
+            )
+        ]
 
     def figures(self) -> dict[str, int]:
         """Returns the object tier's metrics. Names that end in _total count from the start of this

@@ -19,6 +19,7 @@ from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.tunnel import sockets as tunnel
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED, REMOVED, RUNS
 from aspenfs.state_machine import levels
@@ -80,7 +81,7 @@ Row = Mapping[str, Any]
 
 
 REFUSED: Final = "this node is refused"
-WAS_REMOVED: Final = ClusterProblem(
+WAS_REMOVED: Final = conditions.MEMBER_REMOVED(
     "this node was removed from the cluster",
     "unmount it and empty its state directory; aspen join makes it a new member",
 )
@@ -174,11 +175,11 @@ def is_removal_final(own: Member, network: PeerNetwork | None, others: Iterable[
     return any(error is not None and (error.code, error.refused) == (REMOVED, own.node) for error in found)
 
 
-def _refusal(rows: Sequence[Row], own: int) -> ClusterProblem | None:
+def _refusal(rows: Sequence[Row], own: int) -> conditions.Finding | None:
     """Returns the problem that another member refuses this node, or None."""
     for row in rows:
         if row.get("refused") == own and row["code"] in _REFUSED:
-            return ClusterProblem(f"{REFUSED}: {row['cause']}", _REFUSED[row["code"]])
+            return conditions.MEMBER_REFUSED(f"{REFUSED}: {row['cause']}", _REFUSED[row["code"]])
     return None
 
 
@@ -237,7 +238,7 @@ def problems(
     """
     names = {row["id"]: str(row["name"]) for row in rows}
     return [
-        ClusterProblem(*(_substitute_names(text, names) for text in problem))
+        problem.kind(*(_substitute_names(text, names) for text in problem), members=problem.members)
         for problem in _problems(rows, configuration, leader, own, now_ns, apart)
     ]
 
@@ -254,7 +255,7 @@ def _problems(
     own: int,
     now_ns: int,
     apart: Collection[int],
-) -> list[ClusterProblem]:
+) -> list[conditions.Finding]:
     by_node = {row["id"]: row for row in rows}
     own_row = by_node.get(own, {})
     if own_row.get("state") == "removed":
@@ -273,14 +274,18 @@ def _problems(
     lost = f"{len(names)} of {found.voters} voters unreachable: {', '.join(told_names)}"
     advice = _refused_members([by_node[node] for node in found.lost if node in by_node])
     if not found.held:
-        return [ClusterProblem(f"no quorum: {lost}", advice or _NO_QUORUM)]
+        return [conditions.NO_QUORUM(f"no quorum: {lost}", advice or _NO_QUORUM)]
     told = []
     if not leader:
-        told.append(ClusterProblem("no leader", _NO_LEADER))
+        told.append(conditions.NO_LEADER("no leader", _NO_LEADER))
     if names:
         removals = "; ".join(f"aspen member remove {name}" for name in names)
         usual = f"{_LOST}: {removals}, then join another one"
-        told.append(ClusterProblem(f"{lost}; writes continue" if leader else lost, advice or usual))
+        told.append(
+            conditions.VOTER_UNREACHABLE(
+                f"{lost}; writes continue" if leader else lost, advice or usual, members=names
+            )
+        )
     learners = {*configuration.learners, *configuration.learners_next}.difference(apart)
     told += [
         _lost_learner(row, _label(row["id"], rows))
@@ -310,7 +315,7 @@ def duplicate_process_problems(
         "new ticket (aspen join). If the right one runs there, aspen status there has more"
     )
     return [
-        ClusterProblem(
+        conditions.MEMBER_DUPLICATED(
             f"a second {name(node)}, on {second.host}, is refused: "
             f"{_substitute_names(second.cause, {node: name(node)})}",
             advice,
@@ -324,15 +329,16 @@ def iroh_problems(rows: Sequence[Row]) -> list[ClusterProblem]:
     names = [row["name"] for row in rows if row["state"] == "unreachable" and lacks_extra(row["addresses"])]
     if not names:
         return []
-    return [ClusterProblem(f"cannot dial {', '.join(names)}: {tunnel.MISSING}", tunnel.advice())]
+    return [conditions.IROH_MISSING(f"cannot dial {', '.join(names)}: {tunnel.MISSING}", tunnel.advice())]
 
 
-def _lost_learner(row: Row, label: str) -> ClusterProblem:
+def _lost_learner(row: Row, label: str) -> conditions.Finding:
     name, where = label, " ".join(row["addresses"])
-    return ClusterProblem(
+    return conditions.LEARNER_UNREACHABLE(
         f"the learner {name} is unreachable at {where}: it gets nothing, and is not promoted",
         "start it, or fix the network; if it is found elsewhere, mount it with -o advertise=HOST:PORT; if "
         f"it is permanently lost: aspen member remove {name}",
+        members=[name],
     )
 
 
@@ -349,23 +355,27 @@ def state_problems(
         cause = f"this node's {what} (entry {marker.index}): it serves nothing"
         sources = ", ".join(map(name, marker.sources))
         return [
-            ClusterProblem(
-                cause, f"it is fetching the state of {sources}, and then serves again; {_NOT_WELL}"
+            conditions.STATE_DIVERGED(
+                cause,
+                f"it is fetching the state of {sources}, and then serves again; {_NOT_WELL}",
+                members=[name(own)],
             )
         ]
     if verdict is None:
         return []
     if verdict.digest:
         # This node is not in quarantine any more, so it has recovered.
-        bad = ", ".join(name(node) for node in (*verdict.differing, *verdict.quarantined) if node != own)
-        found = f"the state of {bad} was found to differ from the majority's (entry {verdict.index})"
+        bad = [name(node) for node in (*verdict.differing, *verdict.quarantined) if node != own]
+        found = (
+            f"the state of {', '.join(bad)} was found to differ from the majority's (entry {verdict.index})"
+        )
         cause = f"{found}: it serves nothing until it has fetched another"
-        return [ClusterProblem(cause, _GETTING_WELL)] if bad else []
+        return [conditions.STATE_DIVERGED(cause, _GETTING_WELL, members=bad)] if bad else []
     if not verdict.differing:
         return []
     told = [f"{name(node)} {digest.hex()[:8] or 'unreadable'}" for node, digest in verdict.told.items()]
     found = f"the states of the members differ at entry {verdict.index}, and no majority agrees"
-    return [ClusterProblem(f"{found}: {', '.join(told)}", _NOBODY_KNOWS)]
+    return [conditions.STATE_DIVERGED(f"{found}: {', '.join(told)}", _NOBODY_KNOWS)]
 
 
 def clock_problem(doubts: Mapping[int, RateBounds], name: Callable[[int], str]) -> ClusterProblem | None:
@@ -376,7 +386,7 @@ def clock_problem(doubts: Mapping[int, RateBounds], name: Callable[[int], str]) 
     if not doubts:
         return None
     ways = [f"{name(node)}'s is {'fast' if rate.low_ppm > 0 else 'slow'}" for node, rate in doubts.items()]
-    return ClusterProblem(f"clocks run apart: beside this node's {', '.join(ways)}", _CLOCKS)
+    return conditions.CLOCK_DRIFTING(f"clocks run apart: beside this node's {', '.join(ways)}", _CLOCKS)
 
 
 def certificate_problem(expires_ns: int, now_ns: int) -> ClusterProblem | None:
@@ -385,4 +395,4 @@ def certificate_problem(expires_ns: int, now_ns: int) -> ClusterProblem | None:
     if left_s > _EXPIRY_WARNING_S:
         return None
     when = f"expires in {max(1, round(left_s / _DAY_S))} days" if left_s > 0 else "has expired"
-    return ClusterProblem(f"the certificate of this node {when}", _RENEWAL)
+    return conditions.NODE_CERTIFICATE_EXPIRING(f"the certificate of this node {when}", _RENEWAL)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from aspenfs.cluster.peers.network import LinkStates
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 
 APART_S: Final = 5  # longer than a report is out of date
@@ -102,8 +103,11 @@ def describe_apart(
     else:
         cost = "files and locks pass between them more slowly, through a third member"
         advice, is_problem = f"all else works; to fix it, {_MEND}", False
-    return ClusterProblem(
-        f"{name(one)} and {name(other)} cannot reach each other: {cost}", advice
+    kind = conditions.MEMBERS_APART if is_problem else conditions.MEMBERS_RELAYED
+    return kind(
+        f"{name(one)} and {name(other)} cannot reach each other: {cost}",
+        advice,
+        members=[name(one), name(other)],
     ), is_problem
 
 

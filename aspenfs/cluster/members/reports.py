@@ -1,13 +1,15 @@
-"""Polls the other members for their problems, wall clocks, releases, peer addresses and links.
+"""Polls the other members for their conditions, wall clocks, releases, peer addresses and links.
 
 With these, `aspen status` on any node shows the problems of every member. Not here: finding this node's own
 problems (`daemon/status/health_checks.py`), deciding which clock is wrong (`wall_clocks.py`).
 
     member.report   nil   ->   map {time_ns: wall clock, problems: array of (cause, advice),
                                     reached: array of (node id, HOST:PORT), release,
-                                    links: array of (node id, state)}
+                                    links: array of (node id, state),
+                                    conditions: array of `Condition`}
 
 A link's state is "connected", "hidden", or the seconds for which it is missed. Release 0.2.0 sends no links.
+Releases up to 0.5.0 send no conditions, and read only `problems`.
 A node of release 0.1.0 does not support this request, and so has no report.
 """
 
@@ -21,6 +23,7 @@ from aspenfs import errors
 from aspenfs.cluster.members.reach import Reach
 from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.cluster.raft.types import NodeId
+from aspenfs.host.conditions import Condition
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import (
     MEMBERS_MAX,
@@ -35,6 +38,8 @@ logger = logging.getLogger(__name__)
 
 KIND: Final = "member.report"
 _ANSWER_S: Final = 2.0  # a clock that was read longer ago tells nothing
+_CONDITIONS_MAX: Final = 3 * REPORT_PROBLEMS_MAX
+_CONDITION_TYPES: Final = [*Condition.__annotations__.values()]
 _KEPT_S: Final = 3 * (REPORT_S + _ANSWER_S)
 
 
@@ -55,6 +60,7 @@ class MemberReport(NamedTuple):
     ahead_ns: int  # how far its wall clock is ahead of this node's, to within about a second
     release: str = ""  # the version that it runs; empty if not reported
     links: LinkStates | None = None
+    conditions: Sequence[Condition] | None = None
 
 
 class MemberReports:
@@ -66,9 +72,11 @@ class MemberReports:
         clock: Clock,
         own: Callable[[], Sequence[ClusterProblem]],
         release: str = "",
+        conditions: Callable[[], Sequence[Condition]] = tuple,
     ) -> None:
         """`own()` returns this node's problems; `release` is the version that it runs."""
         self._release = release
+        self._conditions = conditions
         self._requests, self._clock, self._own = requests, clock, own
         self._last: dict[int, tuple[float, MemberReport]] = {}  # and when it came
         requests.handle(KIND, self._answer)
@@ -98,9 +106,10 @@ class MemberReports:
         return Reach({own: self._requests.link_states(), **views})
 
     async def _answer(self, sender: NodeId, body: Any) -> dict[str, Any]:
-        problems = [
-            [text.encode()[:REPORT_PROBLEM_BYTES_MAX].decode(errors="ignore") for text in problem]
-            for problem in self._own()[:REPORT_PROBLEMS_MAX]
+        problems = [[*map(_bounded, problem)] for problem in self._own()[:REPORT_PROBLEMS_MAX]]
+        conditions = [
+            [*one._replace(cause=_bounded(one.cause), advice=_bounded(one.advice))]
+            for one in sorted(self._conditions(), key=lambda one: not one.node)[:_CONDITIONS_MAX]
         ]
         reached = list(self._requests.reached_at().items())
         connected, hidden, missed_s = self._requests.link_states()
@@ -108,6 +117,7 @@ class MemberReports:
         return {
             "time_ns": self._clock.time_ns(),
             "problems": problems,
+            "conditions": conditions,
             "reached": reached,
             "release": self._release,
             "links": list(links.items()),
@@ -135,7 +145,10 @@ class MemberReports:
             return
         ahead_ns = time_ns - (sent_ns + self._clock.time_ns()) // 2
         self._requests.add_relayed_addresses(reached)
-        self._last[node] = trio.current_time(), MemberReport(problems, ahead_ns, release, _parse_links(told))
+        self._last[node] = (
+            trio.current_time(),
+            MemberReport(problems, ahead_ns, release, _parse_links(told), conditions=_parse_conditions(told)),
+        )
 
 
 def _parse_report(told: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int, str], str]:
@@ -147,6 +160,18 @@ def _parse_report(told: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int,
                 release = str(told.get("release", ""))[:RELEASE_CHARS_MAX]
                 return time_ns, tuple(found), dict(pair for pair in reached if _is_pair(pair, int)), release
     raise errors.ProtocolError(f"not the report of a member: {str(told)[:80]}")
+
+
+def _bounded(text: str) -> str:
+    return text.encode(errors="replace")[:REPORT_PROBLEM_BYTES_MAX].decode(errors="ignore")
+
+
+def _parse_conditions(told: Mapping[str, Any]) -> list[Condition] | None:
+    """Returns the well-formed conditions of a report. A later release may append fields to each."""
+    if type(rows := told.get("conditions")) is not tuple:
+        return None
+    known = (row[: len(_CONDITION_TYPES)] for row in rows[:_CONDITIONS_MAX] if type(row) is tuple)
+    return [Condition(*row) for row in known if [*map(type, row)] == _CONDITION_TYPES]
 
 
 def _parse_links(told: Mapping[str, Any]) -> LinkStates | None:

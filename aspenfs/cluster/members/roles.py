@@ -18,6 +18,7 @@ from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import name_of
 from aspenfs.cluster.members.reach import APART_S, describe_apart
 from aspenfs.cluster.members.reports import MemberReports
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import TICK_MS
@@ -100,10 +101,11 @@ class Roles:
                 found.apart.update(dict.fromkeys(set(pair) - {self._own}, is_problem))
         obstacles = {node: self._obstacle(node, APART_S) for node in self._candidates()}
         found.warnings.extend(
-            ClusterProblem(
+            conditions.LEARNER_NOT_PROMOTED(
                 f"{self._name(node)} stays a learner: {obstacle}",
                 f"it has all data and serves it. It becomes a voter when that changes; "
                 f"aspen member demote {self._name(node)} keeps it a learner, and clears this warning",
+                members=[self._name(node)],
             )
             for node, obstacle in obstacles.items()
             if obstacle

@@ -8,6 +8,7 @@ clocks' rates, which leases depend on (`cluster/raft/clock_rates.py`).
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import WALL_CLOCKS_APART_S
 
@@ -38,17 +39,18 @@ def wall_clock_problems(
             if node != own
         )
         return [
-            ClusterProblem(
+            conditions.CLOCK_WRONG(
                 "the clocks of the members differ, and no majority agrees",
                 f"beside this host's, {told}: see which is wrong (date), and {_SET}",
             )
         ]
     beside = {node: ahead - right_ns for node, ahead in ahead_ns.items() if abs(ahead - right_ns) > _APART_NS}
     return [
-        ClusterProblem(
+        conditions.CLOCK_WRONG(
             f"the clock of {'this host' if node == own else name(node)} is {_side(ahead)}",
             f"by {_span(ahead)}, as most members have it: {_SET}; until then files written there are "
             "dated wrongly",
+            members=[name(node)],
         )
         for node, ahead in beside.items()
     ]

@@ -20,7 +20,7 @@ import trio
 from aspenfs import errors
 from aspenfs.backup import schedule
 from aspenfs.control.command import Call
-from aspenfs.host import identity
+from aspenfs.host import conditions, identity
 from aspenfs.host.periodic import repeat
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.state_machine.store import Store
@@ -108,17 +108,25 @@ class ClusterSchedules:
         rest = "other members still take some" if active else f"no other member does: {_ADVICE}"
         return [f"{ending.member} took a backup every {ending.every} into {ending.directory}, and {rest}"]
 
-    def warnings(self, age_ns: int) -> list[tuple[str, str]]:
+    def warnings(self, age_ns: int) -> list[conditions.Finding]:
         """Returns the warnings for a host without a schedule. `age_ns` is that of the last backup, or 0."""
         active, orphaned = self._read()
         for one in active.values():
             if schedule.is_late(one.every, age_ns):
                 return [
-                    (f"the scheduled backup of {one.member} is overdue", "run `aspen status` on that host")
+                    conditions.BACKUP_OVERDUE(
+                        f"the scheduled backup of {one.member} is overdue",
+                        "run `aspen status` on that host",
+                        members=[one.member],
+                    )
                 ]
         if orphaned and not active:
             hosts = ", ".join(sorted({one.member for one in orphaned.values()}))
-            return [(f"no member takes backups: their schedule has ended with the member {hosts}", _ADVICE)]
+            return [
+                conditions.BACKUP_UNSCHEDULED(
+                    f"no member takes backups: their schedule has ended with the member {hosts}", _ADVICE
+                )
+            ]
         return []
 
 
@@ -172,23 +180,35 @@ class BackupStatus:
                 with suppress(OSError):
                     await trio.to_thread.run_sync(identity.write_file, self._file, b"%d\n" % time_ns)
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         now_ns, advice = self._clock.time_ns(), "fix that; `aspen backup schedule --run` tries it again"
         try:
             plan = schedule.read(self._state)
         except errors.InvalidArgument as error:
-            return [("the schedule of backups is damaged", str(error))]
+            return [
+                conditions.BACKUP_FAILED(
+                    "the schedule of backups is damaged", str(error), subject=conditions.HOST
+                )
+            ]
         if plan is not None and plan.failure:
-            return [(f"the scheduled backup has failed: {plan.failure}", advice)]
+            return [
+                conditions.BACKUP_FAILED(
+                    f"the scheduled backup has failed: {plan.failure}", advice, subject=conditions.HOST
+                )
+            ]
         if plan is not None and plan.is_overdue(now_ns):
             advice = f"check its timer or cron job; `aspen backup schedule {plan.directory}` sets it up again"
-            return [("the scheduled backup is overdue", advice)]
+            return [
+                conditions.BACKUP_OVERDUE("the scheduled backup is overdue", advice, subject=conditions.HOST)
+            ]
         age_ns = self._last_ns and now_ns - self._last_ns
         if plan is None and self._schedules is not None and (found := self._schedules.warnings(age_ns)):
             return found
         if (days := age_ns // (86_400 * 10**9)) >= OLD_DAYS:
             return [
-                (f"the last backup is {days} days old", "`aspen backup schedule DIR` takes one every night")
+                conditions.BACKUP_OLD(
+                    f"the last backup is {days} days old", "`aspen backup schedule DIR` takes one every night"
+                )
             ]
         return []
 

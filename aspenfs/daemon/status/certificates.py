@@ -7,6 +7,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.host import conditions
 from aspenfs.host.listeners import RETRY_S
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.validity import ValidityPeriod
@@ -47,8 +48,9 @@ class CertificateExpiry:
 
     def _ending(self, *, has_expired: bool) -> list[ClusterProblem]:
         now_s = self._clock.time_ns() / 1e9
+        kind = conditions.CERTIFICATE_EXPIRED if has_expired else conditions.CERTIFICATE_EXPIRING
         return [
-            ClusterProblem(
+            kind(
                 f"the certificate of {name}_cert= {one.describe(now_s)}",
                 f"renew {self._files[name][0]}; the node loads it by itself",
             )

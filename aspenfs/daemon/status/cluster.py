@@ -4,7 +4,7 @@ The facts come from `cluster/members/overview.py` and `cluster/consensus/replica
 `document.py` adds this node's own metrics.
 """
 
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,7 +12,7 @@ from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members import overview
 from aspenfs.cluster.members.manager import MemberManager
-from aspenfs.cluster.members.reports import MemberReport, MemberReports
+from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.members.roles import Roles
 from aspenfs.cluster.members.upgrades import LevelUpgrader
 from aspenfs.cluster.members.wall_clocks import wall_clock_problems
@@ -21,6 +21,8 @@ from aspenfs.cluster.rpc import PeerServicePort
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.transfer.client import StateTransferProgress
+from aspenfs.daemon.status.condition_list import ConditionList, status_fields
+from aspenfs.host.conditions import CHUNKS_UNAVAILABLE, Condition
 from aspenfs.host.display import member_for_display, utc
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine import levels
@@ -53,18 +55,24 @@ class ClusterFacts(NamedTuple):
     transfer: Callable[[], StateTransferProgress | None]  # of this node's incoming state transfer
     states: Callable[[], StateFacts]
     clocks: ClockRates
-    health_checks: Callable[[], Sequence[ClusterProblem]]  # of this node
+    conditions: ConditionList
     reports: MemberReports  # the problems that other members report
     upgrades: LevelUpgrader
     roles: Roles
 
 
 class ClusterStatus(NamedTuple):
-    """The cluster's contribution to the status document: fields, problems and metrics."""
+    """The cluster's contribution to the status document: fields, conditions and metrics."""
 
     fields: Mapping[str, Any]  # of the status
-    problems: list[ClusterProblem]
+    conditions: Sequence[Condition]
     figures: Mapping[str, int | float]
+
+    @property
+    def problems(self) -> list[ClusterProblem]:
+        return [
+            ClusterProblem(**one) for one in status_fields(self.conditions, self.fields["node"])["problems"]
+        ]
 
 
 def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
@@ -74,7 +82,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         facts.lags,
         peering.network,
         facts.node,
-        facts.reports.causes(facts.node),
+        {},  # `document.py` adds the causes that its reader may see
         facts.reports.releases(facts.node),
     )
     reach = facts.roles.describe()
@@ -87,8 +95,6 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     problems = overview.state_problems(verdict, quarantine, facts.node, name) + problems
     reports = facts.reports.latest
     problems = overview.iroh_problems(rows) + problems
-    problems += facts.health_checks()
-    problems += _reported_problems(reports, name, {problem.cause for problem in problems})
     ahead_ns = {facts.node: 0, **{node: report.ahead_ns for node, report in reports.items()}}
     problems += wall_clock_problems(ahead_ns, facts.node, name)
     network, certificates, chunk_store = peering.network, peering.certificates, facts.chunk_store()
@@ -96,6 +102,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         problems.append(problem)
     if chunk_store.unavailable:
         problems.append(_unavailable(chunk_store.unavailable))
+    found = facts.conditions.update(problems + reach.warnings, reports)
     shown = [member_for_display(row) for row in rows if row["state"] != "removed"]
     fields: dict[str, Any] = {
         "node": facts.node,
@@ -145,7 +152,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         **_clock_metrics(facts.clocks),
     }
     lag = facts.lags.of(facts.node)
-    return ClusterStatus(fields, problems, figures if lag is None else {**figures, "lag": lag})
+    return ClusterStatus(fields, found, figures if lag is None else {**figures, "lag": lag})
 
 
 def _comparison_metrics(verdict: DigestComparison | None) -> dict[str, int]:
@@ -181,19 +188,7 @@ def _middle(rate: RateBounds) -> int:
 
 
 def _unavailable(count: int) -> ClusterProblem:
-    return ClusterProblem(
+    return CHUNKS_UNAVAILABLE(
         f"{count} chunks of files are on no node that is reached: reading those files gives EIO",
         "start the nodes that are down: one of them has the chunks",
     )
-
-
-def _reported_problems(
-    reports: Mapping[int, MemberReport], name: Callable[[int], str], known: Set[str]
-) -> list[ClusterProblem]:
-    """Returns the problems that other members report about themselves, except for causes in `known`."""
-    return [
-        ClusterProblem(f"{name(node)}: {cause}", f"on {name(node)}: {advice}")
-        for node, report in reports.items()
-        for cause, advice in report.problems
-        if cause not in known
-    ]

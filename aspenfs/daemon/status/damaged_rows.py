@@ -12,6 +12,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.files.core.damage import RowDescription, describe_rows
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
@@ -71,4 +72,6 @@ class DamagedRows:
             return None
         names = [str(self._places.get(key, f"the row {key[:40].hex()}")) for key in list(rows)[:_SHOWN]]
         more = f" and {len(rows) - _SHOWN} more" if len(rows) > _SHOWN else ""
-        return ClusterProblem(f"damaged on disk: {', '.join(names)}{more}", self._advice)
+        return conditions.STATE_DAMAGED(
+            f"damaged on disk: {', '.join(names)}{more}", self._advice, subject=conditions.HOST
+        )

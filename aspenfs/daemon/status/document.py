@@ -5,7 +5,8 @@
 
 The control method `status` returns it as a map:
 
-- `problems`: a list of {cause, advice}. Empty or absent means healthy.
+- `conditions`: a list of {name, member, severity, since, cause, advice}, those of all members.
+- `problems`: those of that severity, as {cause, advice}. Empty or absent means healthy.
 - `warnings`: a list of the same form, of what needs attention on a healthy node too.
 - `mountpoint`: the client itself checks whether the mount answers. `pid` is for advice.
 - `members`, `upgrade` (what is to be upgraded) and `problems` appear on the first screen of `aspen status`.
@@ -28,6 +29,7 @@ from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.rpc import ChunksControl
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.status import condition_list
 from aspenfs.daemon.status.cluster import ClusterStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
 from aspenfs.daemon.status.metrics import Metrics, for_prometheus, with_types
@@ -35,13 +37,14 @@ from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.host import installation_guard
+from aspenfs.host.conditions import PROBLEM
 from aspenfs.vfs.filesystem import FileSystem
 
 _IDS: Final = ("node", "leader")  # node ids, which are not metrics
 
 
 class NodeStatus:
-    """The status of a node and its mount. Parts that are made later add themselves to the three lists."""
+    """The status of a node and its mount. Parts that are made later add themselves to the two lists."""
 
     def __init__(
         self,
@@ -63,22 +66,22 @@ class NodeStatus:
         self._notifier, self._filesystem = notifier, filesystem
         self.figures: list[Callable[[], Mapping[str, float]]] = []
         self.series: list[Callable[[], Mapping[str, float]]] = []  # metrics that only Prometheus gets
-        # A warning needs attention but leaves the node healthy: a load balancer or a rolling upgrade need not
-        # stop for one application's dead letters.
-        self.warnings: list[Callable[[], Sequence[tuple[str, str]]]] = []
 
     def document(self, *, with_paths: bool = False) -> Mapping[str, Any]:
-        """Returns the status document, as plain values. `with_paths` adds the paths of lost changes, which
-        cluster/ must not show.
+        """Returns the status document, as plain values. `with_paths` adds the paths of lost changes and
+        the details of all conditions, which cluster/ must not show.
         """
         options, filesystem, figures = self._options, self._filesystem, dict(self._store.status())
         chunks, notified = self._chunk_store.stats(), self._notifier.statistics()
         others = self._cluster()
-        warnings = [warning for source in self.warnings for warning in source()]
-        warnings += filesystem.lock_guards.warnings(with_paths=with_paths)
+        found = [one if with_paths else one.public() for one in others.conditions]
+        detailed = condition_list.status_fields(others.conditions, self._store.node_id)
+        listed = condition_list.status_fields(found, self._store.node_id)
+        problems = listed["problems"]
+        worst = {one.node: one.cause for one in reversed(found) if one.severity == PROBLEM}
+        members = [{**row, "cause": worst.get(row["id"], row["cause"])} for row in others.fields["members"]]
         state = str(figures.pop("state"))
         name = str(figures["cluster"])
-        problems = [problem._asdict() for problem in others.problems]
         numbers: dict[str, int | float] = {
             **{key: value for key, value in figures.items() if isinstance(value, int) and key not in _IDS},
             **_state_metrics(self._volume),
@@ -90,8 +93,8 @@ class NodeStatus:
             "blob_damaged": chunks.damaged,
             "invalidations": notified.calls,
             "invalidations_pending": notified.pending + filesystem.coherence.inodes.held_count,
-            "problems": len(problems),
-            "warnings": len(warnings),
+            "problems": len(detailed["problems"]),
+            "warnings": len(detailed["warnings"]),
             **_disk_metrics(options.state_dir),
             "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
             **_merged(self.figures),
@@ -107,10 +110,10 @@ class NodeStatus:
             "listeners": self._listeners(),
             "wsync": not options.nowsync,
             "health": {"ok": not problems, **(problems[0] if problems else {})},
-            "problems": problems,
-            "warnings": [{"cause": cause, "advice": advice} for cause, advice in warnings],
+            **listed,
             "state": state,
             **others.fields,
+            "members": members,
             "revision": figures["revision"],
             "figures": numbers,
             "metrics": with_types(numbers),

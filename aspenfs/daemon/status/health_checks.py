@@ -1,15 +1,17 @@
-"""Checks for problems that only this node can see: its disk, its certificate, and refused duplicates of a
-member.
+"""Runs the checks of this node: its disk, its certificate, and those that the other parts register.
 
-They appear in this node's `aspen status` and, through `cluster/members/reports.py`, in that of every other
-member. Problems between members are found by `cluster/members/overview.py`.
+Their findings go into `condition_list.py`. Problems between members are found by
+`cluster/members/overview.py`.
 """
 
+import logging
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from aspenfs import errors
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import (
@@ -21,10 +23,45 @@ from aspenfs.cluster.members.peer_service import PeerService
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.status.cluster import ChunkFacts
 from aspenfs.daemon.status.damaged_rows import DamagedRows
+from aspenfs.host import conditions, disk
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.seams import Clock
 
 _DAMAGED: Final = "run `aspen check` to see which files they belong to, and restore those"
+_KEPT_S_MIN, _KEPT_S_MAX = 2.0, 60.0  # how long the findings of a check are used again
+_CPU_SHARE: Final = 1 / 2000  # that one check may take of a node at rest
+
+log = logging.getLogger(__name__)
+
+Check = Callable[[], Sequence[tuple[str, str]]]
+
+
+class PacedCheck:
+    """Keeps the findings of a check, and the longer the more it costs: some read the rows of all topics."""
+
+    def __init__(self, check: Check, unnamed: conditions.ConditionKind) -> None:
+        self._check = check
+        self._unnamed = unnamed
+        self._cost_s = 0.0
+        self.due_s = 0.0
+        self.found: list[conditions.Finding] = []
+
+    def run(self, now_s: float) -> None:
+        began_s = time.thread_time()
+        try:
+            self.found = [*map(self._unnamed.by_default, self._check())]
+        except (errors.Corrupt, errors.Diverged):  # these are conditions of their own
+            self.found = []
+        except Exception as error:
+            cause = f"a check of the status fails with {type(error).__name__}, so conditions may be missing"
+            failed = [conditions.TASK_FAILING(cause, "daemon.log has the cause")]
+            if self.found != failed:
+                log.exception("a check of the status failed")
+            self.found = failed
+        cost_s = time.thread_time() - began_s
+        usual_s = min(cost_s, self._cost_s)  # a single slow run may be an import
+        self._cost_s = cost_s
+        self.due_s = now_s + min(max(usual_s / _CPU_SHARE, _KEPT_S_MIN), _KEPT_S_MAX)
 
 
 class HealthChecks:
@@ -46,22 +83,44 @@ class HealthChecks:
         self._directory, self._store, self._chunks, self._members = directory, store, chunk_store, members
         self._damaged, self._has_network = damaged, has_network
         self._peering, self._clock, self._missing = peering, clock, missing
-        self._sources: list[Callable[[], Sequence[ClusterProblem]]] = []
+        self._checks: list[PacedCheck] = []
+        self.add(self._space)
 
-    def add(self, *sources: Callable[[], Sequence[ClusterProblem]]) -> None:
-        """Registers other parts' checks. Their problems come last, in this order."""
-        self._sources += sources
+    def add(self, *sources: Check, unnamed: conditions.ConditionKind = conditions.OTHER_PROBLEM) -> None:
+        """Registers checks, which must not block. A finding without a kind gets the kind `unnamed`."""
+        self._checks += (PacedCheck(source, unnamed) for source in sources)
+
+    def expire(self) -> None:
+        """Has the next call run all checks, so that a status shows the effect of the command before it."""
+        for check in self._checks:
+            check.due_s = 0.0
+
+    def findings(self) -> list[conditions.Finding]:
+        """Returns this node's problems and warnings."""
+        found = [*map(conditions.OTHER_PROBLEM.by_default, self._of_node())]
+        now_s = self._clock.monotonic_ns() / 1e9
+        for check in self._checks:
+            if check.due_s <= now_s:
+                check.run(now_s)
+            found += check.found
+        return found
 
     def __call__(self) -> list[ClusterProblem]:
+        return [one for one in self.findings() if one.kind.severity == conditions.PROBLEM]
+
+    def _space(self) -> list[conditions.Finding]:
+        return [] if self._store.condition == "full" else disk.check_space(self._directory)
+
+    def _of_node(self) -> list[ClusterProblem]:
         found, certificates = self._condition(), self._peering.certificates
         if (problem := self._damaged.problem()) is not None:
             found.append(problem)
         if damaged := self._chunks.stats().damaged:
-            found.append(ClusterProblem(f"{damaged} blobs are damaged on disk", _DAMAGED))
+            found.append(conditions.CHUNKS_DAMAGED(f"{damaged} blobs are damaged on disk", _DAMAGED))
         if (waiting := self._missing().waiting_for_room) and self._store.condition != "full":
             # The count changes all the time; the cause is the same as long as it lasts.
             found.append(
-                ClusterProblem(
+                conditions.DISK_FULL(
                     "the disk is full: chunks of files are to be fetched when there is space",
                     f"free some space on it: {waiting} are waiting; meanwhile those files are read "
                     "from the other nodes",
@@ -69,7 +128,7 @@ class HealthChecks:
             )
         if not self._has_network and not self._store.is_only_member:
             found.append(
-                ClusterProblem(
+                conditions.MOUNT_WITHOUT_LOCKS(
                     "an earlier release mounted it without a network: its kernel keeps flock and fcntl "
                     "locks, and on other hosts they fail with ENOLCK",
                     "unmount it and mount it again",
@@ -81,13 +140,13 @@ class HealthChecks:
             found.append(problem)
         if (network := self._peering.network) is not None:
             found += duplicate_process_problems(network.refused, partial(name_of, self._members))
-        return found + [problem for source in self._sources for problem in source()]
+        return found
 
     def _condition(self) -> list[ClusterProblem]:
         match self._store.condition:
             case "full":
                 return [
-                    ClusterProblem(
+                    conditions.DISK_FULL(
                         f"the disk of the state directory {self._directory} is full",
                         "free some space there; writes get ENOSPC until then, and work again without "
                         "a restart",
@@ -95,7 +154,7 @@ class HealthChecks:
                 ]
             case "failed":
                 return [
-                    ClusterProblem(
+                    conditions.STORE_FAILED(
                         "the store has stopped: its disk failed, or it found damage",
                         f"read {self._directory}/daemon.log; unmount, check the disk, aspen check --offline",
                     )

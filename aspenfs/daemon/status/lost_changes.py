@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.changed_paths import paths_of
 from aspenfs.features.files.core.volume import Volume
+from aspenfs.host import conditions
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.display import loss_text, utc
 from aspenfs.host.problem import ClusterProblem
@@ -31,7 +32,7 @@ log = logging.getLogger(__name__)
 _MARKER: Final = "nowsync"
 _UNCLEAN: Final = "the last mount had the option nowsync, and stopped before it could commit everything"
 _CRASHED: Final = "the previous daemon exited before it saw the last changes of these files committed"
-_PROBLEM: Final = ClusterProblem(
+_PROBLEM: Final = conditions.CHANGES_LOST(
     "changes in files/ were lost after they had returned (mount option nowsync)",
     "`aspen status` on that host lists the paths: repeat the work; `aspen sync` then fails once and clears "
     "this problem",

@@ -7,6 +7,7 @@ HELP: Final = {
     "build_info": "Always 1; the label names the release.",
     "problems": "Problems in aspen status. With any, the node is not healthy.",
     "warnings": "Warnings in aspen status.",
+    "condition": "Conditions of all members. A series exists while its condition lasts.",
     "listeners_down": "Addresses that this node cannot listen on, and keeps retrying.",
     "next_start_failures": "Things that would fail at this node's next start or boot.",
     "certificates_expiring": "Certificates of HTTPS and etcd's API that expire soon, or have expired.",

@@ -20,7 +20,7 @@ from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.cluster.peers import addresses, settings
 from aspenfs.daemon import last_mount, start_files
 from aspenfs.daemon.mount_options import MountOptions, given_options
-from aspenfs.host import systemd
+from aspenfs.host import conditions, systemd
 from aspenfs.host.listeners import is_own_address
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
 from aspenfs.host.periodic import repeat
@@ -56,8 +56,11 @@ class NextStart:
         self._last, self._confirmed = found, [one for one in found if one in self._last]
         return LOOK_S if found == self._confirmed else _SOON_S
 
-    def warnings(self) -> list[_Finding]:
-        return [(f"at the next start, {cause}", advice) for cause, advice in self._confirmed]
+    def warnings(self) -> list[conditions.Finding]:
+        return [
+            conditions.NEXT_START_AT_RISK(f"at the next start, {cause}", advice, subject=conditions.HOST)
+            for cause, advice in self._confirmed
+        ]
 
     def figures(self) -> dict[str, int]:
         return {"next_start_failures": len(self._confirmed)}

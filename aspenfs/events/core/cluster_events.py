@@ -95,10 +95,13 @@ def _notice(kind: str, node: int, member: ObservedMember, more: Mapping[str, Any
 
 async def _decode(entry: JournalEntry) -> list[StreamEvent]:
     notices = [msgpack.unpackb(change.new) for change in entry.changes if change.new]
-    return [
-        StreamEvent(kind, "cluster/members/" + subject_of(data["name"].encode()), data)
-        for kind, data in notices
-    ]
+    return [StreamEvent(kind, _subject(kind, data["name"]), data) for kind, data in notices]
 
 
-DECODER: Final = EventDecoder((NOTICE,), ("cluster.", "raft."), ("cluster/",), _decode)
+def _subject(kind: str, name: str) -> str:
+    return (
+        f"cluster/{'conditions' if kind.startswith('condition.') else 'members'}/{subject_of(name.encode())}"
+    )
+
+
+DECODER: Final = EventDecoder((NOTICE,), ("cluster.", "raft.", "condition."), ("cluster/",), _decode)

@@ -26,6 +26,7 @@ TYPES: Final = (
     *(f"forge.review.{name}" for name in ("approved", "changes_requested", "withdrawn")),
     *(f"cluster.{name}" for name in ("leader_change", "membership_change", "node_down", "node_up")),
     "raft.snapshot",
+    *(f"condition.{name}" for name in ("raise", "clear")),
     GAP,
 )
 

@@ -7,6 +7,7 @@ Each step is a transaction with conditions, so two nodes that both believe that 
 from typing import Final
 
 from aspenfs.events.core import cluster_events, journal_reader
+from aspenfs.events.core.condition_events import RAISED, ConditionLog
 from aspenfs.events.core.stream import FOLLOWERS, GUESTS, RENEW_NS, EventStream
 from aspenfs.limits import MIB
 from aspenfs.state_machine import journal
@@ -26,6 +27,7 @@ class JournalMaintenance:
     def __init__(self, stream: EventStream, bytes_max: int = BYTES_MAX) -> None:
         self._stream, self._store, self._clock = stream, stream.store, stream.clock
         self._bytes_max = bytes_max
+        self._conditions = ConditionLog(stream.store)
         self._guests = 0, 0  # the mod revision of GUESTS, and since when this node has seen it
 
     async def take_turn(self) -> bool:
@@ -36,10 +38,12 @@ class JournalMaintenance:
         if not self._store.range(HEAD, prefix_end(ROWS), limit=1):
             return False
         if self._stream.view().leader != self._store.node_id:
+            self._conditions.reset()
             return False
         await self._stop_if_unused()
         has_deleted = await self._sweep() or await self._trim()
-        await cluster_events.log_changes(self._store, self._stream.view())
+        await cluster_events.log_changes(self._store, seen := self._stream.view())
+        await self._conditions.log_changes(self._stream.conditions(), seen, self._clock.monotonic_ns())
         return has_deleted
 
     async def _stop_if_unused(self) -> None:
@@ -54,7 +58,7 @@ class JournalMaintenance:
             await store.txn(
                 [kv.range_empty(*followers), kv.compare_mod_revision(GUESTS, kv.EQUAL, renewed)],
                 [
-                    *map(kv.delete, (HEAD, GUESTS, cluster_events.VIEW)),
+                    *map(kv.delete, (HEAD, GUESTS, cluster_events.VIEW, RAISED)),
                     kv.delete_range(NOTICE, prefix_end(NOTICE)),
                 ],
             )

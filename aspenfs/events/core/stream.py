@@ -18,6 +18,7 @@ from aspenfs.events.core.cluster_events import VIEW, ObservedCluster
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
+from aspenfs.host.conditions import Condition
 from aspenfs.host.local_user import LocalUser
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
@@ -62,7 +63,9 @@ class EventStream:
         decoders: Sequence[EventDecoder],
         yield_to_loop: Callable[[], Awaitable[None]],
         view: Callable[[], ObservedCluster] = lambda: ObservedCluster(0, 0, {}),
+        conditions: Callable[[], Sequence[Condition]] = tuple,
     ) -> None:
+        self.conditions = conditions
         self.store, self.clock, self.view = store, clock, view
         self.source = f"/aspenfs/{quote(cluster)}"
         self.guest_count = 0

@@ -5,6 +5,7 @@ import os
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.host import conditions
 from aspenfs.limits import LOST_INODES_MAX
 from aspenfs.seams import Clock
 from aspenfs.vfs.ledger import Tables
@@ -50,7 +51,7 @@ class Failures:
         if self._facts.pop("is unreported", False):
             raise errors.Lost("a key or secret was not stored at its close: `aspen status` has the cause")
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice, for an hour after a failure."""
         if "last" not in self._facts or self._clock.time_ns() - self._facts["last"][0] > _WARNING_NS:
             return []
@@ -62,4 +63,8 @@ class Failures:
             f"{why} ({self._facts.get('count', 1)} in all)"
         )
         how = "store it with `aspen secrets put`" if self._facts.get("is empty") else "write it again"
-        return [(cause, f"check it and {how}; daemon.log has the times; this warning clears after an hour")]
+        return [
+            conditions.VALUE_NOT_STORED(
+                cause, f"check it and {how}; daemon.log has the times; this warning clears after an hour"
+            )
+        ]

@@ -60,8 +60,10 @@ def test_a_damaged_row_is_named_and_the_rest_goes_on(own_mount: Mount) -> None:
     (docs / "new").write_bytes(b"new")
     # The rows get their paths in the background, so the file keeps its name until then.
     assert wait_for(lambda: "damaged on disk: " in own_mount.new_log(), 60)
-    shown = own_mount.mountpoint / "cluster/status"
-    assert wait_for(lambda: all(path in shown.read_text() for path in ("été.txt", "kv/app/host")), 60)
+    paths = "été.txt".encode(), b"kv/app/host"
+    assert wait_for(lambda: all(path in own_mount.aspen("status", check=False) for path in paths), 60)
+    for_all = b"".join(file.read_bytes() for file in (own_mount.mountpoint / "cluster").iterdir())
+    assert (b"has damaged rows" in for_all, b"kv/app/host" in for_all) == (True, False)
     (docs / "été.txt").rename(docs / "winter")
 
     status = json.loads(own_mount.aspen("status", "--json", check=False))

@@ -16,6 +16,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.audit.devices import Devices
 from aspenfs.access.core.router import AccessCore
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
@@ -43,7 +44,9 @@ async def copy_records(
                 text = f"the audit device {name}/ cannot write {device['file_path']}: {error.strerror}"
                 if name not in problems:
                     log.warning("%s", text)
-                problems[name] = ClusterProblem(text, "fix the file; `aspen audit tail` has all records")
+                problems[name] = conditions.AUDIT_DEVICE_FAILING(
+                    text, "fix the file; `aspen audit tail` has all records", subject=conditions.HOST
+                )
 
 
 def _append(path: str, batch: bytes) -> None:

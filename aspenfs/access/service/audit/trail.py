@@ -27,6 +27,7 @@ from aspenfs.access.core.audit.acts import SECRETS
 from aspenfs.access.core.audit.chain import ChainLink, read_link
 from aspenfs.access.core.audit.records import OK, AuditRecord, HashedPath, TrailHead, TrailHeads
 from aspenfs.access.core.fields import show_time
+from aspenfs.host import conditions
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX, KIB
@@ -144,7 +145,7 @@ class AuditTrail:
     def losses(self) -> list[ClusterProblem]:
         """Returns a warning for `aspen status` if the last offered record could not be written."""
         advice = "fix that; the next record counts the missing ones as `left_out`"
-        return [ClusterProblem(self._loss, advice)] if self._loss else []
+        return [conditions.AUDIT_RECORDS_LOST(self._loss, advice)] if self._loss else []
 
     def _refusal(self, error: OSError) -> errors.AspenError:
         effect = "no secret is read or written" if self._name == SECRETS else "records are left out"
@@ -312,7 +313,7 @@ class AuditTrail:
             return None
         left = 0 if self._failed else max(0, self._file_bytes - _LAST_BYTES - self._size)
         after = f"after {left >> 10} KiB of records more " if left else ""
-        return ClusterProblem(
+        return conditions.AUDIT_DISK_FULL(
             f"the disk of the audit trail {self._directory} is {'nearly ' if left else ''}full",
             f"free some space there: {after}reading and writing secrets fails with ENOSPC, and nothing else, "
             "until there is space",

@@ -18,6 +18,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.seal.unseal_file import open_by_file
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import UNSEAL_MAJORITY_S
 from aspenfs.state_machine.store import Store
@@ -106,7 +107,7 @@ class AutoUnseal:
                 f"run `aspen secrets init`, then `aspen secrets opener add NAME {self._path}`; if "
                 "there were secrets before, restore a backup instead"
             )
-        return ClusterProblem(
+        return conditions.UNSEAL_FAILED(
             f"the secrets are sealed: unseal={self._path} has failed: {self._seal.file_failure}", advice
         )
 

@@ -6,6 +6,7 @@ from typing import Any
 from aspenfs.features.client_mounts.core.export import FILES, Export, ExportPath
 from aspenfs.features.client_mounts.core.protocol import Notice
 from aspenfs.features.files.api import FilesScope
+from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.tree import Invalidation, Tree
@@ -43,7 +44,10 @@ class ExportedDirectories:
         missing = sorted({str(path) for path, ino in self._inos.items() if not ino})
         advice = "its clients get ENOENT: make it again, or run `aspen export create --replace` without it"
         return [
-            ClusterProblem(f"the directory {path} is exported but missing", advice) for path in missing[:3]
+            conditions.EXPORT_MISSING(
+                f"the directory {path} is exported but missing", advice, subject=conditions.HOST
+            )
+            for path in missing[:3]
         ]
 
     def series(self) -> dict[str, float]:

@@ -17,6 +17,7 @@ from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPS
 from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, TREE_SHIFT, Notice, Watched
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
+from aspenfs.host import conditions
 from aspenfs.vfs.inotify.source import ITSELF, Change, ChangeSource, Entry, Place
 
 _AGAIN_S: Final = 5.0  # between two attempts to watch what is missing or forbidden
@@ -57,10 +58,14 @@ class RemoteWatches:
         if not self.remote.link.knows("inotify"):
             raise errors.NotSupported("the member runs release 0.3.0, and needs an upgrade")
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         count = sum(len(source.too_many) for source in self._sources.values())
         advice = "a client watches at most 8,192 inodes with 65,536 names: watch fewer, or use a member"
-        return [(f"{count} inotify watches get no events of other hosts", advice)] if count else []
+        return (
+            [conditions.INOTIFY_INCOMPLETE(f"{count} inotify watches get no events of other hosts", advice)]
+            if count
+            else []
+        )
 
     def tick(self) -> None:
         pass

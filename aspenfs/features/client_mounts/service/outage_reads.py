@@ -18,6 +18,7 @@ from aspenfs.features.client_mounts.tree.cache import Answer, Question
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
+from aspenfs.host import conditions
 from aspenfs.host.display import utc
 from aspenfs.host.periodic import repeat
 
@@ -173,15 +174,17 @@ class ClientOutageReads:
             "outage_reads_left_seconds": int(self._left_s()),
         }
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice during an outage."""
         advice = "bring a member with a quorum back"
         if self.serves_copy:
             end = utc(time.time_ns() + int(self._left_s() * 10**9))
             cause = f"outage_reads: the mount reads what it has read before until {end}"
-            return [(cause, f"{advice}; changes and revocations do not reach this host")]
+            return [
+                conditions.OUTAGE_READS(cause, f"{advice}; changes and revocations do not reach this host")
+            ]
         cause = "outage_reads: the duration has expired or the daemon was restarted, so reads fail"
-        return [(cause, advice)] if self._has_begun else []
+        return [conditions.OUTAGE_READS(cause, advice)] if self._has_begun else []
 
 
 def _is_new_link(answer: Answer) -> bool:

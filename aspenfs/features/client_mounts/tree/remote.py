@@ -23,6 +23,7 @@ from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInod
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall, RemoteStep
 from aspenfs.features.client_mounts.tree.pins import Pins
 from aspenfs.features.client_mounts.tree.recovery import Recovery
+from aspenfs.host import conditions
 from aspenfs.limits import LISTING_NAMES_MAX
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
@@ -264,10 +265,10 @@ class RemoteExport:
                 self.filesystem.names.all_changed(self.filesystem.inodes.inode_of(tree, inode.ino))
         top.table.bind(top, number)
 
-    def warnings(self) -> list[tuple[str, str]]:
+    def warnings(self) -> list[conditions.Finding]:
         advice = "make it again on a member, or rename another one to it; the mount then shows that"
         paths = sorted({path.strip("/") for path in self.missing})
-        return [(f"the directory {path} is missing", advice) for path in paths]
+        return [conditions.EXPORT_MISSING(f"the directory {path} is missing", advice) for path in paths]
 
     def _confirmed(self, time_s: float, is_all_committed: bool, secrets_revision: int, times: Any) -> None:
         if secrets_revision != self._secrets_revision and SECRETS in self.tables:

@@ -9,6 +9,7 @@ and copying programs read no further than that size. An open file whose content 
 files use these keys, all of which may be missing:
 
     health      {"ok": bool, "cause": str, "advice": str}
+    conditions  list of {"name", "member", "severity", "since", "cause", "advice"}
     leader      name of the leading node
     members     list of {"name", "address", "state", …}
     events      list of {"time", "text"}, oldest first
@@ -44,7 +45,7 @@ def as_text(status: Status) -> str:
     return "".join(
         line + "\n"
         for name, value in status.items()
-        if name not in ("events", "metrics")
+        if name not in ("events", "metrics", "conditions")
         for line in _lines(name, value, "")
     )
 
@@ -154,6 +155,7 @@ FILES: Final[Mapping[bytes, Callable[[Status], str]]] = {
     b"revision": revision,
     b"status": as_text,
     b"status.json": as_json,
+    b"conditions": lambda status: as_table(status.get("conditions") or []),
 }
 _NAMES: Final = tuple(FILES)
 STREAM: Final = b"stream"  # not listed: `grep -r` and `cp -r` would never get to its end

@@ -19,7 +19,7 @@ from aspenfs import errors
 from aspenfs.cluster.peers import addresses
 from aspenfs.features.etcd.service import client_urls
 from aspenfs.features.resources import TcpPorts
-from aspenfs.host import children, python_child
+from aspenfs.host import children, conditions, python_child
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.ports import Ports
 from aspenfs.host.problem import ClusterProblem
@@ -132,4 +132,6 @@ class EtcdSupervisor:
     def problems(self) -> Sequence[ClusterProblem]:
         if not self._failure:
             return ()
-        return [ClusterProblem(f"etcd's API is not served: {self._failure}", "daemon.log has the cause")]
+        return [
+            conditions.LISTENER_DOWN(f"etcd's API is not served: {self._failure}", "daemon.log has the cause")
+        ]

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.host import conditions
 from aspenfs.seams import Clock
 
 LAGGING_S: Final = 30
@@ -15,7 +15,7 @@ class HooksMonitor:
         """Takes in `described` a function that returns `HookScheduler.describe` of each hook."""
         self._described, self._recent = described, RecentLosses(clock)
 
-    def warnings(self) -> list[ClusterProblem]:
+    def warnings(self) -> list[conditions.Finding]:
         hooks = {hook["name"]: hook for hook in self._described()}
         dead = {name: hook["dead"] for name, hook in hooks.items()}
         gaps = self._recent.among({name: hook["gaps"] for name, hook in hooks.items()})
@@ -23,22 +23,37 @@ class HooksMonitor:
         found = []
         if names := ranked_names(dead):
             advice = f"`aspen hook dead {names[0]}` shows why; then `aspen hook redrive` or `discard`"
-            found.append(ClusterProblem(f"hooks have dead letters: {format_counts(dead)}", advice))
+            found.append(
+                conditions.HOOK_DEAD_LETTERS(
+                    f"hooks have dead letters: {format_counts(dead)}", advice, subject=conditions.HOST
+                )
+            )
+        if names := [name for name, hook in hooks.items() if hook["state"] == "retrying"]:
+            cause = f"the deliveries of hooks fail: {first_few(names)}"
+            advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry works"
+            found.append(conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST))
         if gaps:
             advice = "those events are no longer kept: bring the receivers up to date by other means"
             found.append(
-                ClusterProblem(f"hooks have had gaps in their events: {format_counts(gaps)}", advice)
+                conditions.HOOK_GAPS(
+                    f"hooks have had gaps in their events: {format_counts(gaps)}",
+                    advice,
+                    subject=conditions.HOST,
+                )
             )
         if names := [name for name in ranked_names(lags_s) if lags_s[name] >= LAGGING_S]:
             lagging = first_few([f"{name} ({lags_s[name]:,} s, {hooks[name]['state']})" for name in names])
             advice = f"`aspen hook history {names[0]}` shows how long its attempts take, and why they fail"
             if hooks[names[0]]["state"] == "paused":
                 advice = f"`aspen hook resume {names[0]}` delivers the events that wait"
-            found.append(ClusterProblem(f"hooks lag: {lagging}", advice))
+            found.append(conditions.HOOK_LAGGING(f"hooks lag: {lagging}", advice, subject=conditions.HOST))
         if names := [name for name, hook in hooks.items() if hook["no_standbys"] and not hook["standbys"]]:
-            # The causes may quote a hook's command, and everybody can read cluster/status.
             advice = "no other node could take them over: `aspen hook list` gives the reasons"
-            found.append(ClusterProblem(f"hooks have no standby: {first_few(names)}", advice))
+            found.append(
+                conditions.HOOK_WITHOUT_STANDBY(
+                    f"hooks have no standby: {first_few(names)}", advice, subject=conditions.HOST
+                )
+            )
         return found
 
     def series(self) -> dict[str, float]:

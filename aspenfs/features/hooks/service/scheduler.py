@@ -21,8 +21,8 @@ from aspenfs.features.hooks.service.handlers import HookHandlers
 from aspenfs.features.hooks.service.ownership import HookOwnership
 from aspenfs.features.hooks.service.worker import HookWorker
 from aspenfs.features.resources import Resources
+from aspenfs.host import conditions
 from aspenfs.host.periodic import repeat
-from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
 
@@ -211,25 +211,39 @@ class HookScheduler:
             "no_standbys": {node: cause for node, cause in causes.items() if cause},
         }
 
-    def problems(self) -> list[ClusterProblem]:
+    def problems(self) -> list[conditions.Finding]:
         found = []
         for name in self.registry.names():
             if (state := self.describe(name)["state"]) == "stranded":
                 found.append(
-                    ClusterProblem(f"no node can run the hook {name}", "`aspen hook list` gives the reasons")
+                    conditions.HOOK_STRANDED(
+                        f"no node can run the hook {name}",
+                        "`aspen hook list` gives the reasons",
+                        subject=conditions.HOST,
+                    )
                 )
             elif state == "blocked":
                 advice = f"fix its handler, then `aspen hook redrive {name}` or `aspen hook discard {name}`"
-                found.append(ClusterProblem(f"the hook {name} has no space for more dead letters", advice))
+                found.append(
+                    conditions.HOOK_BLOCKED(
+                        f"the hook {name} has no space for more dead letters", advice, subject=conditions.HOST
+                    )
+                )
             elif state == "paused" and (now := self.registry.progress(name)).is_refused:
                 advice = f"fix the receiver, then `aspen hook resume {name}`; or `aspen hook remove {name}`"
                 found.append(
-                    ClusterProblem(f"the hook {name} was paused by its receiver: {now.error}", advice)
+                    conditions.HOOK_REFUSED(
+                        f"the hook {name} was paused by its receiver: {now.error}",
+                        advice,
+                        subject=conditions.HOST,
+                    )
                 )
         if self.forward_receiver.trouble:
             advice = f"check forward.listen in {self._resources.options['hooks']}"
             found.append(
-                ClusterProblem(f"cannot listen for forwards: {self.forward_receiver.trouble}", advice)
+                conditions.LISTENER_DOWN(
+                    f"cannot listen for forwards: {self.forward_receiver.trouble}", advice
+                )
             )
         return found
 

@@ -17,6 +17,7 @@ from aspenfs.access.core.tokens import personal_tokens
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.service.renewer import CertificateRenewer
+from aspenfs.host import conditions
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.validity import NOTICE_S_MAX, ValidityPeriod
@@ -94,7 +95,8 @@ class ExpiryMonitor:
         for kind, periods in self._ending.items():
             if first := min(periods.values(), key=lambda one: one.end_s, default=None):
                 cause = f"{kind} are about to expire ({len(periods)}): the first {first.describe(now_s)}"
-                found.append(ClusterProblem(cause, f"`grep expiry: daemon.log` names them; {_ADVICE[kind]}"))
+                finding = conditions.TOKENS_EXPIRING if kind == "tokens" else conditions.ISSUERS_EXPIRING
+                found.append(finding(cause, f"`grep expiry: daemon.log` names them; {_ADVICE[kind]}"))
         return found
 
     def series(self) -> dict[str, float]:

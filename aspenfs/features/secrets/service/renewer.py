@@ -27,6 +27,7 @@ from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.owned import ROWS, OwnedName
 from aspenfs.features.secrets.core.pki.renewal import Renewal
 from aspenfs.features.warnings import first_few
+from aspenfs.host import conditions
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine.types import Event
@@ -201,7 +202,9 @@ class CertificateRenewer:
             for one, cause in self._unrenewed()
         ]
         return (
-            [ClusterProblem(f"certificates expire unrenewed: {first_few(found)}", _ADVICE)] if found else []
+            [conditions.RENEWAL_FAILING(f"certificates expire unrenewed: {first_few(found)}", _ADVICE)]
+            if found
+            else []
         )
 
     def series(self) -> dict[str, float]:

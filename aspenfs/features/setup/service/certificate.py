@@ -20,7 +20,7 @@ from aspenfs.access.core.mounts import HTTPS_CA
 from aspenfs.access.core.router import AccessCore
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root
-from aspenfs.host import identity, interfaces
+from aspenfs.host import conditions, identity, interfaces
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 
@@ -107,7 +107,7 @@ class HostCertificate:
     def warnings(self) -> list[ClusterProblem]:
         cause = f"the certificate for HTTPS is due, but cannot be renewed: {self._failure}"
         advice = "fix that, and the node tries again; `aspen setup` recreates a deleted role or CA"
-        return [ClusterProblem(cause, advice)] if self._failure else []
+        return [conditions.RENEWAL_FAILING(cause, advice, subject=conditions.HOST)] if self._failure else []
 
     def series(self) -> dict[str, float]:
         return {}

@@ -21,8 +21,10 @@ from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
 from aspenfs.access.core.logins.jwt.oidc import STATE_S
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.tokens.tokens import DISABLED
+from aspenfs.access.service.monitor import figures as seal_figures
 from aspenfs.features.site.web.logins import CALLBACK, PageLogins
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies
@@ -36,6 +38,7 @@ from aspenfs.features.site.web.visit import (
     status_of,
 )
 from aspenfs.host import installation_guard
+from aspenfs.host.conditions import Condition
 from aspenfs.limits import KIB
 from aspenfs.web.json_body import BodyReader
 
@@ -81,8 +84,14 @@ class SiteSection(NamedTuple):
 class Site:
     """The ASGI application that serves the pages of all sections."""
 
-    def __init__(self, secrets: AccessCore, status: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(
+        self,
+        secrets: AccessCore,
+        status: Callable[[], Mapping[str, Any]],
+        conditions: Callable[[], Sequence[Condition]] = tuple,
+    ) -> None:
         self._secrets, self._status = secrets, status
+        self._conditions = conditions
         self._sessions = SessionCookies(secrets.seal, secrets.clock, secrets.entropy)
         self._bodies, self._logins = BodyReader(), PageLogins(secrets)
         self._arrange([SiteSection("cluster", "Cluster", _PACKAGE, self._cluster)])
@@ -246,13 +255,24 @@ class Site:
         elif error is not None and _cookie_name(visit) in visit.request.cookies:
             refusal = "your session or its token has expired, or the token was revoked: sign in again"
         values = {"refusal": refusal, "after": after, **(await self._logins.offered())._asdict()}
+        values["is_sealed"] = bool(seal_figures(self._secrets.seal).get("sealed"))
         return WebPage("sign_in.html", values, 200 if error is None else 401)
 
     async def _cluster(self, visit: Visit) -> WebPage:
         if visit.path != b"cluster":
             raise no_page()
         await self._admit(visit)
-        return WebPage("cluster.html", {"status": self._status()})
+        status, caller = self._status(), None
+        if any(one.subject for one in self._conditions()):
+            with suppress(errors.AccessDenied):  # that was the token's last use
+                caller = await self._secrets.authorizer(
+                    CallerCredentials(visit.token, remote=visit.peer.remote)
+                )
+        shown = [
+            one if one.subject and caller and caller.may(SecretsOperation.READ, one.subject) else one.public()
+            for one in self._conditions()
+        ]
+        return WebPage("cluster.html", {"status": status, "conditions": [one.fields() for one in shown]})
 
 
 def _error_page(status: int, cause: str) -> WebPage:

@@ -14,6 +14,7 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.host import conditions
 from aspenfs.host.disk import is_nearly_full
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
@@ -25,7 +26,7 @@ SCHEDULE_S: Final = 2.0
 DROP_S: Final = 1.0
 DROP_AGAIN_S: Final = 0.01  # between two steps of a deletion, which leaves half the time to users
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # the status reports those
-_PAUSED: Final = ClusterProblem(
+_PAUSED: Final = conditions.PRUNING_PAUSED(
     "pruning is paused, since this cluster was restored from a backup: old snapshots and expired trash stay",
     "take what you need from them, and then run `aspen pruning resume`",
 )
@@ -74,13 +75,15 @@ class SnapshotsMonitor:
                 advice = f"there are {count:,} snapshots, which is the most: delete some"
             due = f"{datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M} UTC"
             found.append(
-                ClusterProblem(f"the {period} snapshot that was due at {due} has not been taken", advice)
+                conditions.SNAPSHOT_OVERDUE(
+                    f"the {period} snapshot that was due at {due} has not been taken", advice
+                )
             )
         usage = self._resources.usage()
         if count and is_nearly_full(usage.blocks, usage.blocks_free):
             some = "1 snapshot keeps" if count == 1 else f"{count:,} snapshots keep"
             found.append(
-                ClusterProblem(
+                conditions.SNAPSHOTS_HOLD_SPACE(
                     f"{some} removed and overwritten data on the disk, so removing files may free nothing",
                     "`aspen snapshot list` shows their space; `aspen snapshot delete` works on a full disk",
                 )

@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.catalog import TopicCatalog
 from aspenfs.features.warnings import RecentLosses, format_counts, ranked_names
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.host import conditions
 from aspenfs.seams import Clock
 
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # a damaged topic must not hide the others
@@ -18,7 +18,7 @@ class TopicsMonitor:
     def __init__(self, catalog: TopicCatalog, clock: Clock) -> None:
         self._catalog, self._clock, self._recent = catalog, clock, RecentLosses(clock)
 
-    def warnings(self) -> list[ClusterProblem]:
+    def warnings(self) -> list[conditions.Finding]:
         groups = {f"{topic}/{one['group']}": one for topic in self._names() for one in self._groups(topic)}
         dead = {name: group["dead"] for name, group in groups.items()}
         skipped = self._recent.among({name: group["skipped"] for name, group in groups.items()})
@@ -26,12 +26,18 @@ class TopicsMonitor:
         if names := ranked_names(dead):
             worst = names[0].replace("/", " ")
             advice = f"read them with `aspen topic dead {worst}`; `aspen topic redrive {worst}` tries again"
-            found.append(ClusterProblem(f"groups have dead letters: {format_counts(dead)}", advice))
+            found.append(
+                conditions.TOPIC_DEAD_LETTERS(
+                    f"groups have dead letters: {format_counts(dead)}", advice, subject=conditions.HOST
+                )
+            )
         if names := ranked_names(skipped):
             advice = f"add consumers, or keep more: `aspen topic set {groups[names[0]]['topic']}`"
             found.append(
-                ClusterProblem(
-                    f"retention took unacknowledged messages from: {format_counts(skipped)}", advice
+                conditions.TOPIC_MESSAGES_SKIPPED(
+                    f"retention took unacknowledged messages from: {format_counts(skipped)}",
+                    advice,
+                    subject=conditions.HOST,
                 )
             )
         return found

@@ -46,6 +46,7 @@ def test_each_file_says_its_part() -> None:
             b"revision",
             b"status",
             b"status.json",
+            b"conditions",
         ]
         assert await at.read(b"events") == b"2026-11-25T14:00:00Z  node-1 leads, term 3\n"
         assert await at.read(b"leader") == b"node-1\n"
@@ -191,7 +192,7 @@ def test_files_know_what_to_say_of_an_empty_status() -> None:
     async def main() -> None:
         at = Mounted(ClusterTree(dict, lambda: 7))
         texts = [await at.read(name) for name in await at.names()]
-        assert texts == [b"", b"unknown\n", b"-\n", b"", b"", b"", b"0\n", b"", b"{}\n"]
+        assert texts == [b"", b"unknown\n", b"-\n", b"", b"", b"", b"0\n", b"", b"{}\n", b""]
 
     trio.run(main)
 

@@ -1,0 +1,121 @@
+"""The one list of conditions, from which the status, `cluster/`, the page, the metrics and the events come.
+
+It joins what this node observes of the cluster (`cluster.py`), its own checks (`health_checks.py`), and what
+the other members report about themselves. Nothing is stored, so the list needs no quorum and no disk space.
+"""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from aspenfs.host.conditions import OTHER_PROBLEM, PROBLEM, Condition
+
+if TYPE_CHECKING:  # a client does not load the cluster
+    from aspenfs.cluster.members.reports import MemberReport
+
+_Key = tuple[str, str, str]
+
+
+def _key(one: Condition) -> _Key:
+    """Returns what identifies a condition while the figures in its cause change."""
+    return one.name, one.member, one.subject
+
+
+class ConditionStarts:
+    """Turns findings into conditions, each of which keeps its start for as long as it is found."""
+
+    def __init__(self, time_ns: Callable[[], int]) -> None:
+        self._time_ns = time_ns
+        self._since_ns: dict[_Key, int] = {}
+
+    def date(
+        self, findings: Iterable[tuple[str, str]], node: int, name: Callable[[int], str]
+    ) -> list[Condition]:
+        """Returns the conditions for all that `node` finds now."""
+        dated, now_ns = [], self._time_ns()
+        for found in map(OTHER_PROBLEM.by_default, findings):
+            kind, subject = found.kind, found.subject
+            reporter = 0 if kind.is_shared or found.members else node
+            for member in found.members or ["" if kind.is_shared else name(node)]:
+                since_ns = self._since_ns.get((kind.name, member, subject), now_ns)
+                dated.append(Condition(kind.name, member, kind.severity, since_ns, *found, subject, reporter))
+        self._since_ns = {_key(one): one.since_ns for one in dated}
+        return dated
+
+    def adopt(self, reported: Iterable[Condition]) -> None:
+        """Takes the start of a member that has found the same condition earlier."""
+        for one in reported:
+            if one.since_ns < self._since_ns.get(_key(one), 0):
+                self._since_ns[_key(one)] = one.since_ns
+
+
+class ConditionList:
+    def __init__(
+        self,
+        node: int,
+        name: Callable[[int], str],
+        checks: Callable[[], Sequence[tuple[str, str]]],
+        time_ns: Callable[[], int],
+    ) -> None:
+        self._node = node
+        self._name = name
+        self._checks = checks
+        self._starts = ConditionStarts(time_ns)
+        self._of_older = defaultdict[int, ConditionStarts](lambda: ConditionStarts(time_ns))
+        self._observed: Sequence[tuple[str, str]] = ()
+        self.latest: Sequence[Condition] = ()  # of the last `update`, which runs twice a second
+
+    def own(self) -> list[Condition]:
+        """Returns what this node finds by itself, the problems first."""
+        return _ranked(self._starts.date([*self._observed, *self._checks()], self._node, self._name))
+
+    def update(
+        self, observed: Sequence[tuple[str, str]], reports: Mapping[int, "MemberReport"]
+    ) -> Sequence[Condition]:
+        """Returns the conditions of all members, the problems first."""
+        self._observed = observed
+        reported: list[Condition] = []
+        for node, report in reports.items():
+            if report.conditions is None:
+                reported += self._of_older[node].date(report.problems, node, self._name)
+            else:
+                self._starts.adopt(one for one in report.conditions if not one.node)
+                reported += (one for one in report.conditions if one.node == node)
+        first_hand = {(one.name, one.member) for one in reported}
+        own = [one for one in self.own() if one.node or (one.name, one.member) not in first_hand]
+        self.latest = _ranked(own + reported)
+        return self.latest
+
+
+def _ranked(conditions: Iterable[Condition]) -> list[Condition]:
+    return sorted(conditions, key=lambda one: one.severity != PROBLEM)
+
+
+def status_fields(conditions: Sequence[Condition], own: int = 0) -> dict[str, list[dict[str, Any]]]:
+    """Returns the field `conditions`, and the same as `problems` and `warnings`.
+
+    Those two name another member in their texts, and do not repeat a cause that the node `own` has found too.
+    """
+    fields = {"conditions": [one.fields() for one in conditions], "problems": [], "warnings": []}
+    known = set()
+    for one in conditions:
+        cause, advice = one.cause, one.advice
+        if cause in known:
+            continue
+        if one.node in (0, own):
+            known.add(cause)
+        else:
+            cause, advice = f"{one.member}: {cause}", f"on {one.member}: {advice}"
+        fields["problems" if one.severity == PROBLEM else "warnings"].append(
+            {"cause": cause, "advice": advice}
+        )
+    return fields
+
+
+def series(conditions: Iterable[Condition]) -> Mapping[str, int]:
+    quoted = json.JSONEncoder(ensure_ascii=False).encode
+    return Counter(
+        f'condition{{name="{one.name}",member={quoted(one.member)},severity="{one.severity}"}}'
+        for one in conditions
+    )

@@ -1,0 +1,71 @@
+"""Logs `condition.raise` and `condition.clear` as notices, like those of `cluster_events.py`.
+
+The row RAISED holds the conditions whose start is logged, so a new leader repeats no notice. There is one
+event for each name and member. It has only what everybody may see, since hooks send it to other systems.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs.events.core.cluster_events import ObservedCluster
+from aspenfs.host.conditions import Condition
+from aspenfs.state_machine.journal import HEAD, NOTICE
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, exists, put
+
+RAISED: Final = b"j/c"
+SETTLE_NS: Final = 5 * 10**9  # outlasts an election, and the wait for a member's first report
+_NOTICES_MAX: Final = 16  # in one transaction
+_RAISED_MAX: Final = 256  # so that the row fits into a value
+_TEXT_BYTES_MAX: Final = 700  # the journal keeps 2 KiB of a notice
+
+_Key = tuple[str, str]
+
+
+class ConditionLog:
+    """Logs the changes of the list that have lasted for SETTLE_NS."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._changed_ns: dict[_Key, int] = {}
+
+    def reset(self) -> None:
+        """Forgets what was about to be logged, because this node does not lead or keeps no journal."""
+        self._changed_ns.clear()
+
+    async def log_changes(self, conditions: Iterable[Condition], seen: ObservedCluster, now_ns: int) -> None:
+        head, row = self._store.get(HEAD), self._store.get(RAISED)
+        if head is None:
+            self.reset()
+            return
+        # A leader of an older release leaves the row behind when it stops the journal.
+        rows = msgpack.unpackb(row.value) if row and row.mod_revision > head.create_revision else ()
+        raised = {(one["name"], one["member"] or ""): one for one in rows}
+        current = {(one.name, one.member): one for one in conditions}
+        silent = {member.name for member in seen.members.values() if not member.is_up}
+        changed = [key for key in raised if key not in current and key[1] not in silent]
+        changed += [key for key in current if key not in raised][: _RAISED_MAX - len(raised)]
+        self._changed_ns = {key: self._changed_ns.get(key, now_ns) for key in changed}
+        notices = []
+        for key in [key for key in changed if now_ns - self._changed_ns[key] >= SETTLE_NS][:_NOTICES_MAX]:
+            del self._changed_ns[key]
+            if key in raised:
+                notices.append(("condition.clear", raised.pop(key)))
+            else:
+                raised[key] = _data(current[key])
+                notices.append(("condition.raise", raised[key]))
+        if notices:
+            puts = [put(NOTICE + bytes([place]), msgpack.packb(one)) for place, one in enumerate(notices)]
+            await self._store.txn(
+                [exists(HEAD), compare_mod_revision(RAISED, EQUAL, row.mod_revision if row else 0)],
+                [*puts, put(RAISED, msgpack.packb([*raised.values()]))],
+            )
+
+
+def _data(condition: Condition) -> dict[str, Any]:
+    return {
+        name: text and text.encode(errors="replace")[:_TEXT_BYTES_MAX].decode(errors="ignore")
+        for name, text in condition.public().fields().items()
+    }

@@ -1,0 +1,27 @@
+"""The page of conditions, grouped by the comments between their declarations."""
+
+import inspect
+import re
+from collections.abc import Iterator
+
+from aspenfs.host import conditions
+from tools.reference_pages.markdown import escaped, prose, table
+
+
+def blocks() -> Iterator[str]:
+    yield "# Conditions"
+    yield prose(f"""Each member [reports](../monitoring.md#check-health) the conditions of all members that it
+        reaches, normally within five seconds. A client reports its own. Only `aspen status` on the host
+        itself finds `daemon_unreachable` and `mount_failed`.
+
+        A condition has the fields `name`, `member` (null for the whole cluster), `severity`, `since`, `cause`
+        and `advice`. `since` is when a running daemon first found it.
+
+        A cause may name a file, repository, topic, hook or account. Then `cluster/` and the events have only
+        the meaning below. `aspen status` has the details, and so has the cluster's page if your policies
+        allow `read` on `forge/NAME` for a mirror, or otherwise on `{conditions.HOST}`.""")
+    for section in inspect.getsource(conditions).split("# --- ")[1:]:
+        yield f"## {section.partition(' ---')[0].capitalize()}"
+        kinds = [getattr(conditions, name) for name in re.findall(r"^([A-Z_]+)\b", section, re.MULTILINE)]
+        rows = ((f"`{one.name}`", one.severity, escaped(one.summary)) for one in kinds)
+        yield table(("name", "severity", "meaning"), rows)
