@@ -1,54 +1,70 @@
-"""`tools/stress release`: it leaves out no test, hides no failure, and continues after an interruption."""
+"""`tools/stress release` and `search`: their steps are valid, keep to the time limit, and hide no failure."""
 
 import shlex
-import time
-from types import SimpleNamespace
+from pathlib import Path
 
 import pytest
 
 from tests.support.mount.fleets import LAYOUTS
-from tests.support.waiting import pause
+from tests.support.waiting import NEVER_S
+from tools.harness import steps
 from tools.harness.dispatch import ROOT, load
-from tools.stress_runs import release
-from tools.stress_runs.release import STRESS_RUNS, Check, all_steps
+from tools.harness.steps import Result, Steps
+from tools.stress_runs import release, search
 
 
-def test_each_test_file_is_in_exactly_one_step_or_in_one_for_each_layout():
+def parsed_stress_runs(commands):
+    for tool, *words in map(shlex.split, commands.values()):
+        if tool == "tools/stress":
+            arguments, rest = load("stress", words[0])[1].parse_known_args(words[1:])
+            assert [word for word in rest if not (ROOT / word).exists()] == []
+            yield words[0], getattr(arguments, "seeds", None) or getattr(arguments, "seed", None)
+
+
+def test_each_test_file_is_in_exactly_one_step_of_the_search_or_in_one_for_each_layout():
     named = [
-        ROOT / word for step in all_steps().values() for word in step.split() if word.startswith("tests/")
+        ROOT / word for word in " ".join(search.all_steps(1).values()).split() if word.startswith("tests/")
     ]
     files = [file for path in named for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
-    repeated = [ROOT / release.BY_LAYOUT] * (len(LAYOUTS) - 1)
+    repeated = [ROOT / search.BY_LAYOUT] * (len(LAYOUTS) - 1)
     assert sorted(files) == sorted([*ROOT.glob("tests/**/test_*.py"), *repeated])
 
 
-def test_the_stress_runs_know_their_options():
-    runs = [shlex.split(step) for step in all_steps().values() if step.startswith("tools/stress")]
-    assert len(runs) > len(STRESS_RUNS)
-    for _, name, *options in runs:
-        assert load("stress", name)[1].parse_known_args(options)[1] == []
+def test_the_stress_runs_know_their_options_and_only_the_search_draws_seeds():
+    assert [*parsed_stress_runs(release.STEPS)] == [*parsed_stress_runs(release.STEPS)]
+    assert [*parsed_stress_runs(search.all_steps(1))] != [*parsed_stress_runs(search.all_steps(1))]
 
 
-def test_a_second_run_repeats_only_what_failed_or_was_interrupted(tmp_path, monkeypatch):
-    def sleep(seconds):
-        if (tmp_path / "begun").exists() and not (tmp_path / "fixed").exists():
-            raise KeyboardInterrupt
-        pause(seconds)
+def test_a_run_goes_on_after_a_failure_and_leaves_out_no_tests(tmp_path, monkeypatch):
+    monkeypatch.setenv("ASPEN_TEST_NODES", "1")
+    monkeypatch.delenv("ASPEN_TEST_EVERYTHING", raising=False)
+    commands = {"bad": "false", "whole": 'test "$ASPEN_TEST_EVERYTHING,$ASPEN_TEST_NODES" = 1,'}
+    run = Steps(commands, tmp_path, NEVER_S, grace_s=0)
+    run.run(commands, jobs=1)
+    assert run.results == {"bad": Result.FAILED, "whole": Result.PASSED}
 
-    def results():
-        rows = Check(tmp_path, steps).rows()
-        return {name: (row["result"], row["failed attempts"]) for name, row in rows.items()}
 
-    steps = {
-        "tests/once": f"mkdir {tmp_path}/once",
-        "tests/flaky": f"test -e {tmp_path}/fixed",
-        "long": f"sh -c 'test -e {tmp_path}/fixed && exit; > {tmp_path}/begun; exec sleep 20'",
+def test_the_time_limit_ends_all_steps_and_keeps_their_findings(tmp_path):
+    commands = {
+        "tidy": f"sh -c 'trap \"> {tmp_path}/tidied; exit 0\" INT; sleep 600'",
+        "deaf": f"sh -c 'trap \"\" INT; echo $$ > {tmp_path}/pid; exec sleep 600'",
+        "found": "sh -c 'echo FIND\\ING; exec sleep 600'",
+        "late": "true",
     }
-    monkeypatch.setattr(release, "time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
-    with pytest.raises(KeyboardInterrupt):
-        Check(tmp_path, steps).run(jobs=1)
-    assert results() == {"tests": ("passed", 0), "tests/flaky": ("FAILED", 1), "long": ("1 of 1 to run", 0)}
-    (tmp_path / "fixed").touch()
-    Check(tmp_path, steps).run(jobs=2)
-    assert results() == {"tests": ("passed", 0), "tests/flaky": ("passed", 1), "long": ("passed", 0)}
-    assert not Check(tmp_path, steps).left()
+    run = Steps(commands, tmp_path, seconds=6, grace_s=3)
+    run.run(commands, jobs=3)
+    assert [*run.results.values()] == [Result.STOPPED, Result.STOPPED, Result.FAILED, Result.NOT_STARTED]
+    assert (tmp_path / "tidied").exists()
+    assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "seconds", "codes"),
+    [("true", NEVER_S, [0, 0]), ("false", NEVER_S, [1, 1]), ("true", 0, [1, 0])],
+)
+def test_a_step_without_time_fails_the_check_but_not_the_search(
+    tmp_path, monkeypatch, command, seconds, codes
+):
+    monkeypatch.setattr(steps, "prepare", lambda *_: Steps({"life": command}, tmp_path, seconds, grace_s=0))
+    runs = load("stress", "release"), load("stress", "search")
+    assert [module.run(parser.parse_args(["life"])) for module, parser in runs] == codes

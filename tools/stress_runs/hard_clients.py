@@ -47,6 +47,7 @@ GIT = {
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--minutes", type=float, default=30)
+    parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--pause", type=float, default=8, help="seconds between faults, at most")
     parser.add_argument("--events", default=",".join(EVENTS), help="default: %(default)s")
     parser.add_argument("--jobs", default=",".join(JOBS), help="default: %(default)s")
@@ -118,8 +119,8 @@ class Scene:
         if warnings := tail.communicate()[1]:
             self.found(f"{host}: {warnings}")
 
-    def disturb(self, event, host):
-        cluster, seconds = self.cluster, random.uniform(2, 20)
+    def disturb(self, event, host, seconds):
+        cluster = self.cluster
         member = cluster[host.wait_connected()]
         say(event, member, f"of {host}, for {seconds:.0f} s")
         self.counts[event] += 1
@@ -164,16 +165,18 @@ def run(arguments: argparse.Namespace) -> int:
     events, jobs = arguments.events.split(","), arguments.jobs.split(",")
     if not (set(events) <= set(EVENTS) and set(jobs) <= set(JOBS)):
         arguments.parser.error(f"the events are {', '.join(EVENTS)}, and the jobs {', '.join(JOBS)}")
+    say(f"seed {arguments.seed}")
+    rng = random.Random(arguments.seed)
     scene = Scene(jobs, Path(CLEANUP.enter_context(tempfile.TemporaryDirectory())))
     end_s = time.monotonic() + 60 * arguments.minutes
     try:
         for thread in scene.threads:
             thread.start()
         for number, event in enumerate(itertools.cycle(events)):
-            time.sleep(random.uniform(0.5, 1) * arguments.pause)
+            time.sleep(rng.uniform(0.5, 1) * arguments.pause)
             if number >= len(events) and time.monotonic() >= end_s:
                 break
-            scene.disturb(event, random.choice(scene.clients))
+            scene.disturb(event, rng.choice(scene.clients), rng.uniform(2, 20))
         scene.finish()
     except (AssertionError, OSError, subprocess.SubprocessError) as error:
         scene.found(f"the run cannot go on: {error}")
