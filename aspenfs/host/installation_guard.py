@@ -36,11 +36,21 @@ class Installation:
         self._places = {place: _stamp(place) for place in sys.path if _metadata(place)}
         self._libraries = {path: _stamp(path) for place in self._places for path in _metadata(place)}
 
-    @cached_property
+    @property
     def digest(self) -> str:
-        """A short text that differs between installations whose daemons may differ."""
+        """A short text that equals that of a new `Installation`, unless a new daemon would run other code.
+        A library that was only added, such as a test tool, makes no difference.
+        """
+        try:
+            self._check_libraries()
+        except errors.Unavailable:
+            return f"{self._own_digest}-outdated"
+        return self._own_digest
+
+    @cached_property
+    def _own_digest(self) -> str:
         stamps = sorted((path, self._files[path]) for path in self._for_children)
-        return f"{zlib.crc32(ascii((stamps, sorted(self._libraries.items()))).encode()):08x}"
+        return f"{zlib.crc32(ascii((stamps, sys.prefix)).encode()):08x}"
 
     def check(self) -> None:
         """Raises Unavailable if a library has changed, or any file that a child process may load."""

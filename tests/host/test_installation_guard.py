@@ -67,9 +67,9 @@ assert not is_refused("check_modules(['aspenfs.late'])") and is_refused("check_m
 def test_an_upgraded_library_is_refused_but_an_added_one_hinders_nothing(run) -> None:
     run("""
 edit("added-1.dist-info/METADATA")
-assert not is_refused("check()")
+assert not is_refused("check()") and Installation().digest == pinned().digest
 shutil.move("library-1.dist-info", "library-2.dist-info")
 os.utime(".", (0, 0))  # both changes may have fallen into one tick of the clock
-assert is_refused("import library") and is_refused("check()")
+assert is_refused("import library") and is_refused("check()") and Installation().digest != pinned().digest
 assert not is_refused("import json")
 """)
