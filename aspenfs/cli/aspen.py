@@ -30,6 +30,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "chunks": ("aspenfs.cli.chunks", "chunks", "Keep the bytes of files in an object store: move, status."),
     "completion": ("aspenfs.cli.completion", "completion", "Print the completion script of a shell."),
     "config": ("aspenfs.cli.config", "config", "Print every setting in force, and how to change it."),
+    "demo": ("aspenfs.cli.demo", "demo", "Try three members with sample data, on this host."),
     "help": ("aspenfs.console.guesses", "help_", "Show the help of a command."),
     "init": ("aspenfs.cli.init", "init", "Make a new cluster of one node, and mount it."),
     "install-system": (
@@ -50,6 +51,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "restore": ("aspenfs.cli.restore", "restore", "Restore a cluster, or one path, from a backup."),
     "serve": ("aspenfs.cli.serve", "serve", "Run a member or client in the foreground, for containers."),
     "setup": ("aspenfs.cli.setup.command", "setup", "Set this host up for production: boot, secrets, HTTPS."),
+    "stop": ("aspenfs.cli.stop", "stop", "Stop this member, also one without a mount."),
     "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a power loss."),
     "status": ("aspenfs.cli.status", "status", "Show the health of the cluster, and how to fix it."),
     "ticket": ("aspenfs.cli.ticket", "ticket", "Tickets for new members: create, list, revoke."),
@@ -61,14 +63,14 @@ for _record in records():
 
 # The help lists the commands of other people's features after these.
 SECTIONS = {
-    "Get started": ("setup", "init", "ticket", "join", "serve", "status"),
+    "Get started": ("demo", "setup", "init", "ticket", "join", "serve", "status"),
     "Files": ("snapshot", "trash", "quota", "lock-timeout", "sync"),
     "Keys and secrets": ("kv", "lock", "election", "secrets", "run"),
     "Git": ("forge", "issue", "patch", "review", "git-credential"),
     "Messages and events": ("topic", "watch", "hook"),
     "People and access": ("account", "login", "logout", "identity", "access", "audit"),
     "Clients": ("export", "client", "attach"),
-    "Run the cluster": ("config", "member", "leader", "top", "requests", "restart", "ca", "chunks"),
+    "Run the cluster": ("config", "member", "leader", "top", "requests", "restart", "stop", "ca", "chunks"),
     "Back up and repair": ("backup", "restore", "pruning", "check", "recover"),
     "This installation": ("help", "version", "completion", "install-system"),
 }
@@ -109,6 +111,7 @@ def _clamp_timeout(ctx: click.Context, param: click.Parameter, seconds: float) -
 
 _EPILOG = f"""\b
 Try:
+  aspen demo                          three members that Ctrl-C removes
   aspen init demo /mnt/aspen          a new cluster, on this host
   aspen ticket create                 prints what to run on the next one
   aspen status

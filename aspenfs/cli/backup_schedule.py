@@ -132,7 +132,7 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
         backup_timer.check()
     if "directory" in changes:
         directory, last = Path(new.directory).resolve(), last_mount.find(settings.directory)
-        for place in (state.resolve(), *([Path(last.mountpoint)] if last else [])):
+        for place in (state.resolve(), *([Path(last.mountpoint)] if last and last.mountpoint else [])):
             if directory.is_relative_to(place):
                 cause = f"{directory} is inside {place}, and would be lost with the cluster"
                 raise Failure(cause, advice="name a directory on another disk")

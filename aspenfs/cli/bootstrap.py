@@ -17,6 +17,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.cli import mount
+from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.mount_advice import mount_line
 from aspenfs.cluster.peers import addresses, credentials
 from aspenfs.cluster.peers import settings as peer_settings
@@ -24,7 +25,13 @@ from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure
 from aspenfs.daemon import last_mount
-from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount, state_directory_from_options
+from aspenfs.daemon.mount_options import (
+    NO_MOUNT,
+    MountOptions,
+    join_options,
+    parse_mount,
+    state_directory_from_options,
+)
 from aspenfs.daemon.state_lock import StateLock, is_serving
 from aspenfs.fuse import mounts
 from aspenfs.host import identity
@@ -83,6 +90,27 @@ def node_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return collected
 
 
+def mountpoint_argument(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorates a command with DIR and --no-mount. Its `directory` is then an absolute path, or NO_MOUNT."""
+
+    @click.argument("directory", metavar="DIR", required=False)
+    @click.option(
+        "--no-mount",
+        is_flag=True,
+        help="In place of DIR: run without a mount, and so without FUSE or root. The member votes, and "
+        "serves commands, APIs, pages and clients.",
+    )
+    @functools.wraps(command)
+    def chosen(*args: Any, directory: str | None, no_mount: bool = False, **values: Any) -> Any:
+        if no_mount == (directory is not None):
+            raise click.UsageError("give either the mountpoint DIR or --no-mount")
+        return command(
+            *args, directory=NO_MOUNT if directory is None else os.path.abspath(directory), **values
+        )
+
+    return chosen
+
+
 class NodePlan:
     """The validated settings of a node that is about to be created and mounted."""
 
@@ -100,7 +128,7 @@ class NodePlan:
         With `joining`, the files of an interrupted join are accepted and reused. Raises an AspenError for a
         malformed option, and Failure if a check fails.
         """
-        where, lists = os.path.abspath(mountpoint), node.option_lists(settings)
+        where, lists = mountpoint and os.path.abspath(mountpoint), node.option_lists(settings)
         options = parse_mount(cluster, where, lists, environ=os.environ, uid=os.geteuid())
         self.options = _checked(options)
         self.directory = StateDirectory(Path(options.state_dir))
@@ -149,7 +177,10 @@ def _checked(options: MountOptions) -> MountOptions:
 
 
 def mounted_node(directory: StateDirectory, mountpoint: str) -> identity.NodeIdentity | None:
-    """Returns the directory's node if it runs, and is mounted at `mountpoint`."""
+    """Returns the directory's node if it runs, and is mounted at `mountpoint`, which may be NO_MOUNT."""
+    if not mountpoint:
+        kept = KeptMount.find(directory)
+        return identity.read(directory.path) if kept and not kept.options.mountpoint else None
     last, mounted = last_mount.find(directory), mounts.find_mount(os.path.abspath(mountpoint))
     if not (last and mounted and mounted.mountpoint == last.mountpoint and is_serving(directory)):
         return None

@@ -6,7 +6,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.cli import bucket_login
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, mounted_node, node_options
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, mounted_node, mountpoint_argument, node_options
 from aspenfs.cli.mount_advice import boot_advice
 from aspenfs.cli.ticket import warn_of_loopback_names
 from aspenfs.client.connection import ControlClient
@@ -20,6 +20,7 @@ from aspenfs.console.repeatable import if_missing, skip_if
     epilog=f"""\b
 Examples:
   aspen init demo /mnt/aspen
+  aspen init demo --no-mount
   aspen init demo /mnt/aspen --listen 192.0.2.7:7420
   aspen init demo /mnt/aspen --advertise db1.example.net --advertise 192.0.2.7
   aspen init demo /mnt/aspen --chunks s3://storage/demo -o cache_bytes=20G,upload=through
@@ -38,7 +39,7 @@ With --json: {{"cluster", "cluster_id", "node", "name", "mountpoint", "state_dir
 {EXIT_CODES_HELP}"""
 )
 @click.argument("cluster", metavar="NAME")
-@click.argument("directory", metavar="DIR")
+@mountpoint_argument
 @click.option(
     "--chunks",
     metavar="s3://BUCKET/PREFIX",
@@ -66,7 +67,7 @@ def init(
     with failures():
         skip_if(
             lambda: (found := mounted_node(node.directory(settings), directory)) and found.name == cluster,
-            f"{cluster} is mounted at {directory} already",
+            f"{cluster} is mounted at {directory} already" if directory else f"{cluster} is running already",
         )
         wanted = NodePlan(settings, cluster, directory, node)
         # As options of this node, the two would override a later `aspen chunks set`.
@@ -94,7 +95,7 @@ def init(
             }
         )
         return
-    click.echo(f"{made.name} is mounted at {wanted.options.mountpoint}; this host is its only node, {name}")
+    click.echo(f"{made.name} is {wanted.options.place}; this host is its only node, {name}")
     click.echo(f"  listens on {listen}, is found at {', '.join(advertise)}; state in {wanted.directory.path}")
     if chunks is not None:
         click.echo(f"  chunks in {chunks}; only this cluster and its backups have their key: aspen backup")

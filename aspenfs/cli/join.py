@@ -14,7 +14,14 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cli import mount
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, mounted_node, node_options
+from aspenfs.cli.bootstrap import (
+    NodeOptions,
+    NodePlan,
+    StateDirectorySetup,
+    mounted_node,
+    mountpoint_argument,
+    node_options,
+)
 from aspenfs.cli.bucket_login import log_in_after_join
 from aspenfs.cli.mount_advice import boot_advice, mount_line
 from aspenfs.cli.setup import unit
@@ -52,6 +59,7 @@ Examples:
   aspen join aspen1-k7Yc… /mnt/aspen
   aspen join aspen1-k7Yc… /mnt/aspen --listen 192.0.2.8:7420 --name db2
   aspen join aspen1-k7Yc… /mnt/aspen --learner
+  aspen join aspen1-k7Yc… --no-mount
   aspen ticket create --quiet | ssh db2 aspen join - /mnt/aspen
 
 \b
@@ -66,7 +74,7 @@ With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory
 {EXIT_CODES_HELP}"""
 )
 @click.argument("ticket")
-@click.argument("directory", metavar="DIR")
+@mountpoint_argument
 @click.option("--learner", is_flag=True, help="Do not vote: get everything, and count for nothing.")
 @click.option("--no-unit", is_flag=True, help="With a ticket of --setup: do not mount under systemd.")
 @node_options
@@ -97,6 +105,11 @@ def join(
             lambda: _has_joined(admission, node.directory(settings), directory),
             f"this host is a member of {admission.cluster_name} already",
         )
+        if admission.sets_up and not directory:
+            raise Failure(
+                "a ticket of --setup sets up a host with a mount",
+                advice="make one without --setup, and give this member a key file with -o unseal=",
+            )
         if admission.sets_up and _resume_setup(settings, admission, directory, node, not no_unit, as_json):
             return
         wanted = NodePlan(settings, admission.cluster_name, directory, node, joining=True)
@@ -128,7 +141,7 @@ def join(
             }
         )
     else:
-        click.echo(f"{cluster} is mounted at {mountpoint}; this host is {name}, a {role}")
+        click.echo(f"{cluster} is {wanted.options.place}; this host is {name}, a {role}")
         print_notes(notes)
         if obstacle := (_status(wanted.directory) or {}).get("stays_learner"):
             click.echo(f"  it does not vote for now: {obstacle}")
@@ -213,7 +226,8 @@ def _become_member(
         joined = trio.run(request_admission, wanted, ticket, learner)
         making.keep()  # admitted: a rollback would leave the cluster with a member that never responds
         making.hand_over()
-        reporter.say(f"admitted as node {joined.identity.node_id}; mounting")
+        step = "mounting" if wanted.options.mountpoint else "starting"
+        reporter.say(f"admitted as node {joined.identity.node_id}; {step}")
         try:
             wanted.mount(_MountMonitor(wanted, reporter))
         except Failure as failure:

@@ -81,7 +81,7 @@ class KeptMount:
         is_same_acl = options.acl is not None and options.acl == remount.has_acl(running)
         return replace(
             options,
-            mountpoint=resolved,
+            mountpoint=options.mountpoint and resolved,
             acl=running.acl if is_same_acl else options.acl,
             foreground=running.foreground,
             unit=running.unit,
@@ -124,10 +124,14 @@ class KeptMount:
         fixed = [name for name in FIXED_FIELDS if getattr(options, name) != getattr(running, name)]
         if "mountpoint" in fixed:
             raise errors.InvalidArgument(
-                f"this node is mounted at {running.mountpoint}, not {options.mountpoint}"
+                f"this node is {running.place}, not {options.mountpoint or 'without a mount'}"
+            )
+        if fixed and not running.mountpoint:
+            raise errors.InvalidArgument(
+                f"{fixed[0]} cannot be changed while this member runs: run `aspen stop`, and start it again"
             )
         new, old = options.fuse_options(), running.fuse_options()
-        flags = sorted(new - old or old - new)
+        flags = sorted(new - old or old - new) if running.mountpoint else []
         if flags and not fixed and (os.geteuid() or not self.is_mounted):  # mount(2) cannot be called for it
             raise errors.InvalidArgument(
                 f"only root can change {flags[0]}, and only where the mount is visible: unmount it, and "
@@ -149,5 +153,5 @@ class KeptMount:
             if cause := start_files.obstacle(self._directory.path):
                 raise errors.InvalidArgument(f"no new daemon could start, so the old one stays: {cause}")
         for path in sorted({*options.files(only_tls=True)} - {*running.files(only_tls=True)}):
-            if Path(os.path.realpath(path)).is_relative_to(options.mountpoint):
+            if options.covers(path):
                 raise errors.InvalidArgument(f"{path} is inside the mount, where no starting daemon can read")

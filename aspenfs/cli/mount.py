@@ -29,6 +29,7 @@ from aspenfs.daemon import last_mount, logs, readiness
 from aspenfs.daemon.keeper_messages import PLAN_VARIABLE, Plan
 from aspenfs.daemon.mount_options import (
     FORGET,
+    NO_MOUNT,
     MountOptions,
     given_options,
     is_client,
@@ -128,7 +129,10 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "spec", metavar="NAME[:/SUBTREE]", help="the cluster (. is that of the node), and what of it to mount"
     )
-    parser.add_argument("mountpoint", metavar="DIR", help="where")
+    parser.add_argument("mountpoint", metavar="DIR", nargs="?", help="where")
+    parser.add_argument(
+        "--no-mount", action="store_true", help="in place of DIR: run a member without a mount"
+    )
     parser.add_argument(
         "-o",
         dest="options",
@@ -153,7 +157,13 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("-t", dest="type", metavar="TYPE", help="ignored: there is one type")
     parser.add_argument("-v", "--verbose", action="store_true", help="say what is done")
-    return parser.parse_intermixed_args(arguments)
+    parsed = parser.parse_intermixed_args(arguments)
+    if parsed.mountpoint is None and not parsed.no_mount:
+        parser.error("the following arguments are required: DIR")
+    if parsed.no_mount and (parsed.mountpoint is not None or remount.is_requested(parsed.options)):
+        parser.error("--no-mount takes neither DIR nor -o remount")
+    parsed.mountpoint = NO_MOUNT if parsed.no_mount else os.path.abspath(parsed.mountpoint)
+    return parsed
 
 
 def _mount(arguments: argparse.Namespace) -> int:
@@ -164,7 +174,7 @@ def _mount(arguments: argparse.Namespace) -> int:
     try:
         if remount.is_requested(arguments.options):
             if not fake:
-                remount.remount(os.path.abspath(arguments.mountpoint), arguments.options)
+                remount.remount(arguments.mountpoint, arguments.options)
             return ExitCode.OK
         options = _options(arguments, foreground=arguments.foreground and not fake)
         if arguments.restart:
@@ -178,7 +188,7 @@ def _mount(arguments: argparse.Namespace) -> int:
         raise Refused(ExitCode.MOUNT_FAILED, str(error)) from None
     options = _check_places(options)
     directory = _prepare_state(options)
-    _check_fuse()
+    _check_fuse(options)
     if arguments.verbose:
         print(f"mount.aspen: {options.to_json()}", file=sys.stderr)
     if fake:
@@ -201,7 +211,7 @@ def _mount(arguments: argparse.Namespace) -> int:
             f"{directory.log} has the cause, and `kill {holder_pid(directory)}` gives up"
         )
         return ExitCode.OK
-    if arguments.verbose:
+    if arguments.verbose and options.mountpoint:
         print(f"mount.aspen: {options.fsname} mounted on {options.mountpoint}", file=sys.stderr)
     return ExitCode.OK
 
@@ -245,13 +255,14 @@ def _rejoin(options: MountOptions) -> bool:
         kept = KeptMount.find(directory)
     if kept is None or not kept.was_interrupted:
         return False
-    if not kept.is_mounted:  # `umount -l` has removed it, and files may still be open
+    if kept.options.mountpoint and not kept.is_mounted:  # after `umount -l`, files may still be open
         kept.stop()
         return False
     options = kept.at_same_place(options)
     if options.mountpoint != kept.options.mountpoint or (report := kept.wait()) is None:
         return False
-    print(f"mount.aspen: {options.mountpoint}: the mount has outlived its daemon", file=sys.stderr)
+    outlived = f"{options.mountpoint}: the mount" if options.mountpoint else "the member"
+    print(f"mount.aspen: {outlived} has outlived its daemon", file=sys.stderr)
     if kept.is_same(options):
         readiness.print_warnings(report.get("warning", ""))
     else:
@@ -280,7 +291,7 @@ def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions
             readiness.print_warnings(str(error))
     options = parse_mount(
         name + colon + subtree,
-        os.path.abspath(arguments.mountpoint),
+        arguments.mountpoint,
         arguments.options,
         environ=os.environ,
         uid=os.geteuid(),
@@ -329,7 +340,7 @@ def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
             "--wd=/",
             *module_command("aspenfs.cli.mount"),
             arguments.spec,
-            os.path.abspath(arguments.mountpoint),
+            arguments.mountpoint or "--no-mount",
             *(word for word, is_given in given.items() if is_given),
             *(["--unit", arguments.unit] if arguments.unit else []),
             *(word for options in arguments.options for word in ("-o", options)),
@@ -344,7 +355,7 @@ def check(options: MountOptions) -> MountOptions:
     Unlike mount(8), it creates a missing mountpoint, because its callers set up a new node.
     """
     options = _check_places(options, makes_mountpoint=True)
-    _check_fuse()
+    _check_fuse(options)
     return options
 
 
@@ -383,7 +394,7 @@ def _check_rights(options: MountOptions) -> None:
     """
     if obstacle := echo.obstacle() if options.inotify else options.inotify_conflict:
         _refuse_if_new(options, "inotify", f"option inotify: {obstacle}; -o noinotify mounts without it")
-    if os.geteuid() == 0:
+    if os.geteuid() == 0 or not options.mountpoint:
         return
     if options.allow_other and not user_allow_other(Path(FUSE_CONFIGURATION)):
         raise Refused(
@@ -405,24 +416,27 @@ def user_allow_other(configuration: Path) -> bool:
     return any(line.strip() == "user_allow_other" for line in lines)
 
 
-def _check_fuse() -> None:
+def _check_fuse(options: MountOptions) -> None:
+    if options.mountpoint and (obstacle := _fuse_obstacle()):
+        raise Refused(ExitCode.SYSTEM, obstacle + options.no_mount_advice)
+
+
+def _fuse_obstacle() -> str:
+    """Returns why this user cannot use FUSE, with the remedy, or ""."""
     try:
         os.close(os.open(FUSE_DEVICE, os.O_RDWR | os.O_CLOEXEC))
     except FileNotFoundError:
-        raise Refused(
-            ExitCode.SYSTEM,
+        return (
             f"{FUSE_DEVICE} is missing: load the kernel's module with `modprobe fuse`; "
-            "a container must be given the device (--device /dev/fuse --cap-add SYS_ADMIN)",
-        ) from None
+            "a container must be given the device (--device /dev/fuse --cap-add SYS_ADMIN)"
+        )
     except PermissionError:
-        raise Refused(
-            ExitCode.SYSTEM,
-            f"{FUSE_DEVICE} is not open to you: root can `chmod 666 {FUSE_DEVICE}`, as it is usual",
-        ) from None
+        return f"{FUSE_DEVICE} is not open to you: root can `chmod 666 {FUSE_DEVICE}`, as it is usual"
     except OSError as error:
-        raise Refused(ExitCode.SYSTEM, f"{FUSE_DEVICE} cannot be opened: {error.strerror}") from None
+        return f"{FUSE_DEVICE} cannot be opened: {error.strerror}"
     if os.geteuid() and shutil.which("fusermount3") is None:
-        raise Refused(ExitCode.SYSTEM, "fusermount3 is missing: install it (Debian: apt-get install fuse3)")
+        return "fusermount3 is missing: install it (Debian: apt-get install fuse3)"
+    return ""
 
 
 def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
@@ -526,10 +540,12 @@ def _check_places(options: MountOptions, *, makes_mountpoint: bool = False) -> M
     Returns the options with the mountpoint resolved. Raises Refused.
     """
     _check_rights(options)
+    if not options.mountpoint:
+        return options
     unblock_killed_daemon(options.mountpoint, StateDirectory(Path(options.state_dir)))
     is_unit = options.unit is not None
     options = options.at(_prepare_mountpoint(options.mountpoint, makes_it=makes_mountpoint, is_unit=is_unit))
-    if Path(os.path.realpath(options.state_dir)).is_relative_to(options.mountpoint):
+    if options.covers(options.state_dir):
         raise Refused(
             ExitCode.USAGE,
             f"{options.state_dir}: the state directory would be hidden under the mount itself; "
@@ -597,7 +613,7 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
 
 def _prepare_client(options: MountOptions, file: Path, directory: StateDirectory) -> StateDirectory:
     """Checks a client's credentials, and makes the directory for its sockets and its log. Raises Refused."""
-    if Path(os.path.realpath(file)).is_relative_to(options.mountpoint):
+    if options.covers(file):
         raise Refused(ExitCode.USAGE, f"{file}: the credentials would be hidden under the mount itself")
     try:
         cluster = credentials_file.read(file).cluster
@@ -709,7 +725,8 @@ def _start_daemon(
     if not report.get("ready"):
         child.wait()
         raise Refused(report.get("exit", ExitCode.MOUNT_FAILED), report.get("error", "no cause given"))
-    _check_mounted(options.mountpoint, directory.log)
+    if options.mountpoint:
+        _check_mounted(options.mountpoint, directory.log)
     readiness.print_warnings(report.get("warning", ""))
 
 

@@ -39,23 +39,28 @@ def mount_line(
     In order of preference it uses the node's systemd unit, its line in fstab(5), `mount -t aspen` (for root,
     if the helper is installed), or `mount.aspen`.
     """
-    last = like or last_mount.find(directory) or LastMount("/", "", (), "")
+    last = like or last_mount.find(directory) or LastMount("/", SOMEWHERE, (), "")
+    where = last.mountpoint if mountpoint is None else mountpoint
     if last.unit and mountpoint in (None, last.mountpoint):
         return shlex.join(["systemctl", "start", last.unit])
     options = [word for word in last.options if is_for_daemon(word)]
     for listed, its_options in fstab_entries(cluster, directory):
         has_all = all(word in its_options or is_remembered(word) for word in options)
-        if has_all and mountpoint in (None, listed):
+        if where and has_all and mountpoint in (None, listed):
             return shlex.join(["mount", listed])
-    by_mount = os.geteuid() == 0 and os.access(HELPER, os.X_OK)
+    by_mount = where and os.geteuid() == 0 and os.access(HELPER, os.X_OK)
     words = ["mount", "-t", "aspen"] if by_mount else [_program("mount.aspen")]
     if options := [*options, *_state_option(directory)]:
         words += ["-o", join_options(options)]
-    return shlex.join([*words, _spec(cluster, last.subtree), mountpoint or last.mountpoint or SOMEWHERE])
+    return shlex.join([*words, _spec(cluster, last.subtree), where or "--no-mount"])
 
 
 def boot_advice(options: MountOptions) -> str:
     """Returns the instructions, including the fstab line, for mounting this node at every boot."""
+    if not options.mountpoint:
+        serve = [_program("aspen"), "serve", "--no-mount", "--state-dir", options.state_dir]
+        own = join_options(word for word in options.words if not is_remembered(word))
+        return f"at boot: have a container or a service run: {shlex.join(serve + ['-o', own] * bool(own))}"
     words = ["_netdev", "nofail", *options.words, *_state_option(StateDirectory(Path(options.state_dir)))]
     words += [f"x-systemd.requires-mounts-for={path}" for path in _needed_paths(options)]
     if not any(word.startswith(_TIMEOUT) for word in words):

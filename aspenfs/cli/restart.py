@@ -64,7 +64,7 @@ def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...]
         print_json(facts | {"pause_s": round(report["pause_s"], 3), "warnings": warnings})
         return
     click.echo(
-        f"{options.mountpoint} is served by release {release} now (pid {pid}); "
+        f"{options.mountpoint or options.name} is served by release {release} now (pid {pid}); "
         f"programs waited {report['pause_s']:.1f} s"
     )
     for warning in warnings:

@@ -17,7 +17,13 @@ import click
 import trio
 
 from aspenfs.cli import mount
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
+from aspenfs.cli.bootstrap import (
+    NodeOptions,
+    NodePlan,
+    StateDirectorySetup,
+    mountpoint_argument,
+    node_options,
+)
 from aspenfs.cli.join import await_warnings, request_admission
 from aspenfs.cluster.peers import tickets
 from aspenfs.console.options import GlobalOptions
@@ -35,13 +41,14 @@ Examples:
   aspen serve /mnt/aspen --create demo
   aspen serve /mnt/aspen --ticket-file /run/secrets/ticket -o unseal=/run/secrets/unseal
   aspen serve /mnt/aspen                                   continues, or else fails
+  aspen serve --no-mount --ticket-file /run/secrets/ticket
   aspen serve /mnt/builds -o client=/run/secrets/client,bg
 
 The exit code is 0 after SIGTERM, SIGINT or an unmount, 1 or 2 for a refusal or a mistake, and 32 if the mount
 has failed. docs/containers.md shows it under Docker, Podman and Kubernetes.
 """
 )
-@click.argument("directory", metavar="DIR")
+@mountpoint_argument
 @click.option("--create", metavar="NAME", help="If there is no node yet, make the new cluster NAME.")
 @click.option(
     "--ticket-file",
@@ -92,7 +99,7 @@ def serve(
     with suppress(OSError):  # it exists, perhaps as a dead mount; the mount reports anything else
         os.makedirs(directory)
     options = (word for one in (*lists, join_options(words)) if one for word in ("-o", one))
-    sys.exit(mount.main(["-f", create or mount.OWN_CLUSTER, os.path.abspath(directory), *options]))
+    sys.exit(mount.main(["-f", create or mount.OWN_CLUSTER, directory or "--no-mount", *options]))
 
 
 def _continue_in_child(meanwhile: Callable[[], None]) -> None:

@@ -202,7 +202,8 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     the daemon runs.
     """
     own = next((row for row in daemon.get("members", ()) if row["state"] == "here"), None)
-    words = [f"{daemon.get('name', 'a node')} at {daemon.get('mountpoint') or '-'}"]
+    mountpoint = daemon.get("mountpoint", "-")
+    words = [f"{daemon.get('name', 'a node')} {f'at {mountpoint}' if mountpoint else 'without a mount'}"]
     if own is not None:
         words.append(f"this node is {own['name']}")
     if client := daemon.get("client"):

@@ -112,5 +112,7 @@ class _MountView:
 
 def _rebased(path: str, top: str, new_top: str) -> str:
     """Returns `path` with `new_top` in place of `top`, or "" if it is not within that."""
+    if not (top and new_top):  # the member has no mount
+        return ""
     top = top.rstrip("/")
     return (new_top.rstrip("/") + path[len(top) :] or "/") if f"{path}/".startswith(f"{top}/") else ""

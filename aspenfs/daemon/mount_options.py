@@ -17,6 +17,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, get_args
 
 from aspenfs import errors
@@ -63,6 +64,17 @@ FIXED_FIELDS = (
     "keeper",
     "client",
 )
+# fmt: off
+_FOR_MOUNTS = frozenset({
+    "client", "ro", "dev", "allow_dev", "suid", "allow_suid", "noexec", "hard", "attr_timeout",
+    "entry_timeout", "spin_us", "fsname", "outage_reads",
+})
+# fmt: on
+NO_MOUNT = ""  # the mountpoint of a member that runs without a mount
+NO_MOUNT_ADVICE = (
+    "; a member can also run without a mount: give `aspen init`, `aspen join`, `aspen serve` or "
+    "`mount.aspen` the flag --no-mount"
+)
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
 
 if TYPE_CHECKING:
@@ -87,7 +99,7 @@ class MountOptions(_FeatureFields):
 
     name: str  # of the cluster
     subtree: str  # the directory that becomes the root of the mount: "/", "/files", "/files/a b"
-    mountpoint: str  # absolute
+    mountpoint: str  # absolute, or NO_MOUNT
     state_dir: str  # absolute
     allow_other: bool  # users other than the one who mounts may enter
     client: str | None = None  # the file with the credentials of a client mount; None: this host is a member
@@ -139,6 +151,20 @@ class MountOptions(_FeatureFields):
         return "bg" in self.words
 
     @property
+    def place(self) -> str:
+        """Where the node runs, as messages put it after "is"."""
+        return f"mounted at {self.mountpoint}" if self.mountpoint else "running without a mount"
+
+    @property
+    def no_mount_advice(self) -> str:
+        """The end of a message that FUSE has refused the mount. A client has no such alternative."""
+        return "" if self.client else f"{NO_MOUNT_ADVICE} in place of {self.mountpoint}"
+
+    def covers(self, path: str | os.PathLike[str]) -> bool:
+        """Whether a path of the host leads into the mount."""
+        return bool(self.mountpoint) and Path(os.path.realpath(path)).is_relative_to(self.mountpoint)
+
+    @property
     def overrides(self) -> dict[str, Any]:
         """The fields of `fuse.operations.AttributeOverrides`."""
         names = "uid", "gid", "attr_timeout_s", "entry_timeout_s", "sync"
@@ -178,7 +204,7 @@ class MountOptions(_FeatureFields):
     def check_unseal_file(self) -> None:
         """Raises InvalidArgument if the key that opens the secrets is in the mount, and so in its backups."""
         file = self.of_features.get("unseal")
-        if file and (os.path.realpath(file) + "/").startswith(self.mountpoint + "/"):
+        if file and self.covers(file):
             raise errors.InvalidArgument(
                 f"option unseal: {file} is inside the mount, so every backup has this key: name a file on "
                 "the host's own disk, or clear the option with unseal="
@@ -187,6 +213,8 @@ class MountOptions(_FeatureFields):
     @property
     def inotify_conflict(self) -> str:
         """Why another option keeps the option inotify from working, or ""."""
+        if not self.mountpoint and "inotify" in self.words:
+            return "it needs a mount"
         cause = "it needs a writable mount, though a read-only bind mount of that gets all events"
         return cause if self.read_only and "inotify" in self.words else ""
 
@@ -262,7 +290,7 @@ def parse_mount(
             raise errors.InvalidArgument("option outage_reads cannot limit consistency=stale: give only one")
         for option in _OF_FEATURES.values():
             option.check(values)
-        if values.get("read_only"):
+        if values.get("read_only") or not mountpoint:
             values["inotify"] = False  # it stays in the words, for the next writable mount
     except errors.InvalidArgument as error:
         if not kept:
@@ -270,6 +298,8 @@ def parse_mount(
         raise errors.InvalidArgument(f"{error}; {remembered_text(kept)}") from None
     values["words"] = _effective([*kept, *words])
     values.setdefault("fsname", name if subtree == "/" else f"{name}:{subtree}")
+    if not mountpoint:
+        _check_without_mount(values["words"], subtree)
     if "client" in values:
         _check_client(values["words"], values)
         values.setdefault("state_dir", str(client_directory(uid, mountpoint).path))
@@ -277,6 +307,16 @@ def parse_mount(
         raise errors.InvalidArgument("option bg is for clients, and this mount has no client=")
     values["state_dir"] = str(state_directory(environ, uid, values.get("state_dir")).path)
     return MountOptions(name=name, subtree=subtree, mountpoint=mountpoint, **values)
+
+
+def _check_without_mount(words: Sequence[str], subtree: str) -> None:
+    """Raises InvalidArgument for a setting that only a mount can honour."""
+    if subtree != "/":
+        raise errors.InvalidArgument(f"the subtree {subtree} needs a mount, and this member has none")
+    for word in words:
+        if _key(word) in _FOR_MOUNTS or word == "nokeeper":  # `aspen stop` needs the keeper
+            remedy = f"clear it with -o {_key(word)}=" if is_remembered(word) else "leave it out"
+            raise errors.InvalidArgument(f"option {word} needs a mount, and this member has none: {remedy}")
 
 
 def _check_client(words: Sequence[str], values: Mapping[str, Any]) -> None:

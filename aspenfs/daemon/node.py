@@ -98,7 +98,7 @@ GC_THRESHOLDS: Final = (50_000, 20, 100)  # a listing of thousands of entries is
 
 
 class Node:
-    """All parts of one mounted node. Must be constructed inside the trio loop that runs it."""
+    """All parts of one node. Must be constructed inside the trio loop that runs it."""
 
     def __init__(
         self, options: MountOptions, directory: StateDirectory, takeover: Takeover | None = None
@@ -198,7 +198,9 @@ class Node:
             table(OUTAGE_TABLE).clear()  # it would be outdated for a successor that has the option again
         elif takeover is not None and takeover.follows_crash:
             outage.follow_crash()
-        self.notifier = notifier = Notifier(invalidate_inodes=tap.drop_inodes)
+        self.notifier = notifier = (
+            Notifier(invalidate_inodes=tap.drop_inodes) if options.mountpoint else Notifier.without_kernel()
+        )
         coherence = Coherence(
             store,
             options.consistency,
@@ -321,9 +323,10 @@ class Node:
         status.series.append(lambda: condition_list.series(cluster.conditions.latest))
         self._value_failures = filesystem.values.failures
         cluster.health_checks.add(self._value_failures.warnings)
-        cluster.health_checks.add(
-            lambda: callers.warnings(options.allow_other, has_hidden_callers=coherence.has_hidden_callers)
-        )
+        if options.mountpoint:
+            cluster.health_checks.add(
+                lambda: callers.warnings(options.allow_other, has_hidden_callers=coherence.has_hidden_callers)
+            )
         self._steps = LoopSteps()
         status.series.extend((trees.series, self._steps.figures))
         if outage is not None:
@@ -422,29 +425,10 @@ class Node:
                 gc.freeze()
                 gc.set_threshold(*GC_THRESHOLDS)
                 self._requests.begin()
-                operations = Operations(self.filesystem, self.overrides, acl=self.cluster.acl.is_on)
-                calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
-                fast_paths = lock_fast_paths(self.filesystem)
-                echo, initialised = Echo(operations, options.mountpoint), self._handshake().initialised
-                self.filesystem.guests.refresh = None if os.geteuid() else echo.refresh
                 try:
-                    stays = await serve(
-                        operations,
-                        RawCalls(calls, initialised, fast_paths, operations.endless, echo.answer),
-                        options.mountpoint,
-                        options.fuse_options(),
-                        spin_us=SPIN_US if options.spin_us is None else options.spin_us,
-                        no_spin=lambda: self.store.committing or self.chunks.sync.busy,
-                        notifier=self.notifier,
-                        ready=partial(self._mounted, nursery, progress, echo),
-                        stop=self.stop,
-                        keeping=None if takeover is None else takeover.keeping(self._stays, self._ending),
-                        is_hard=options.hard,
-                    )
+                    serving = self._serve_mount if options.mountpoint else self._serve_without_mount
+                    stays = await serving(nursery, progress)
                 finally:
-                    self._announcing.cancel()
-                    if self._inotify is None:  # which would stop it
-                        await echo.stop()
                     if self._is_unmounted or not self._is_kept:
                         progress.unmounted()
                         await self._finish(hands_over=False)
@@ -462,6 +446,56 @@ class Node:
         if takeover is not None and stays:
             takeover.leave_files(self.filesystem.hand_over())
             takeover.handed_over()
+
+    async def _serve_mount(self, nursery: trio.Nursery, progress: MountCallbacks) -> bool:
+        """Answers the kernel until the end. Returns whether a successor follows."""
+        options, takeover = self.options, self.takeover
+        operations = Operations(self.filesystem, self.overrides, acl=self.cluster.acl.is_on)
+        calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
+        fast_paths = lock_fast_paths(self.filesystem)
+        echo, initialised = Echo(operations, options.mountpoint), self._handshake().initialised
+        self.filesystem.guests.refresh = None if os.geteuid() else echo.refresh
+
+        def mounted() -> None:
+            self._serving(nursery, progress)
+            if self._inotify is not None:
+                nursery.start_soon(self._inotify.run, echo, self.stop)
+
+        try:
+            return await serve(
+                operations,
+                RawCalls(calls, initialised, fast_paths, operations.endless, echo.answer),
+                options.mountpoint,
+                options.fuse_options(),
+                spin_us=SPIN_US if options.spin_us is None else options.spin_us,
+                no_spin=lambda: self.store.committing or self.chunks.sync.busy,
+                notifier=self.notifier,
+                ready=mounted,
+                stop=self.stop,
+                keeping=None if takeover is None else takeover.keeping(self._stays, self._ending),
+                is_hard=options.hard,
+            )
+        finally:
+            self._announcing.cancel()
+            if self._inotify is None:  # which would stop it
+                await echo.stop()
+
+    async def _serve_without_mount(self, nursery: trio.Nursery, progress: MountCallbacks) -> bool:
+        """Waits for the end, while the other entrances serve. Returns whether a successor follows."""
+        keeping = None if self.takeover is None else self.takeover.keeping(self._stays, self._ending)
+        self.notifier.start()
+        try:
+            if self._is_kept:
+                self.filesystem.invalidate_inherited()
+            self._serving(nursery, progress)
+            await self.stop.wait()
+        finally:
+            self._announcing.cancel()
+            self.notifier.stop()
+            stays = keeping is not None and keeping.stays()
+            if keeping is not None and not stays:
+                keeping.ending()
+        return stays
 
     async def _serve_metrics(self, nursery: trio.Nursery) -> None:
         await nursery.start(
@@ -608,7 +642,7 @@ class Node:
         except Exception:
             log.exception("another node becomes the leader when this one is gone")
 
-    def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks, echo: Echo) -> None:
+    def _serving(self, nursery: trio.Nursery, progress: MountCallbacks) -> None:
         self._facts["options"] = self.options.words  # a full disk may keep them out of mount.json
         progress.mounted()
         for part in (self._backups, self._next_start, self._certificates, self._steps):
@@ -616,8 +650,6 @@ class Node:
         nursery.start_soon(repeat, _REFILL_S, self._refill_start_reserve)
         self._is_kept = self.takeover is not None
         nursery.start_soon(self._announce, progress)
-        if self._inotify is not None:
-            nursery.start_soon(self._inotify.run, echo, self.stop)
 
     async def _announce(self, progress: MountCallbacks) -> None:
         """Waits for the trees' startup work, and then reports readiness."""
@@ -626,7 +658,8 @@ class Node:
             await trio.to_thread.run_sync(start_reserve.fill, self.directory.path)
             warnings += [*await self.trees.ready(), *map(": ".join, self.cluster.acl_problems())]
             warnings += map(": ".join, self.listeners.problems())
-            warnings += map(": ".join, callers.warnings(self.options.allow_other))
+            if self.options.mountpoint:
+                warnings += map(": ".join, callers.warnings(self.options.allow_other))
         if self._announcing.cancel_called:  # unmounted meanwhile
             return
         if self._facts.pop("ended a backup", False):

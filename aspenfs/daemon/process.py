@@ -34,6 +34,7 @@ from aspenfs.daemon.readiness import (
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.daemon.takeover import NotBegun, Takeover
 from aspenfs.fuse import mounts
+from aspenfs.fuse.session import MountFailed
 from aspenfs.host import accounts, hangups
 from aspenfs.host.disk import FULL_ERRNOS
 from aspenfs.host.paths import StateDirectory, state_directory
@@ -96,7 +97,8 @@ def main() -> int:
         connection = None
         if not is_kept:
             mount = mounts.find_mount(options.mountpoint)
-            lock.serves(connection := None if mount is None else mount.minor)
+            connection = None if mount is None else mount.minor
+            lock.serves(connection if options.mountpoint else 0)
         if takeover is not None:
             takeover.serving(directory, lock.fileno(), connection)
             is_kept = True
@@ -111,7 +113,8 @@ def main() -> int:
     def unmounted() -> None:
         nonlocal is_kept
         is_kept = False
-        log.info("unmounted mountpoint=%s", options.mountpoint)
+        if options.mountpoint:
+            log.info("unmounted mountpoint=%s", options.mountpoint)
         lock.serves(None)
         notify("STOPPING=1")
 
@@ -135,6 +138,8 @@ def main() -> int:
             log.exception("the daemon exits because of a bug")
         if isinstance(cause, OSError) and cause.errno in FULL_ERRNOS:
             cause = errors.NoSpace(f"{cause}: free some space or inodes on the disk of {directory.path}")
+        if isinstance(cause, MountFailed):
+            cause = MountFailed(f"{cause}{options.no_mount_advice}")
         log.error("%s", cause)
         code = EXIT_MOUNT  # systemd restarts it, which may help after any error
         if not reported:

@@ -4,8 +4,8 @@ The lock is flock(2) on the file `lock`. The kernel releases it however the proc
 stale lock. `daemon.pid` is informational and plays no part in locking. A keeper shares the lock with its
 daemons, so nothing else can use the directory between two of them.
 
-While the holder serves a mount, `lock` contains the number of the FUSE connection (`mounts.Mount.minor`). A
-holder without a connection is starting or stopping, so it is worth waiting for the lock.
+While the holder serves a mount, `lock` contains the number of the FUSE connection (`mounts.Mount.minor`), and
+0 while it serves without a mount. Any other holder is starting or stopping, so it is worth waiting for.
 """
 
 import fcntl
@@ -48,7 +48,7 @@ class StateLock:
             begun_s = time.monotonic()
             while not _try_lock(descriptor):
                 connection = _connection(descriptor)
-                most_s = min(wait_s, NOTICING_S) if connection else wait_s
+                most_s = min(wait_s, NOTICING_S) if is_serving(directory) else wait_s
                 if time.monotonic() - begun_s >= most_s:
                     raise errors.Busy(_busy_message(directory, connection))
                 time.sleep(_LOOK_S)
@@ -121,6 +121,8 @@ def _busy_message(directory: StateDirectory, connection: int) -> str:
     holder = "another daemon" if pid is None else f"the daemon with pid {pid}"
     text = f"{directory.path}: this state directory is in use by {holder}"
     advice, other = "unmount that one first", "name another directory with -o state_dir="
+    if not connection and is_serving(directory):
+        return f"{text}, which runs without a mount; run `aspen stop` first, or {other}"
     if not connection or pid is None:
         return f"{text}; {advice}, or {other}"
     for process, table in mounts.namespaces():
@@ -152,7 +154,7 @@ def holder_pid(directory: StateDirectory) -> int | None:
 
 
 def is_serving(directory: StateDirectory) -> bool:
-    """Returns whether the lock file names a FUSE connection, meaning that its holder still serves a mount."""
+    """Returns whether the lock file has a number, meaning that its holder still serves."""
     try:
         return directory.lock.read_bytes().endswith(b"\n")
     except OSError:

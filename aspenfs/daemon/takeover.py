@@ -199,7 +199,10 @@ class Takeover:
             listener.listen()
             _write_pid(directory.keeper_pid, self._keeper_pid)
             names = "device", "lock", "slots", "ledger", "socket"
-            kept = tap.device(), lock, *self._memory, listener.fileno()
+            # Without a mount the keeper holds a descriptor on which nothing ever happens.
+            if (device := tap.device()) < 0:
+                device = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).detach()
+            kept = device, lock, *self._memory, listener.fileno()
             message = {"is": "serving", "connection": connection}
             send(self._channel, message, dict(zip(names, kept, strict=True)))
 

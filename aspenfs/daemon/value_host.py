@@ -69,10 +69,13 @@ def value_host(
         mount = mounts.find_mount(mountpoint)
         return None if mount is None else mount.minor
 
-    def is_paused() -> bool:
-        return stop.is_set() or tap.device() < 0
+    def is_starting() -> bool:
+        return bool(mountpoint) and tap.device() < 0
 
-    clock = ServingClock(tasks, lambda: not stop.is_set() and (tap.device() < 0 or lacks_member()))
+    def is_paused() -> bool:
+        return stop.is_set() or is_starting()
+
+    clock = ServingClock(tasks, lambda: not stop.is_set() and (is_starting() or lacks_member()))
     check = None if store is None else partial(_check_store, store)
     maps_direct_io = handshake.kernel_release() >= handshake.DIRECT_IO_MMAP_SINCE
     try_barrier = None if store is None else store.try_barrier

@@ -45,6 +45,8 @@ class MountState(enum.Enum):
 
 def find_mount(directory: str | os.PathLike[str]) -> MountInfo | None:
     """Returns the topmost mount exactly at `directory`, or None. Never accesses that mount."""
+    if not directory:  # of a member without a mount
+        return None
     wanted = os.path.abspath(directory)
     mounts = read_mounts()
     found = _topmost(mounts, wanted)

@@ -21,10 +21,10 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import islice
 from time import monotonic
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, Self
 
 import pyfuse3
 import trio
@@ -135,6 +135,16 @@ class Notifier:
         self._began_s: dict[int, float] = {}  # by thread: the call under way
         self._kernel_calls = self._unknown = self._overflows = 0
         self._warned: set[int | None] = set()
+
+    @classmethod
+    def without_kernel(cls) -> Self:
+        """Returns the notifier of a member without a mount, whose invalidations go nowhere."""
+
+        def ignore(*_: object, **__: object) -> None: ...
+
+        return cls(
+            workers=2, invalidate_inode=ignore, invalidate_entry=ignore, expiring=lambda: nullcontext(ignore)
+        )
 
     def track(self, known_inodes: Callable[[], Iterable[int]], is_known: Callable[[int], bool]) -> None:
         """Registers the inodes that the kernel may know; call it before `start`.

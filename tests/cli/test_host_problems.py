@@ -177,11 +177,9 @@ def test_a_user_learns_what_root_must_change_before_a_mount(
     monkeypatch.setattr(mount, "FUSE_CONFIGURATION", os.devnull)
     assert "user_allow_other" in run_mount("-o", "allow_other")[1]
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(Exception, match="fusermount3 is missing"):
-        mount._check_fuse()
+    assert "fusermount3 is missing" in mount._fuse_obstacle()
     replace_os(monkeypatch, mount, open=failing(errno.EACCES))
-    with pytest.raises(Exception, match="chmod 666"):
-        mount._check_fuse()
+    assert "chmod 666" in mount._fuse_obstacle()
 
 
 def test_a_ready_daemon_without_a_mount_is_a_failure(tmp_path: Path) -> None:

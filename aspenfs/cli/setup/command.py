@@ -14,6 +14,7 @@ from aspenfs import errors
 from aspenfs.access.core.seal.keyring import check_shares
 from aspenfs.access.core.system.engine import SHARES, THRESHOLD
 from aspenfs.cli.bootstrap import NodeOptions, NodePlan, check_listen, mounted_node, node_options
+from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.setup import keys_file, unit
 from aspenfs.cli.setup.steps import HTTPS_PORT, TRADE, HostSetup, ensure_mounted
 from aspenfs.cli.ticket import warn_of_loopback_names
@@ -106,6 +107,9 @@ def setup(
         cluster = cluster or (
             found.name if found else _answer("Name of the cluster", "aspen", asks, identity.check_name)
         )
+        if last and not last.mountpoint and (not mountpoint or KeptMount.find(directory)):
+            advice = "run `aspen stop`, and then `aspen setup NAME DIR`"
+            raise Failure("this member has no mount, and `aspen setup` needs one", advice=advice)
         mountpoint = mountpoint or (last.mountpoint if last else _answer("Mountpoint", "/mnt/aspen", asks))
         if found and found.name != cluster:
             advice = "give that name, or another --state-dir"

@@ -119,6 +119,9 @@ class NextStart:
             except errors.InvalidArgument as error:
                 yield f"the node would not mount: {error}", f"correct {file}"
         elif self._state == ROOT_STATE_DIR and not self._options.foreground:  # the host's node, not a trial
+            if not self._options.mountpoint:
+                yield "a boot would not start the node", "have a service run `aspen serve --no-mount`"
+                return
             has_unit = any(etc.glob("systemd/system/*/aspenfs@*.service")) or any(
                 _matches(file, r"Type=(fuse\.)?aspen") for file in etc.glob("systemd/system/*/*.mount")
             )

@@ -74,9 +74,12 @@ def ask_patiently(settings: GlobalOptions, method: str, **params: Any) -> Any:
 
 
 def path_of(settings: GlobalOptions, name: str) -> str:
-    """Returns the path of a bare repository in this host's mount."""
+    """Returns the path of a bare repository in this host's mount. Raises Failure if there is no mount."""
     with failures(), settings.client() as client:
         mountpoint = client.call("status").result["mountpoint"]
+    if not mountpoint:
+        advice = f"run it on a member with a mount, or create the repository and push to aspen://{name}"
+        raise Failure("this command writes through the mount, and this member has none", advice=advice)
     return os.path.join(mountpoint, "forge", name.removesuffix(".git") + ".git")
 
 

@@ -26,6 +26,7 @@ from aspenfs.features.forge.cli.forge import (
 )
 from aspenfs.features.forge.cli.git import run_git
 from aspenfs.features.forge.cli.lfs import copy_objects
+from aspenfs.features.forge.cli.transport import clone_address
 from aspenfs.features.forge.core import remotes
 
 
@@ -221,7 +222,7 @@ def mirror(
     if as_json:
         print_json(found)
     else:
-        print_lines({"path": path_of(settings, name), **mirror_lines(found["mirror"])})
+        print_lines({"path": clone_address(settings, name), **mirror_lines(found["mirror"])})
 
 
 def _absolute(address: str) -> str:

@@ -65,4 +65,6 @@ def clone_address(settings: GlobalOptions, name: str, kind: str | None = None) -
         top = request(settings, "status")["mountpoint"]
     else:
         top = request(settings, "forge.mountpoint")
+    if not top and kind != "pijul":  # the member has no mount
+        return f"aspen://{name.removesuffix('.git')}"
     return os.path.join(top, "forge", name.removesuffix(".git") + ("" if kind == "pijul" else ".git"))

@@ -128,7 +128,7 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
             if code:
                 name, mountpoint = repository.settings.name, service.resources.status()["mountpoint"]
                 damaged = await describe_broken_refs(
-                    path, name, shlex.quote(f"{mountpoint}/forge/{name}.git")
+                    path, name, shlex.quote(f"{mountpoint or 'MOUNTPOINT'}/forge/{name}.git")
                 )
         return {
             "clean": not code and not damaged,
@@ -188,7 +188,8 @@ async def _set_mirror(service: ForgeService, call: Call) -> Repository:
         if 0 < settings["every_s"] < mirrors.EVERY_S_MIN:
             raise errors.InvalidArgument(f"the shortest interval is {mirrors.EVERY_S_MIN}s")
     address = remotes.check_address(params["address"]) if "address" in params else ""
-    if f"{address}/".startswith(f"{service.resources.status()['mountpoint']}/"):
+    mountpoint = service.resources.status()["mountpoint"]
+    if mountpoint and f"{address}/".startswith(f"{mountpoint}/"):
         raise errors.InvalidArgument(
             "the daemon cannot use a path on its own mount: use `aspen forge import`"
         )

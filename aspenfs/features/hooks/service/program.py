@@ -67,7 +67,7 @@ async def run(
         "HOME": user.pw_dir,
         "USER": user.pw_name,
         "LOGNAME": user.pw_name,
-        "ASPEN_MOUNT": mountpoint,
+        "ASPEN_MOUNT": mountpoint or "/nonexistent",  # if it were empty, a script would work in /
         "ASPEN_HOOK": delivery.hook,
         "ASPEN_ATTEMPT": str(delivery.attempt),
         "ASPEN_EVENT_ID": delivery.event.id,

@@ -125,7 +125,9 @@ def _secrets(settings: GlobalOptions, words: Sequence[str]) -> list[Secret]:
     given = [Secret(found[2], found[1] or "") for word in words if (found := _NAMED.fullmatch(word))]
     if all(os.path.isabs(one.path) for one in given):
         return given
-    top = os.path.join(_mountpoint(settings), "secrets")
+    if not (mountpoint := _mountpoint(settings)):
+        raise Failure("this member has no mount, from which the secrets would be read", advice=_ABSOLUTE)
+    top = os.path.join(mountpoint, "secrets")
     return [one._replace(path=os.path.join(top, one.path)) for one in given]
 
 

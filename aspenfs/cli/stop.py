@@ -1,0 +1,31 @@
+"""`aspen stop`: ends the daemon in order, also that of a member without a mount."""
+
+import shlex
+
+import click
+
+from aspenfs.cli.keeper_client import KeptMount
+from aspenfs.cli.mount_advice import mount_line
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
+
+
+@click.command(epilog=EXIT_CODES_HELP)
+@click.pass_obj
+def stop(settings: GlobalOptions) -> None:
+    """Stop this member, and wait until everything is on disk. A leader first hands over to another member.
+
+    It also removes the mount, and files that are still open there then give ENOTCONN. umount(8) refuses
+    while they are open.
+    """
+    directory = settings.directory
+    with failures():
+        kept = KeptMount.require(directory)
+        if kept.options.unit:
+            advice = shlex.join(["systemctl", "stop", kept.options.unit])
+            raise Failure("systemd runs this member, so nothing was stopped", advice=advice)
+        if kept.options.client:
+            advice = shlex.join(["umount", kept.options.mountpoint])
+            raise Failure("this is a client, so nothing was stopped", advice=advice)
+        kept.stop()
+    click.echo(f"this member has stopped; to start it again: {mount_line(kept.options.name, directory)}")
