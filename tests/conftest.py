@@ -14,12 +14,13 @@ from typing import Final
 import pytest
 
 from tests.support.host_isolation import isolate_from_host
+from tests.support.machine import lacking
 from tests.support.object_store.isolation import isolate_from_aws
 from tests.support.sizes import sized
 
 _CLONE_NEWNS: Final = 0x20000
 
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.support.machine", "tests.support.tiers"]
 
 
 @cache
@@ -60,7 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Some tests make a mount namespace. It would hold a copy of every mount of the other workers, and keep
     # their daemons from ending at umount. Without the privilege for this call, no such test runs either.
-    if _is_worker(config) and ctypes.CDLL(None).unshare(_CLONE_NEWNS) == 0:
+    if _is_worker(config) and "mounts" not in lacking() and ctypes.CDLL(None).unshare(_CLONE_NEWNS) == 0:
         from tests.support.mount.networks import without_mounts
 
         subprocess.run(["mount", "--make-rprivate", "/"], check=True)

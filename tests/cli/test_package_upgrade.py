@@ -38,7 +38,7 @@ def script(directory: Path) -> Path:
     return directory
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="changes the user")
+@pytest.mark.needs("root")
 def test_each_mount_is_restarted_as_its_user_and_the_others_are_named(capsys: pytest.CaptureFixture) -> None:
     def process(pid: int, python: str, module: str, *arguments: str, parent: int = 1) -> NodeProcess:
         return NodeProcess(4000 + pid, pid, parent, 5000, [6000], python, module, arguments)

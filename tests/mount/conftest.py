@@ -1,4 +1,4 @@
-"""Fixtures of the tests on real mounts. Without /dev/fuse they fail: these tests are never skipped."""
+"""Fixtures of the tests on real mounts. All but those in `without/` get the mark `mount`."""
 
 import itertools
 import os
@@ -12,6 +12,7 @@ from typing import Final
 import pytest
 
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
+from tests.support.machine import require
 from tests.support.mount import forking
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.fleets import Fleet, exporting_cluster
@@ -38,7 +39,7 @@ pytest.register_assert_rewrite(
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     here = Path(__file__).parent
     for item in items:
-        if here in item.path.parents:
+        if here in item.path.parents and item.path.parent != here / "without":
             item.add_marker("mount")
     if ON_CLIENT:
         config.hook.pytest_deselected(items=[item for item in items if is_left_out(item)])
@@ -67,7 +68,6 @@ def shared_mount() -> Iterator[Mount]:
     """One mount for the tests of a file; with ASPEN_TEST_NODES=3 that of a follower of three,
     with 1 that of a node alone that has a network. With ASPEN_TEST_CLIENT too, it is that of a client of
     this node (`on_client.py`). Those take longer to make, so all files share them."""
-    assert os.path.exists("/dev/fuse"), "no /dev/fuse: load the fuse module, or run `tools/test --fast`"
     nodes = int(os.environ.get("ASPEN_TEST_NODES", "0"))
     mode = os.environ.get("ASPEN_TEST_MODE", "wsync")
     if ON_CLIENT:
@@ -147,6 +147,7 @@ def here(place: Place) -> Path:
 @pytest.fixture
 def disk() -> Iterator[Path]:
     """A small ext4 of its own on a loop device, which goes with its mount."""
+    require("loop")
     base = Path(tempfile.mkdtemp(prefix="aspen-full-"))
     image, mountpoint = base / "image", base / "disk"
     mountpoint.mkdir()

@@ -28,7 +28,7 @@ from aspenfs.host import mount_table, paths
 
 # Settings of aspenfs, of the programs that the tests run, and of the user's session.
 _DROPPED: Final = re.compile(
-    r"(ASPEN|VAULT|BAO|SOPS|ETCDCTL|GITEA|GIT|SSH|XDG|LC|WATCHDOG)_.*|(?i:.*_proxy)|LANGUAGE"
+    r"(ASPEN|VAULT|BAO|SOPS|ETCDCTL|GITEA|GIT|SSH|SUDO|XDG|LC|WATCHDOG)_.*|(?i:.*_proxy)|LANGUAGE"
     r"|EDITOR|VISUAL|EMAIL|GNUPGHOME|CURL_HOME|CDPATH|BASH_ENV|NOTIFY_SOCKET|CREDENTIALS_DIRECTORY"
 )
 _SETTINGS_OF_TESTS: Final = re.compile(r"ASPEN_(TEST_.*|FLIPS|MOUNTED_FLIPS|LIVES|REPAIRS)")

@@ -93,6 +93,7 @@ class _Progress:
 
     def __init__(self, config: pytest.Config) -> None:
         self._config, self._left, self._failed, self._done = config, Counter[str](), set[str](), 0
+        self._ran = set[str]()
 
     def pytest_xdist_node_collection_finished(self, ids: list[str]) -> None:
         self._left = self._left or Counter(one.partition("::")[0] for one in ids)
@@ -106,10 +107,12 @@ class _Progress:
         file = report.nodeid.partition("::")[0]
         if report.failed:
             self._failed.add(file)
+        if report.when == "call" and not report.skipped:
+            self._ran.add(file)
         if report.when == "teardown":
             self._left[file] -= 1
             if not self._left[file]:
                 self._done += 1
-                result = "FAILED" if file in self._failed else "ok"
-                self._config.get_terminal_writer().line(f"{self._done:3}/{len(self._left)} {result:6} {file}")
+                result = "FAILED" if file in self._failed else "ok" if file in self._ran else "left out"
+                self._config.get_terminal_writer().line(f"{self._done:3}/{len(self._left)} {result:8} {file}")
                 self._config.get_terminal_writer().flush()

@@ -2,6 +2,7 @@
 # Sourced by them after TOOL and ROOT are set; bash.
 
 VENV=$ROOT/.venv
+STARTED_S=$(date +%s)
 LIBFUSE_MIN=3.13 # as in tools/setup/build_tap.py
 CONDA=$ROOT/.conda
 CONDA_RUN=(python=3.12 libfuse3=3.17)
@@ -19,6 +20,7 @@ DEBIAN_RUN=(
 DEBIAN_QUICK=( # for the quick tier of the tests
     "acl            command -v setfacl"
     "curl           command -v curl"
+    "e2fsprogs      test -x /sbin/mkfs.ext4"
     "etcd-client    command -v etcdctl"
     "git            command -v git"
     "iproute2       command -v ip"
@@ -60,13 +62,17 @@ die() {
     exit "${3:-1}"
 }
 
+can_be_root() { [ "$(id -u)" = 0 ] || { command -v sudo >/dev/null && sudo true; }; }
+
 as_root() {
-    if [ "$(id -u)" = 0 ]; then
-        "$@"
-    elif command -v sudo >/dev/null; then
-        sudo -- "$@"
-    else
-        die "needs root for: $*" "run $TOOL as root, or install sudo"
+    if [ "$(id -u)" = 0 ]; then "$@"; else sudo -- "$@"; fi
+}
+
+# Gives what root has made in a user's checkout during this run to that user.
+return_files() {
+    if [ "$(id -u)" = 0 ] && [ ! -O "$ROOT" ]; then
+        find "$ROOT" -xdev -user 0 -newerct "@$((STARTED_S - 1))" -exec chown -h --reference="$ROOT" {} + ||
+            say "files of root are left in $ROOT; next step: sudo chown -R $(stat -c %U: "$ROOT") $ROOT"
     fi
 }
 
@@ -85,6 +91,8 @@ quietly() {
 install_debian() {
     command -v apt-get >/dev/null ||
         die "missing here, and there is no apt-get: $*" "install what your system calls these, then run $TOOL again"
+    can_be_root || die "packages are missing, and you are neither root nor allowed to use sudo" \
+        "have root run \"apt-get update && apt-get install $*\", then run $TOOL again"
     say "installing Debian packages: $*"
     quietly as_root apt-get update || die "apt-get update failed" "fix the package sources (see above), then run $TOOL again"
     quietly as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "$@" ||
@@ -202,6 +210,8 @@ fill_environment() {
 set_up() {
     local part=$1 python filling
     shift
+    [ "$(uname -s)" = Linux ] || die "aspenfs runs only on Linux" "docs/install.md lists the systems that work"
+    [ -w "$ROOT" ] || [ -e "$VENV" ] || die "you cannot write to $ROOT" "run $TOOL in a clone of your own"
     umask 022 # other users run the commands too
     if [ -e "$CONDA/complete" ]; then
         # pip's cache may hold a pyfuse3 that was compiled against the system's libfuse.
@@ -229,11 +239,10 @@ set_up() {
     exec {setup_lock}<&-
 }
 
-need_fuse_device() {
-    [ "$(uname -s)" = Linux ] || die "aspenfs runs only on Linux" "docs/install.md lists the systems that work"
-    if [ ! -c /dev/fuse ] && command -v modprobe >/dev/null; then as_root modprobe fuse 2>/dev/null || true; fi
-    [ -c /dev/fuse ] || die "/dev/fuse is missing: nothing can be mounted here" \
-        "load the kernel's module (modprobe fuse); give a container --device /dev/fuse --cap-add SYS_ADMIN${1:+; $1}"
+# Whether /dev/fuse exists, after an attempt to load its module.
+has_fuse_device() {
+    if [ ! -c /dev/fuse ] && [ -x /sbin/modprobe ]; then as_root /sbin/modprobe fuse 2>/dev/null || true; fi
+    [ -c /dev/fuse ]
 }
 
 # The file system type of what is mounted at the path $1; nothing if it is no mountpoint. Touches only the table.

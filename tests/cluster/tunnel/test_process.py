@@ -7,10 +7,9 @@ import sys
 import pytest
 
 from tests.support.mount.mounting import ROOT
-from tests.support.mount.networks import namespaces_work
 from tests.support.sizes import cases
 
-pytestmark = pytest.mark.skipif(not namespaces_work(), reason="Iroh runs only in a network namespace")
+pytestmark = pytest.mark.needs("networks")
 
 
 @pytest.mark.parametrize(

@@ -10,11 +10,11 @@ import pytest
 
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import read_pid
-from tests.support.mount.networks import HostNetwork, namespaces_work
+from tests.support.mount.networks import HostNetwork
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.skipif(not namespaces_work(), reason="hosts need network namespaces")
+pytestmark = pytest.mark.needs("networks")
 
 # Runs `aspen`, and kills it just before it renames the draft of the file that the first argument names.
 KILLED = """

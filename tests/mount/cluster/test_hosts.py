@@ -9,12 +9,12 @@ import pytest
 
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import thread_states
-from tests.support.mount.networks import HostNetwork, namespaces_work
+from tests.support.mount.networks import HostNetwork
 from tests.support.sizes import long_only
 
 pytestmark = [
     pytest.mark.mount,
-    pytest.mark.skipif(not namespaces_work(), reason="hosts need network namespaces"),
+    pytest.mark.needs("networks"),
 ]
 SMALL_LOG = True
 CLONE = 4

@@ -17,14 +17,14 @@ from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
 from tests.support.mount.mounting import ROOT, alive
-from tests.support.mount.networks import HostNetwork, namespaces_work
+from tests.support.mount.networks import HostNetwork
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 pytestmark = [
     pytest.mark.mount,
-    pytest.mark.skipif(not namespaces_work(), reason="Iroh runs only in network namespaces"),
+    pytest.mark.needs("networks"),
 ]
 
 

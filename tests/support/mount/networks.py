@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from tests.support.machine import lacking, require
 from tests.support.mount.forking.confinement import IS_HIDDEN
 
 PORT: Final = 7420
@@ -68,13 +69,7 @@ def usable_network(nodes: int, *, whole: bool = False) -> Network:
 
 
 def namespaces_work() -> bool:
-    done = subprocess.run(
-        ["unshare", "--net", "ip", "link", "add", "aspen0", "type", "bridge"],
-        capture_output=True,
-        timeout=30,
-        check=False,
-    )
-    return done.returncode == 0
+    return "networks" not in lacking()
 
 
 def without_mounts(but: Path | None = None) -> str:
@@ -91,6 +86,7 @@ class Host:
     """
 
     def __init__(self, *, whole: bool = False) -> None:
+        require("networks")
         kinds = ["--net", "--mount", "--uts"] if whole else ["--net"]
         # cat ends when the other end of its stdin is gone. It answers when it is there.
         command = ["sh", "-c", f"{without_mounts()}; exec cat"] if whole else ["cat"]

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.machine import require
 from tests.support.mount.mounting import ROOT
 
 
@@ -48,6 +49,7 @@ def ext4_directory() -> Iterator[Path]:
 
 @contextmanager
 def _ext4_image() -> Iterator[Path]:
+    require("loop")
     with tempfile.TemporaryDirectory(prefix="aspen-ext4-") as base:
         os.chmod(base, 0o755)
         image, mountpoint = Path(base, "image"), Path(base, "mnt")

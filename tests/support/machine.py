@@ -1,0 +1,115 @@
+"""A plugin of pytest that probes once what this machine allows, and leaves out the tests that need more.
+
+A test names its needs by the mark `needs`, or by `require` in a fixture or helper. The mark `mount` implies
+"fuse". With ASPEN_TEST_EVERYTHING=1, as in CI, a machine that lacks anything fails the run.
+
+PYTEST_DONT_REWRITE, since `conftest.py` imports it before it is a plugin.
+"""
+
+import json
+import os
+import subprocess
+import tempfile
+from collections import Counter
+from typing import Final, NamedTuple
+
+import pytest
+
+
+class Ability(NamedTuple):
+    name: str
+    flags: str  # that give it to a container
+    probe: str  # a shell command for an empty directory
+
+
+ABILITIES: Final = {
+    "root": Ability("root", "--user root", "touch f && chown 65534 f"),
+    "fuse": Ability(
+        "FUSE mounts by root",
+        "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined",
+        "test -c /dev/fuse && "
+        "unshare -m mount -in -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0 none . 3<>/dev/fuse",
+    ),
+    "loop": Ability(
+        "loop devices", "--privileged", "truncate -s 8M f && mkfs.ext4 -q f && unshare -m mount -no loop f ."
+    ),
+    "mounts": Ability("mount namespaces", "--cap-add SYS_ADMIN", "unshare -m mount -nt tmpfs none ."),
+    "networks": Ability(
+        "network namespaces",
+        "--cap-add SYS_ADMIN --cap-add NET_ADMIN",
+        "unshare -n ip link add probe type bridge",
+    ),
+    "secrets": Ability(
+        "memory that cannot be swapped",
+        "--cap-add IPC_LOCK",
+        "test $(wc -l < /proc/swaps) = 1 || setpriv -dd | grep -q '^Effective.*ipc_lock' || ulimit -l 65536",
+    ),
+    "devices": Ability("CAP_MKNOD", "--cap-add MKNOD", "mknod f c 1 3"),
+    "tracing": Ability(
+        "CAP_SYS_PTRACE", "--cap-add SYS_PTRACE", "setpriv -dd | grep -q '^Effective.*sys_ptrace'"
+    ),
+}
+_LACKING: Final = "ASPEN_TEST_LACKING"  # the result of the probes, which workers inherit
+_LEFT_OUT: Final = "left out"
+_REASON: Final = "this machine lacks: "
+
+
+def lacking() -> list[str]:
+    if _LACKING not in os.environ:
+        os.environ[_LACKING] = json.dumps([need for need, one in ABILITIES.items() if not _works(one.probe)])
+    return json.loads(os.environ[_LACKING])
+
+
+def _works(probe: str) -> bool:
+    with tempfile.TemporaryDirectory(prefix="aspen-probe-") as directory:
+        command = ["sh", "-c", f"PATH=$PATH:/usr/sbin:/sbin; {probe}"]
+        return not subprocess.run(command, cwd=directory, capture_output=True, check=False).returncode
+
+
+def require(*needs: str) -> None:
+    """Leaves the running test out unless the machine has these keys of ABILITIES."""
+    for need in needs:
+        assert need in ABILITIES, need
+        if need in lacking():
+            pytest.skip(_REASON + need)
+
+
+def pytest_configure() -> None:
+    if lacking() and os.environ.get("ASPEN_TEST_EVERYTHING") == "1":
+        names = ", ".join(ABILITIES[need].name for need in lacking())
+        raise pytest.UsageError(
+            f"this run may leave out no test, and lacks {names}: run it as root on a host"
+        )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("mount"):
+        require("fuse")
+    for mark in item.iter_markers("needs"):
+        require(*mark.args)
+
+
+def unmet_need(report: pytest.TestReport) -> str:
+    """Returns the need for which a test was left out, or ""."""
+    is_skipped = report.skipped and isinstance(report.longrepr, tuple)
+    return report.longrepr[2].partition(_REASON)[2] if is_skipped else ""
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] | None:
+    return (_LEFT_OUT, "-", "LEFT OUT") if unmet_need(report) else None
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter):
+    """Writes the lines right above pytest's last one. `tools/test` repeats them."""
+    yield
+    counts = Counter(map(unmet_need, terminalreporter.stats.get(_LEFT_OUT, ())))
+    for need, count in counts.most_common():
+        name, flags, _ = ABILITIES[need]
+        tests = "1 test needs" if count == 1 else f"{count} tests need"
+        terminalreporter.line(f"{_LEFT_OUT}: {tests} {name} (in a container: {flags})")
+    if counts:
+        remedy = "run tools/test as root or with sudo, on a host or in a container with those flags"
+        terminalreporter.line(f"{_LEFT_OUT}: {counts.total()} in all; to include them, {remedy}")
