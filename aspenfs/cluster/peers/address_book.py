@@ -1,13 +1,14 @@
 """The addresses at which this node tries to reach each member.
 
-The table of members is out of date on a node that was down while other nodes moved. So there are five
+The table of members is out of date on a node that was down while other nodes moved. So there are six
 sources, tried in this order:
 
 1. addresses that an operator has given (`seek`);
 2. the addresses in the member's greeting, unless its row is newer;
 3. its row in the table;
 4. the host that its greeting came from, because a node may not know its own address;
-5. the address at which another member reaches it.
+5. the address at which another member reaches it, or at which it has answered in place of another member;
+6. the addresses that this node has left, until its own row is updated: the two may have swapped theirs.
 
 Not here: the syntax of addresses (`addresses.py`), connecting (`links.py`).
 """
@@ -73,6 +74,11 @@ class AddressBook:
         known = self._addresses.get(peer, ())
         return (*self._sought, *known) if trio.current_time() < self._sought_until else known
 
+    def left_by(self, node: int, advertised: Sequence[str]) -> list[PeerAddress]:
+        """Returns the addresses in the row of this node, `node`, that it has replaced by `advertised`."""
+        present = _parse_valid(advertised)
+        return [one for one in self._addresses.get(node, ()) if present and one not in present]
+
     def found_at(self, peer: int) -> tuple[int, tuple[str, ...]]:
         """Returns (incarnation since which they hold, addresses) of a member, from its greeting or
         newer row.
@@ -118,7 +124,7 @@ class AddressBook:
         return True
 
     def add_relayed(self, peer: int, text: str) -> bool:
-        """Records the HOST:PORT at which another member reaches `peer`. True if that address is new."""
+        """Records the HOST:PORT at which `peer` has answered some member. True if that address is new."""
         parsed = _parse_valid([text])
         if not parsed or parsed[0] in self._addresses.get(peer, ()):
             return False

@@ -73,8 +73,10 @@ class LinkOwner(Protocol):
     def certificate_of(self, stream: TlsStream) -> x509.Certificate | None:
         """Returns the peer's certificate, if any. Raises PeerRefused if it has expired."""
 
-    def check_server(self, peer: int, name: NodeName | None) -> None:
-        """Raises PeerRefused unless the certificate's `name` is that of the member `peer`."""
+    def check_server(self, peer: int, name: NodeName | None, address: PeerAddress) -> None:
+        """Raises PeerRefused unless the certificate's `name` is that of the member `peer`. If it is that of
+        another member, that one is sought at `address` from now on.
+        """
 
     def check_level(self, peer: int, level: int) -> None:
         """Raises PeerRefused if `level`, the peer's highest feature level, is below the cluster's."""
@@ -375,7 +377,7 @@ class PeerLink:
         stream = TlsStream(sock, self._owner.client_context(), server=False)
         try:
             with trio.move_on_after(PEER_HANDSHAKE_S):
-                certificate, welcome = await self._greet(stream, direction)
+                certificate, welcome = await self._greet(stream, direction, address)
                 self._owner.check_level(self.peer, welcome.level)
                 await self._owner.check_incarnation(
                     self.peer, Incarnation(welcome.incarnation, welcome.process, welcome.former)
@@ -390,10 +392,12 @@ class PeerLink:
         stream.close()
         raise PeerUnreachable(f"{address}: no greeting in {PEER_HANDSHAKE_S} s")
 
-    async def _greet(self, stream: TlsStream, direction: Direction) -> tuple[x509.Certificate, PeerWelcome]:
+    async def _greet(
+        self, stream: TlsStream, direction: Direction, address: PeerAddress
+    ) -> tuple[x509.Certificate, PeerWelcome]:
         await stream.handshake()
         certificate = self._owner.certificate_of(stream)
-        self._owner.check_server(self.peer, ca.name_of(certificate) if certificate else None)
+        self._owner.check_server(self.peer, ca.name_of(certificate) if certificate else None, address)
         assert certificate is not None
         await stream.send([frames.encode_hello(self._owner.hello(self.kind)._replace(direction=direction))])
         kind, payload = frames.split((await stream.receive(PEER_GREETING_BYTES_MAX))[0])

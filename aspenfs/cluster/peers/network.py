@@ -398,15 +398,18 @@ class PeerNetwork:
         return self._client_context
 
     def addresses(self, peer: int) -> tuple[PeerAddress, ...]:
-        return self.address_book.candidates(peer)
+        book = self.address_book
+        return tuple(dict.fromkeys((*book.candidates(peer), *book.left_by(self.node_id, self._advertise))))
 
     def certificate_of(self, stream: TlsStream) -> x509.Certificate | None:
         return stream.peer_certificate(self._clock.time_ns(), f"node {self.node_id}")
 
-    def check_server(self, peer: int, name: NodeName | None) -> None:
+    def check_server(self, peer: int, name: NodeName | None, address: PeerAddress | None = None) -> None:
         self._check_name(name)
         assert name is not None
         if name.node_id != peer:
+            if address is not None:
+                self.add_relayed_addresses({name.node_id: str(address)})
             raise PeerRefused(f"node {name.node_id} answers where node {peer} should: correct its address")
         self._check_member(peer, name.log_id)
 

@@ -416,6 +416,18 @@ async def test_who_answers_under_another_members_address_is_not_taken_for_it(tmp
         assert "node 3 answers where node 2 should" in one.network.peer_error(2).cause  # type: ignore[union-attr]
 
 
+@pytest.mark.parametrize("count", [2, 4])
+@in_trio
+async def test_members_that_have_swapped_addresses_find_each_other(tmp_path: Path, count: int) -> None:
+    nodes = make_nodes(tmp_path, count)
+    async with running(*nodes, connect=False):
+        table = {one.id: one.row._replace(addresses=(nodes[at - 1].address,)) for at, one in enumerate(nodes)}
+        for node in nodes:
+            node.network.set_advertise([node.address])
+            node.network.set_members(table)
+        await until(lambda: all(len(node.network.connected()) == count - 1 for node in nodes))
+
+
 @in_trio
 async def test_a_changed_address_is_followed_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("PEER_BACKOFF_MS_MIN", "PEER_BACKOFF_MS_MAX"):
