@@ -13,6 +13,7 @@ import os
 from typing import Final
 
 from aspenfs.host import conditions
+from aspenfs.host.linux import overwrite_in_place
 from aspenfs.limits import FREE_SHARE_MIN
 
 FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT
@@ -61,6 +62,8 @@ class RealFile:
         # Zeros are really written: posix_fallocate leaves unwritten extents, and turning those
         # into written ones costs a journal commit in every datasync that touches new ground.
         end = self.size()
+        if not end:
+            overwrite_in_place(self._fd)
         while end < size:
             step = min(size - end, len(_ZEROS))
             self.pwrite(memoryview(_ZEROS)[:step], end)

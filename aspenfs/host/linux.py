@@ -5,13 +5,19 @@ one, so its Pythons lack these names on every host. Use them from here, never fr
 """
 
 import ctypes
+import fcntl
 import os
+from contextlib import suppress
 from typing import Final
 
 TCP_NOTSENT_LOWAT: Final = 25  # <linux/tcp.h>
 
 _MFD_CLOEXEC: Final = 1  # <linux/memfd.h>
 _SYS_PIDFD_OPEN: Final = 434  # on every architecture but Alpha and MIPS
+# <linux/fs.h>; PowerPC, MIPS and SPARC have other numbers, and refuse these
+_FS_IOC_GETFLAGS: Final = 0x8000_6601 | ctypes.sizeof(ctypes.c_long) << 16
+_FS_IOC_SETFLAGS: Final = 0x4000_6602 | ctypes.sizeof(ctypes.c_long) << 16
+_FS_COMPR_FL, _FS_NOCOMP_FL, _FS_NOCOW_FL = 0x4, 0x400, 0x80_0000
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -23,6 +29,17 @@ def memfd_create(name: str) -> int:
 def pidfd_open(pid: int) -> int:
     """Returns a descriptor that becomes readable when the process ends (pidfd_open(2))."""
     return _checked(_libc.syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0))))
+
+
+def overwrite_in_place(descriptor: int) -> None:
+    """Asks Btrfs to overwrite an empty file's later content in place, which needs no free space (chattr +C).
+    Other file systems refuse or ignore that.
+    """
+    flags = (ctypes.c_int * 2)()
+    with suppress(OSError):
+        fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
+        flags[0] = flags[0] & ~(_FS_COMPR_FL | _FS_NOCOMP_FL) | _FS_NOCOW_FL
+        fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, flags)
 
 
 def _checked(result: int) -> int:

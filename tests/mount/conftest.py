@@ -145,15 +145,21 @@ def here(place: Place) -> Path:
 
 
 @pytest.fixture
-def disk() -> Iterator[Path]:
-    """A small ext4 of its own on a loop device, which goes with its mount."""
+def mkfs() -> list[str]:
+    """The command that formats `disk`."""
+    return ["mkfs.ext4", "-q", "-F", "-m", "0"]
+
+
+@pytest.fixture
+def disk(mkfs: list[str]) -> Iterator[Path]:
+    """A small file system of its own on a loop device, which goes with its mount."""
     require("loop")
     base = Path(tempfile.mkdtemp(prefix="aspen-full-"))
     image, mountpoint = base / "image", base / "disk"
     mountpoint.mkdir()
     with image.open("wb") as file:
         file.truncate(SMALL_DISK_BYTES)
-    subprocess.run(["mkfs.ext4", "-q", "-F", "-m", "0", str(image)], check=True, timeout=60)
+    subprocess.run([*mkfs, str(image)], check=True, timeout=60)
     subprocess.run(["mount", "-o", "loop", str(image), str(mountpoint)], check=True, timeout=30)
     try:
         yield mountpoint

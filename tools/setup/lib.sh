@@ -34,6 +34,7 @@ DEBIAN_QUICK=( # for the quick tier of the tests
 )
 DEBIAN_REST=( # for the other tests
     "age            command -v age"
+    "btrfs-progs    test -x /sbin/mkfs.btrfs"
     "git-lfs        command -v git-lfs"
     "gnupg          command -v gpg-agent"
     "gnutls-bin     command -v certtool"

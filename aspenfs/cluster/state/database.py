@@ -40,7 +40,7 @@ from aspenfs.cluster.state.longkeys import KEY_PART_BYTES, Databases
 from aspenfs.cluster.state.pages import READABLE, DamagedPage
 from aspenfs.cluster.state.read_view import DISK_ERRORS, Environment, ReadView, mapped, read_meta, translated
 from aspenfs.errors import Closed, Corrupt, InvalidArgument, NoSpace, SyncFailed
-from aspenfs.host.disk import sync_directory
+from aspenfs.host.disk import FULL_ERRNOS, sync_directory
 from aspenfs.limits import CHECKSUM_BACKFILL_ROWS, MIB, STORE_KEY_BYTES_MAX
 from aspenfs.state_machine import keys, records
 from aspenfs.state_machine.rows import Row
@@ -50,6 +50,7 @@ from aspenfs.state_machine.types import Record
 logger = logging.getLogger(__name__)
 
 MAP_BYTES = 1 << 40  # address space, not disk: the file is as large as what is in it
+_DATABASES = b"root", b"nodes", b"meta"
 _unpack = records.unpack
 _SLICE_KEYS = 256  # read at a time while adding checksums
 _LONG_KEYS_MAX = 32  # in one result of `keys`, since their values are read
@@ -81,7 +82,9 @@ class StateDb:
         "_generation",
         "_get",
         "_in_doubt",
+        "_is_halted",
         "_last_loaded",
+        "_map",
         "_path",
         "_release_at_s",
         "_released",
@@ -123,9 +126,9 @@ class StateDb:
     def _open(self, map_bytes: int, readonly: bool, new: bool, syncing: bool, seals: bool) -> None:
         if not readonly:
             os.makedirs(self._path, mode=0o700, exist_ok=True)
-        self._env = mapped(
-            self._path,
-            map_bytes,
+        self._map = partial(
+            mapped,
+            map_bytes=map_bytes,
             metasync=False,
             sync=syncing,
             mode=0o600,
@@ -136,8 +139,8 @@ class StateDb:
             create=not readonly,
             lib_version=0,
         )
-        open_db = self._env.open_db
-        root, nodes, meta = open_db(b"root"), open_db(b"nodes"), open_db(b"meta")
+        self._env = self._map(self._path)
+        root, nodes, meta = map(self._env.open_db, _DATABASES)
         if new:
             with self._env.begin(write=True) as txn:
                 txn.put(stateformat.KEY, StateFormat(seals=seals, complete=seals).pack(), db=meta)
@@ -153,6 +156,7 @@ class StateDb:
         self._to_seal, self._all_sealed = _UpgradePosition(), self._format.complete
         self._generation = 0
         self._in_doubt = False
+        self._is_halted = False  # see `resume`
         self._last_loaded = b""
         self._released, self._release_at_s = 0, 0.0  # up to this transaction; not again before this time
         self._begin()
@@ -181,9 +185,28 @@ class StateDb:
 
     def refresh(self) -> None:
         """Makes reads see the newest applied batch. Running iterations continue after their last key."""
+        self.resume()
         self._end_reads()
         self._generation += 1
         self._begin()
+
+    def resume(self) -> None:
+        """Opens the database again if LMDB has halted, unless a read view is open. Call it after NoSpace.
+
+        On a file system that copies on write, the space can run out just before a commit's meta page. The
+        file then has the previous commit, but LMDB begins no further transaction.
+        """
+
+        def open_again() -> tuple[lmdb.Environment, Databases]:
+            self._env = self._map(self._path)
+            self._root, nodes, meta = map(self._env.open_db, _DATABASES)
+            self._databases = Databases(self._root, nodes, meta, self._databases.seals)
+            return self._env, self._databases
+
+        if self._is_halted and self._environment.reopen(open_again):
+            self._generation += 1
+            self._begin()
+            self._is_halted = False  # last, since it admits the applier's thread
 
     def get(self, key: bytes) -> Record | None:
         """Returns the record of `key`, or None. Raises Corrupt if the row is damaged."""
@@ -240,6 +263,8 @@ class StateDb:
                 self._buffers = self._env.begin(db=self._root, buffers=True)
             with self._buffers.cursor() as cursor:
                 yield from heads.walk(cursor, self.items, start, end, reverse=reverse)
+        except lmdb.PanicError:  # until `resume`, only the transaction that has begun can read
+            yield from self.items(start, end, reverse=reverse)
         except lmdb.Error as error:
             raise self._unsound(error) from error
 
@@ -304,6 +329,8 @@ class StateDb:
         """Runs `write` in one transaction. It may change up to `keys` keys, and returns the size of their
         values.
         """
+        if self._is_halted:
+            raise NoSpace(f"{self._path}: the last commit found no space")
         need = 0
         try:
             with self._env.begin(write=True, db=self._root) as txn:
@@ -317,6 +344,7 @@ class StateDb:
                 # explicitly. LMDB reports EIO both for a real fault and for a write cut short by a full disk;
                 # and a full thin volume fails a sync with ENOSPC.
                 self._in_doubt, self._released = True, 0
+                self._is_halted = error.code in FULL_ERRNOS and _has_panicked(self._env)
                 self._check_room(need or MIB)  # a large transaction writes pages before its commit
             raise translated(error, self._path) from error
         self._format = format_
@@ -469,6 +497,8 @@ class StateDb:
 
     def sync(self) -> int:
         """Makes all applied batches durable. Returns the durable index."""
+        if self._is_halted:  # the loop's thread may be reopening it
+            return self.durable_index
         written = self._written_index
         try:
             self._env.sync(True)
@@ -482,7 +512,7 @@ class StateDb:
         worthwhile.
         """
         began_s = time.monotonic()
-        if not READABLE or began_s < self._release_at_s:
+        if not READABLE or self._is_halted or began_s < self._release_at_s:
             return False
         oldest = free_pages.oldest_read_view(self._env)
         if oldest == self._released or self._unused_bytes() < max(MIB, self.free_bytes() // _RELEASE_SHARE):
@@ -543,6 +573,10 @@ class StateDb:
             databases = environment.databases
             with environment.lmdb.begin(db=databases.root) as txn:
                 yield ReadView(txn, databases)
+        except lmdb.PanicError as error:
+            if not self._is_halted:
+                raise
+            raise Closed(f"{self._path}: the state is being reopened on a full disk") from error
         finally:
             environment.drop()
 
@@ -585,6 +619,7 @@ class StateDb:
         former.retire()  # only now, or a read view opened by another thread would find the state closed
         self._written_index, self._in_doubt = newer._written_index, newer._in_doubt
         self.durable_index, self._released = newer.durable_index, 0
+        self._is_halted = False
         newer._end_reads()
         self._generation += 1
         self._begin()
@@ -597,6 +632,14 @@ class StateDb:
         self._end_reads()
         self._generation += 1
         self._environment.retire()
+
+
+def _has_panicked(environment: lmdb.Environment) -> bool:
+    try:
+        environment.begin().abort()
+    except lmdb.PanicError:
+        return True
+    return False
 
 
 def _entries_after(txn: longkeys.Transaction, database: longkeys.Database, key: bytes) -> list[longkeys.Item]:

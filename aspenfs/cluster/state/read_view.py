@@ -6,8 +6,10 @@ thread, are in `database.py`.
 
 import errno
 import os
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 import lmdb
@@ -17,6 +19,7 @@ from aspenfs.cluster.state import longkeys
 from aspenfs.cluster.state.check import APPLIED_KEY, StateCheckSummary
 from aspenfs.cluster.state.longkeys import Databases
 from aspenfs.errors import Corrupt, NoSpace, StorageError, SyncFailed
+from aspenfs.host.linux import memfd_create
 from aspenfs.state_machine import records
 from aspenfs.state_machine.rows import Row
 from aspenfs.state_machine.types import Record
@@ -55,6 +58,14 @@ class Environment:
             self._read_view_count -= 1
             if self._retired and not self._read_view_count:
                 self.lmdb.close()
+
+    def reopen(self, open_again: Callable[[], tuple[lmdb.Environment, Databases]]) -> bool:
+        """Closes the files and opens them again. Returns False, and does nothing, while a view is open."""
+        with self._lock:
+            if not self._read_view_count:
+                self.lmdb.close()
+                self.lmdb, self.databases = open_again()
+            return not self._read_view_count
 
     def retire(self) -> None:
         with self._lock:
@@ -149,11 +160,31 @@ def mapped(path: str, map_bytes: int, **settings: Any) -> lmdb.Environment:
     """
     while True:
         try:
-            return lmdb.Environment(path, map_size=map_bytes, **settings)
+            with _with_locks_in_memory(path) as directory:
+                return lmdb.Environment(directory, map_size=map_bytes, **settings)
         except lmdb.MemoryError:
             if map_bytes <= MAP_BYTES_MIN:
                 raise
             map_bytes //= 2
+
+
+@contextmanager
+def _with_locks_in_memory(path: str) -> Iterator[str]:
+    """Yields a short-lived directory that has the data file of `path`, and a lock file in memory.
+
+    Each reader writes to LMDB's mapped lock file. On a full file system that copies on write, such as Btrfs
+    or ZFS, that raises SIGBUS. No other process needs the file, since the state directory has its own lock.
+    """
+    with ExitStack() as stack:
+        try:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="aspen-", dir="/dev/shm"))
+            stack.callback(os.close, locks := memfd_create("lock.mdb"))
+            os.symlink(os.path.abspath(f"{path}/data.mdb"), f"{directory}/data.mdb")
+            os.symlink(f"/proc/self/fd/{locks}", f"{directory}/lock.mdb")
+            os.stat(f"{directory}/lock.mdb")
+        except OSError:  # a rescue system or a chroot, without /dev/shm or /proc
+            directory = path
+        yield directory
 
 
 def translated(error: lmdb.Error, path: str) -> Exception:

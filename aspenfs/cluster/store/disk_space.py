@@ -2,14 +2,15 @@
 
 Deleting needs space before it frees any. A chunk may be removed only when the state is durable past its last
 reference, the log is trimmed only once it is applied, and a segment's live chunks are copied before the
-segment is removed. So a preallocated file, the reserve, lies beside the state. When the applier or garbage
-collection runs out of space, the reserve is released and writers are refused. They are admitted once most of
-it is allocated again; otherwise they would use up the space that the next deletion needs.
+segment is removed. So a preallocated file, the reserve, lies beside the state. When the applier, an append
+or garbage collection runs out of space, the reserve is released and writers are refused. They are admitted
+once most of it is allocated again; otherwise they would use up the space that the next deletion needs.
 """
 
 import logging
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from aspenfs.cluster.state.quarantine import OWN_ROWS
@@ -54,7 +55,8 @@ class DiskReserve:
                 os.posix_fallocate(descriptor, 0, wanted)
                 held = wanted
         except OSError:  # another process took the space first
-            os.ftruncate(descriptor, held)
+            with suppress(OSError):  # even this needs space on Btrfs
+                os.ftruncate(descriptor, held)
         finally:
             os.close(descriptor)
         self.whole, self.held_bytes = held >= target, held
@@ -66,7 +68,7 @@ class DiskReserve:
         try:
             held = os.stat(self._path).st_size
             os.truncate(self._path, 0)
-        except FileNotFoundError:
+        except OSError:  # it is missing, or Btrfs has no space even for this; the next failure tries again
             return 0
         return held
 
@@ -147,6 +149,9 @@ class DiskSpace:
     def refill_reserve(self) -> None:
         """Allocates the reserve, unless deleting still needs its space. Admits writers if that works."""
         reserve = self._reserve
+        if self._wal.refusal is not None:
+            self._release_reserve(self._wal.refusal)
+            return
         if reserve is None or (reserve.whole and self.refusal is None):
             return
         if self.stall is not None or self._is_collection_stalled:

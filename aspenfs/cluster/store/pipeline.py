@@ -264,6 +264,8 @@ class Pipeline:
             self._token.run_sync_soon(self._evict_step)
 
     def _stalled(self, reason: NoSpace) -> None:
+        if self._health.failure is None:
+            self._state.resume()
         self._space.note_stall(reason)
         self._progress.set()
 

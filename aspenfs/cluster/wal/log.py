@@ -170,9 +170,14 @@ class Wal:
 
     @property
     def short_of_space(self) -> bool:
-        """Whether the next segment could not be made. The caller should then accept only commands that free
-        space, and expect NoSpace at the end of the current segment."""
-        return self._pool.failure is not None
+        """Whether the next segment could not be made, or the last append found no space. The caller should
+        then accept only commands that free space, and expect NoSpace."""
+        return self._pool.failure is not None or self._tail.refusal is not None
+
+    @property
+    def refusal(self) -> NoSpace | None:
+        """The error of the last append, if that found no space inside its segment."""
+        return self._tail.refusal
 
     # --- writing ---
 
@@ -201,8 +206,11 @@ class Wal:
             try:
                 segment.file.pwrite(data, at)
             except OSError as error:
-                raise tail.abandon(error, len(data)) from error
+                failure = tail.abandon(error, len(data))
+                tail.refusal = failure if isinstance(failure, NoSpace) else None
+                raise failure from error
             tail.end, tail.crc, self._last_index = end, crc, index
+            tail.refusal = None
 
     def append_many(self, frames: Sequence[tuple[int, int, int, bytes]]) -> None:
         """Appends frames (kind, term, index, payload) with one pwrite; if it raises, none was added.
@@ -243,7 +251,12 @@ class Wal:
         if size > tail.room(entries=min(map(_kind, frames)) <= ENTRY_KIND_MAX):
             self._roll(size)
         begin = self._begin() if tail.end == FIRST_FRAME else None
-        tail.write(frames, self._last_index, begin)
+        try:
+            tail.write(frames, self._last_index, begin)
+        except NoSpace as error:
+            tail.refusal = error
+            raise
+        tail.refusal = None
         segment = tail.segment
         assert segment is not None
         if begin is not None:

@@ -25,7 +25,17 @@ class WalTail:
     `synced`).
     """
 
-    __slots__ = ("cached", "crc", "end", "entry_limit", "segment", "synced_hint", "tag", "writer_id")
+    __slots__ = (
+        "cached",
+        "crc",
+        "end",
+        "entry_limit",
+        "refusal",
+        "segment",
+        "synced_hint",
+        "tag",
+        "writer_id",
+    )
 
     def __init__(self, writer_id: int) -> None:
         self.writer_id = writer_id
@@ -36,6 +46,7 @@ class WalTail:
         # Up to here the pages are in the page cache since we wrote them whole. A first write to a part
         # of any other page makes the kernel read that page from the disk, some ms; see `whole_pages`.
         self.cached = 0
+        self.refusal: NoSpace | None = None  # of the last append; overwriting needs space on Btrfs and ZFS
 
     def start(self, segment: WalSegment) -> None:
         """Moves to the start of a fresh segment, and resets `synced_hint` to 0."""
@@ -130,7 +141,8 @@ class WalTail:
         try:
             segment.file.pwrite(bytes(size), self.end)
         except OSError:
-            logger.warning(
-                "wal leftover of a failed append not blanked segment=%s offset=%d", segment.name, self.end
-            )
+            if self.refusal is None:  # not at each retry
+                logger.warning(
+                    "wal leftover of a failed append not blanked segment=%s offset=%d", segment.name, self.end
+                )
         return storage_error(error, f"appending to log segment {segment.name}")
