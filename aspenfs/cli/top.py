@@ -1,9 +1,15 @@
 """`aspen top` and `aspen requests`: the load of a running daemon, summed up and request by request."""
 
+import os
 import shutil
+import signal
 import sys
+import termios
+import threading
 import time
+import tty
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from itertools import islice
 from typing import Any, Final
@@ -44,6 +50,37 @@ def _follow(settings: GlobalOptions, mountpoint: str | None, method: str, **para
         time.sleep(_AGAIN_S)
 
 
+def _has_keyboard() -> bool:
+    """Whether input and output are a terminal, with this process in its foreground."""
+    with suppress(OSError):
+        return sys.stdout.isatty() and os.tcgetpgrp(0) == os.getpgrp()
+    return False
+
+
+@contextmanager
+def _until_q() -> Iterator[None]:
+    """Exits at the key q, also while the block waits for a daemon that hangs."""
+    saved, main = termios.tcgetattr(0), threading.get_ident()
+
+    def read_keys() -> None:
+        with suppress(OSError):
+            while key := os.read(0, 1):
+                if key in b"qQ":
+                    signal.pthread_kill(main, signal.SIGUSR1)
+                    return
+
+    signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # the terminal is restored
+    signal.signal(signal.SIGCONT, lambda *_: _has_keyboard() and tty.setcbreak(0))  # after Ctrl-Z
+    try:
+        tty.setcbreak(0, termios.TCSANOW)
+        threading.Thread(target=read_keys, daemon=True).start()
+        yield
+    finally:
+        with suppress(termios.error):
+            termios.tcsetattr(0, termios.TCSANOW, saved)
+
+
 @click.command(
     epilog=f"""\b
 Examples:
@@ -58,7 +95,7 @@ With --json: {{"seconds", "requests", "callers", "waiting"}} for each interval.
   requests  {{"kind", "group", "detail", "count", "errors", "seconds", "p99_seconds"}}
   callers   {{"pid", "uid", "command", "children", "address", "count", "errors", "seconds", "groups"}}
   waiting   {{"pid", "uid", "command", "address", "group", "operation", "seconds"}}
-A kind is fuse, http, etcd, commit or sync. Its group is a tree, an API or a method.
+A kind is fuse, client, control, http, etcd, commit or sync. Its group is a tree, an API or a method.
 
 {EXIT_CODES_HELP}"""
 )
@@ -78,11 +115,11 @@ A kind is fuse, http, etcd, commit or sync. Its group is a tree, an API or a met
 def top(
     settings: GlobalOptions, mountpoint: str | None, interval_ms: int, count: int | None, as_json: bool
 ) -> None:
-    """Show the busiest callers, and the rates, errors and latencies of requests, until Ctrl-C.
+    """Show the busiest callers, and the rates, errors and latencies of requests, until q or Ctrl-C.
 
     MOUNTPOINT chooses a mount.
     """
-    with failures():
+    with failures(), _until_q() if count is None and _has_keyboard() else nullcontext():
         for report in islice(_follow(settings, mountpoint, "requests.top", interval_ms=interval_ms), count):
             if as_json:
                 print_json(report)
@@ -133,6 +170,8 @@ def _screen(report: Mapping[str, Any], rows_max: int | None = None) -> list[str]
 def _caller(row: Mapping[str, Any]) -> Row:
     """Returns the pid, the user and the name of a caller."""
     name = row["address"] or row["command"] or ("?" if row["pid"] else "(kernel, or another container)")
+    if row["address"] and row["command"] and not row["pid"]:  # a client mount
+        name = f"{row['command']}@{name}"
     if children := row.get("children"):
         name += " > " + ",".join(children)
     return str(row["pid"] or "-"), _user(row["uid"]), escape_bytes(name.encode())
@@ -156,7 +195,7 @@ Examples:
 
 A line has the time, the caller's pid, user and name, the operation, its paths, the bytes of a read or write,
 the result and the duration. A file that was looked up before the log began may appear as #INODE, which
-`find -inum` finds. No value is shown, and no path of an HTTP request.
+`find -inum` finds. No value is shown, and paths only for mounts.
 
 \b
 With --json: {{"time_ns", "pid", "uid", "command", "address", "kind", "group", "operation", "paths",
@@ -171,7 +210,7 @@ With --json: {{"time_ns", "pid", "uid", "command", "address", "kind", "group", "
 @json_option
 @click.pass_obj
 def requests(settings: GlobalOptions, mountpoint: str | None, slower_ms: int, as_json: bool) -> None:
-    """Print each request to the mount or the HTTP address when it is answered, until Ctrl-C.
+    """Print each request of a program, a client mount or an API when it is answered, until Ctrl-C.
 
     MOUNTPOINT chooses a mount.
     """

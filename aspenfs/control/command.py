@@ -123,6 +123,7 @@ class Command(NamedTuple):
     - `fast_path_keeps_order`: later requests may start before the fast path's answer is written.
     - `for_users`: the handler on the users' socket, which checks the rights of `Call.user`. A method without
       one is refused there.
+    - `internal`: only the daemon's own processes call it, so it is not counted as a request.
 
     The handler returns the result, any value that msgpack carries. An AspenError that it raises goes to the
     client; any other exception is logged as a bug.
@@ -135,3 +136,4 @@ class Command(NamedTuple):
     fast_path_keeps_order: bool = False
     small: bool = False
     for_users: Handler | None = None
+    internal: bool = False

@@ -5,6 +5,7 @@ of their arrival, and the answers of one turn of the loop share a write.
 """
 
 import logging
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -24,7 +25,11 @@ class FastPathRequests:
     A request stays in `running` until its answer is written, so the bound on requests bounds answers too.
     """
 
-    def __init__(self, outbox: ControlOutbox, client: bytes) -> None:
+    def __init__(
+        self, outbox: ControlOutbox, client: bytes, ended: Callable[[int, object], object] = lambda *_: None
+    ) -> None:
+        """`ended` gets each request's id and outcome, before its answer is written."""
+        self._ended = ended
         self._outbox, self._client = outbox, client
         self.running: dict[int, protocol.ControlRequest] = {}
         self._answers: dict[int, bytes] = {}
@@ -60,6 +65,7 @@ class FastPathRequests:
                 log.error("control: method=%s failed", request.method, exc_info=outcome)
                 outcome = errors.RemoteFailure(f"the daemon failed at {request.method}; see its log")
             message = {"id": request.id, "error": protocol.encode_error(outcome)}
+        self._ended(request.id, outcome)
         self._answers[request.id] = protocol.encode(message)
         if len(self._answers) == len(self.running) and not self._outbox.is_busy:
             self._write()  # no further answer can join these

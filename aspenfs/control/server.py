@@ -37,6 +37,7 @@ from aspenfs.control.outbox import ControlOutbox
 from aspenfs.control.shares import ConnectionShare, UserShares
 from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
 from aspenfs.host import descriptors, free_memory, polling
+from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
 from aspenfs.host.local_user import LocalUser
 from aspenfs.limits import (
     CONTROL_CONNECTIONS_MAX,
@@ -73,8 +74,10 @@ class ControlServer:
         release: str = "",
         has_leader: Callable[[], bool] = lambda: True,
         late_writes: LateWrites | None = None,
+        entrances: Entrances | None = None,
     ) -> None:
         self._late_writes = late_writes
+        self._entrances = entrances or Entrances()
 
         async def answer_status(call: Call) -> Mapping[str, Any]:
             return status()
@@ -220,12 +223,14 @@ class ControlServer:
         if share is not None:
             commands, budget, feeds = self._users_commands, self._users_budget, self._users_feeds
             frames.claim()  # the greeting stays in memory
+        timed = _TimedRequests(self._entrances, Requester(peer.uid, peer.pid), self.commands)
         connection = _Connection(
-            stream, frames, commands, hello, peer, budget, place, share, self._drain, self._late_writes
+            stream, frames, commands, hello, peer, budget, place, share, self._drain, self._late_writes, timed
         )
         try:
             await connection.run(feeds, self._notices)
         finally:
+            timed.close()
             connection.outbox.close()
             if connection.outbox.was_slow:
                 self._slow_one_left.set()
@@ -395,6 +400,31 @@ class _UserRoom(NamedTuple):
         return self.outbox.holding(size)
 
 
+class _TimedRequests:
+    """Reports the requests of one connection to `Entrances`. A watch counts until it is established."""
+
+    def __init__(self, entrances: Entrances, requester: Requester, commands: Mapping[str, Command]) -> None:
+        self._entrances, self._requester, self._commands = entrances, requester, commands
+        self._begun: dict[int, EntranceRequest] = {}
+
+    def begin(self, request: protocol.ControlRequest) -> None:
+        command = self._commands.get(request.method)
+        if command is None or not command.internal:
+            key, lasts = (
+                ("control", request.method if command else "other", ""),
+                bool(command and command.lasting),
+            )
+            self._begun[request.id] = self._entrances.begin(key, self._requester, lasts=lasts)
+
+    def end(self, number: int, outcome: object) -> None:
+        if (request := self._begun.pop(number, None)) is not None:
+            self._entrances.end(request, outcome)
+
+    def close(self) -> None:
+        for number in list(self._begun):
+            self.end(number, errors.Closed("the client has left"))
+
+
 class _Connection:
     """Reads and runs the requests of one admitted client.
 
@@ -414,7 +444,9 @@ class _Connection:
         share: ConnectionShare | None,
         drain: _Drain,
         late_writes: LateWrites | None,
+        timed: _TimedRequests,
     ) -> None:
+        self._timed = timed
         self._share, self._drain, self._late_writes = share, drain, late_writes
         self._requests_max = CONTROL_REQUESTS_MAX if share is None else shares.REQUESTS_MAX
         self.client, self.peer, self._features = hello.client, peer, hello.features
@@ -422,7 +454,7 @@ class _Connection:
         self._frames, self._commands = frames, commands
         self._running: dict[int, trio.CancelScope] = {}
         self.outbox = ControlOutbox(stream, budget, in_parts=protocol.PARTS in hello.features)
-        self._fast_paths = FastPathRequests(self.outbox, self.client)
+        self._fast_paths = FastPathRequests(self.outbox, self.client, timed.end)
         self._accepted = trio.Event()  # of the last request: the next one may start
         self._accepted.set()
 
@@ -531,6 +563,7 @@ class _Connection:
         number = request.id
         if number in self._running or number in self._followers or number in self._fast_paths.running:
             raise errors.ProtocolError(f"request {number} is still under way")
+        self._timed.begin(request)
         return request
 
     def _cancel(self, nursery: trio.Nursery, number: int) -> None:
@@ -571,6 +604,7 @@ class _Connection:
                 accepted()
         if isinstance(result, ItemSubscription):
             if not scope.cancel_called:
+                self._timed.end(request.id, None)
                 self._followers.add(request.id, result)
                 return
             result.ended()
@@ -623,6 +657,7 @@ class _Connection:
     async def _answer(
         self, request: protocol.ControlRequest, result: Any, error: errors.AspenError | None
     ) -> None:
+        self._timed.end(request.id, error)
         if error is None:
             try:
                 await self.outbox.send({"id": request.id, "result": result})

@@ -7,7 +7,6 @@ import gc
 import logging
 import mmap
 import os
-import resource
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -52,7 +51,7 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
-from aspenfs.host import conditions, free_memory, installation_guard, installed
+from aspenfs.host import conditions, free_memory, installation_guard, installed, process_usage
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import repeat
 from aspenfs.host.system import SystemClock
@@ -150,6 +149,7 @@ class Client:
                 requests.commands(),
                 release=installed.release(),
                 late_writes=filesystem.values,
+                entrances=requests.entrances,
             )
             # Before an await: a keeper that is stopping signals a successor as soon as that serves.
             nursery.start_soon(stop_at_signals, self._unmount)
@@ -430,7 +430,7 @@ class Client:
                 "inodes_known": len(self._filesystem.inodes.known),
                 "invalidations_pending": self._notifier.statistics().pending
                 + self._filesystem.coherence.inodes.held_count,
-                "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+                **process_usage.figures(),
                 **self._outage.figures(),
                 **(self._takeover.figures() if self._takeover else {}),
             },

@@ -280,6 +280,7 @@ class Node:
                 ports=self.listeners.ports,
                 timings=requests.timings,
                 conditions=lambda: cluster.conditions.latest,
+                entrances=requests.entrances,
             ),
             filesystem,
         )
@@ -585,6 +586,7 @@ class Node:
             release=installed.release(),
             has_leader=lambda: bool(store.consensus.replica.raft.leader),
             late_writes=self.filesystem.values,
+            entrances=self._requests.entrances,
         )
 
     async def _decide_acl(self, *, is_new: bool) -> None:

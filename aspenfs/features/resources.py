@@ -10,6 +10,7 @@ from aspenfs.events.core.cluster_events import ObservedCluster
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.histogram import Timings, new_timings
 from aspenfs.host.conditions import Condition
+from aspenfs.host.entrances import Entrances
 from aspenfs.host.local_user import MountView
 from aspenfs.seams import Clock, PeerCallbacks, Succession
 from aspenfs.state_machine.store import Store
@@ -94,6 +95,7 @@ class Resources:
     ports: TcpPorts | None = None
     timings: Timings = field(default_factory=new_timings)  # for the metrics and `aspen top`
     conditions: Callable[[], Sequence[Condition]] = tuple  # of all members; show others only their `public()`
+    entrances: Entrances = field(default_factory=Entrances)  # adds to `timings`, and names callers
 
     def with_released_options(self) -> "Resources":
         """Returns a copy in which the four fields of release 0.3.0 have the values of `options`."""

@@ -10,8 +10,12 @@ from tools.reference_pages.markdown import escaped, prose, table
 
 _LABELS = {  # by the beginning of a name; the last one that fits
     "build_info": "{release}",
+    "client_": "{tree,operation}",
+    "client_request_duration": "{tree}",
     "cluster_hook_": "{hook}",
     "condition": "{name,member,severity}",
+    "control_errors": "{method}",
+    "control_request": "{method}",
     "etcd_": "{method}",
     "fuse_": "{tree,operation}",
     "fuse_request_duration": "{tree}",

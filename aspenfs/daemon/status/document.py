@@ -19,7 +19,6 @@ The control method `status` returns it as a map:
 """
 
 import os
-import resource
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -36,7 +35,7 @@ from aspenfs.daemon.status.metrics import Metrics, for_prometheus, with_types
 from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.fuse.notifier import Notifier
-from aspenfs.host import installation_guard
+from aspenfs.host import installation_guard, process_usage
 from aspenfs.host.conditions import PROBLEM
 from aspenfs.vfs.filesystem import FileSystem
 
@@ -96,7 +95,7 @@ class NodeStatus:
             "problems": len(detailed["problems"]),
             "warnings": len(detailed["warnings"]),
             **_disk_metrics(options.state_dir),
-            "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+            **process_usage.figures(),
             **_merged(self.figures),
             **others.figures,
         }

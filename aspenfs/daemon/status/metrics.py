@@ -17,6 +17,7 @@ from aspenfs.host import installed
 
 Metrics = dict[str, dict[str, Any]]
 
+LOCK_WAITS: Final = "setlkw", "wait_for_lock"  # operations that last as long as another program's lock
 _COUNTERS: Final = {"revision", "committed", "applied", "durable", "syncs", "applied_batches"}
 _UNITS: Final = {1: ".", 1000: ", in milliseconds.", 10**6: ", in microseconds."}
 _HISTOGRAM: Final = "_duration_seconds"
@@ -26,6 +27,8 @@ _BOUNDS: Final = (*(f"{bound_ns / 1e9:f}".rstrip("0").rstrip(".") for bound_ns i
 _TIMED: Final = {
     "fuse": ("fuse_request", "tree", "fuse_requests_total", "operation"),
     "http": ("http_request", "api", "http_responses_total", "code"),
+    "client": ("client_request", "tree", "client_requests_total", "operation"),
+    "control": ("control_request", "method", "", ""),
     "etcd": ("etcd_request", "method", "", ""),
     "commit": ("commit", "", "", ""),
     "sync": ("sync", "", "", ""),
@@ -65,9 +68,9 @@ def timing_series(timings: Timings) -> dict[str, float]:
         labels = _labels({group_label: group, detail_label: detail})
         if counter:
             series[counter + labels] = one.count
-        if kind in ("fuse", "etcd", "commit"):  # HTTP has its codes, and a failed sync stops the node
+        if kind not in ("http", "sync"):  # HTTP has its codes, and a failed sync stops the node
             series[f"{kind}_errors_total{labels}"] = one.errors
-        if detail != "setlkw":  # it waits for another program's lock
+        if detail not in LOCK_WAITS:
             groups[kind, group, ""] += one
     for (kind, group, _), one in groups.items():
         name, group_label, *_ = _TIMED[kind]

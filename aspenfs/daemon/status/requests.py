@@ -1,8 +1,8 @@
 """The control methods behind `aspen top` and `aspen requests`.
 
 Single requests are observed only while one of them runs. Neither is on the users' socket, since the log has
-the names that any user looks up. It has no value, no link's target, and no path of an HTTP request, in which
-a token may be.
+the names that any user looks up. It has no value, no link's target, and neither the path of an HTTP request
+nor the parameters of a method, in which a token may be.
 
 - `requests.top` {interval_ms} sends the item {seconds, requests, callers, waiting} after each interval.
 - `requests.log` {slower_ms} sends items {requests, dropped}: the requests that took at least that long, and
@@ -25,11 +25,13 @@ import trio
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
+from aspenfs.daemon.status.metrics import LOCK_WAITS
 from aspenfs.fuse import tap
 from aspenfs.fuse.request_counts import OPERATIONS, RequestCounts
 from aspenfs.fuse.slots import names_in
-from aspenfs.histogram import Histogram, Timings, new_timings
+from aspenfs.histogram import Histogram, Timings
 from aspenfs.host.callers import CALLERS
+from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel_names import Name
 from aspenfs.web.connection import HttpPeer
@@ -72,6 +74,7 @@ class _Answered(NamedTuple):
     inode: int = 0
     names: tuple[Name, ...] = ()
     entry: int = 0  # the inode that the reply has given for the name
+    places: tuple[tuple[int | bytes, bytes], ...] = ()  # as in `EntranceRequest`
 
 
 @dataclass(slots=True)
@@ -91,6 +94,11 @@ def _program(thread: int, uid: int | None) -> _Program:
     return _Program(uid, process.pid, process.name.decode(errors="backslashreplace"), process.parent)
 
 
+def _labels(key: tuple[str, str, str]) -> tuple[str, str]:
+    """Returns the tree or API of a request, and its operation or method."""
+    return key[1:] if key[2] else key[:2]
+
+
 def _api_of(path: str) -> str:
     if path.startswith(("/v1/", "/api/")):
         return "vault" if path.startswith("/v1/") else "api"
@@ -101,18 +109,19 @@ class RequestMonitor:
     """Has the timings of a daemon's requests. Other parts add theirs to `timings`."""
 
     def __init__(self, inodes: MountInodes) -> None:
-        self.timings, self._inodes = new_timings(), inodes
+        self.entrances = Entrances()
+        self.timings, self._inodes = self.entrances.timings, inodes
         self._counts: RequestCounts | None = None
         self._observers: list[Callable[[_Answered], None]] = []
         self._begun: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None]] = {}
-        self._programs: dict[tuple[int, int], _Program] = {}
+        self._programs: dict[tuple[int, int | None], _Program] = {}
         self._programs_end_ns = 0
-        self._has_begun = trio.Event()
 
     def begin(self) -> None:
-        """Begins to count the mount's requests. Call it when the mount has its trees and its root."""
+        """Begins to count the requests of the mount, if there is one, when that has its trees and root."""
         self._counts = RequestCounts(self._inodes)
-        self._has_begun.set()
+        if self._observers:
+            self._counts.observe(self._on_request, self._on_reply)
 
     def all_timings(self) -> Timings:
         """Returns a copy of all timings."""
@@ -135,26 +144,50 @@ class RequestMonitor:
             key = "http", api, method[:16]
             self._publish(_Answered(key, program, str(status), has_failed, duration_ns, time.time_ns()))
 
+    def _on_answer(self, request: EntranceRequest, result: str, has_failed: bool, duration_ns: int) -> None:
+        program, ended_ns = self._program_of(request.requester), time.time_ns()
+        self._publish(
+            _Answered(
+                request.key,
+                program,
+                result,
+                has_failed,
+                duration_ns,
+                ended_ns,
+                request.size,
+                places=request.places,
+            )
+        )
+
+    def _program_of(self, requester: Requester) -> _Program:
+        if requester.address:
+            return _Program(None, command=requester.name, address=requester.address)
+        if (now_ns := time.monotonic_ns()) > self._programs_end_ns:
+            self._programs, self._programs_end_ns = {}, now_ns + _CALLER_NS
+        if (program := self._programs.get(caller := (requester.pid, requester.uid))) is None:
+            program = self._programs[caller] = _program(*caller)
+        return program
+
     @contextmanager
-    def _observing(self, counts: RequestCounts, observer: Callable[[_Answered], None]) -> Iterator[None]:
+    def _observing(self, observer: Callable[[_Answered], None]) -> Iterator[None]:
         self._observers.append(observer)
-        counts.observe(self._on_request, self._on_reply)
+        self.entrances.observer = self._on_answer
+        if self._counts is not None:
+            self._counts.observe(self._on_request, self._on_reply)
         try:
             yield
         finally:
             self._observers.remove(observer)
             if not self._observers:
-                counts.stop_observing()
+                self.entrances.observer = None
+                if self._counts is not None:
+                    self._counts.stop_observing()
                 self._begun.clear()
 
     def _on_request(self, request: bytes) -> None:
         """Identifies the caller at once, since a short process may end right after the reply."""
         header, arguments = tap.FuseInHeader._make(tap.HEADER.unpack_from(request)), request[tap.ARGUMENTS :]
-        if (now_ns := time.monotonic_ns()) > self._programs_end_ns:
-            self._programs, self._programs_end_ns = {}, now_ns + _CALLER_NS
-        caller, operation = (header.pid, header.uid), OPERATIONS[header.opcode]
-        if (program := self._programs.get(caller)) is None:
-            program = self._programs[caller] = _program(*caller)
+        program, operation = self._program_of(Requester(header.uid, header.pid)), OPERATIONS[header.opcode]
         size = _WRITE_SIZE.unpack_from(arguments)[0] if operation == "write" else None
         self._begun[header.unique] = header, program, tuple(names_in(header, arguments)), size
 
@@ -184,18 +217,30 @@ class RequestMonitor:
         for observer in self._observers:
             observer(request)
 
-    async def _wait_for_counts(self) -> RequestCounts:
-        await self._has_begun.wait()
-        assert self._counts is not None
-        return self._counts
+    def _waiting_rows(self) -> list[dict[str, Any]]:
+        """Returns the requests that have waited longest. Those that wait for a lock come last."""
+        now_ns = time.monotonic_ns()
+        found = [
+            (now_ns - one.began_ns, *_labels(one.key), one.requester) for one in self.entrances.unanswered
+        ]
+        of_mount = self._counts.unanswered() if self._counts else []
+        found += [(one.age_ns, one.tree, one.operation, Requester(one.uid, one.thread)) for one in of_mount]
+        late = [one for one in found if one[0] >= _WAITING_NS]
+        late.sort(key=lambda one: (one[2] in LOCK_WAITS, -one[0]))
+        return [
+            {
+                **self._program_of(who).fields(),
+                "group": group,
+                "operation": operation,
+                "seconds": age_ns / 1e9,
+            }
+            for age_ns, group, operation, who in late[:_ROWS_MAX]
+        ]
 
     # --- the methods ---
 
     async def _top(self, call: Call) -> None:
-        interval_s, counts = (
-            max(_FLUSH_S, _milliseconds(call, "interval_ms") / 1000),
-            await self._wait_for_counts(),
-        )
+        interval_s = max(_FLUSH_S, _milliseconds(call, "interval_ms") / 1000)
         loads: dict[_Program, _Load] = {}
 
         def add(request: _Answered) -> None:
@@ -204,11 +249,11 @@ class RequestMonitor:
                 return
             if load is None:
                 load = loads[request.program] = _Load()
-            load.groups[request.key[1]] += 1
+            load.groups[_labels(request.key)[0]] += 1
             load.errors += request.has_failed
             load.sum_ns += request.duration_ns
 
-        with self._observing(counts, add):
+        with self._observing(add):
             before, began_s = self.all_timings(), trio.current_time()
             while True:
                 await call.item(None)  # so that the client knows from when on it observes
@@ -222,12 +267,12 @@ class RequestMonitor:
                         "seconds": seconds,
                         "requests": _request_rows(changes),
                         "callers": await _caller_rows(past),
-                        "waiting": _waiting_rows(counts),
+                        "waiting": self._waiting_rows(),
                     }
                 )
 
     async def _log(self, call: Call) -> None:
-        slower_ns, counts = _milliseconds(call, "slower_ms") * 1_000_000, await self._wait_for_counts()
+        slower_ns = _milliseconds(call, "slower_ms") * 1_000_000
         backlog, paths, dropped = deque[_Answered](), _Paths(self._inodes), 0
 
         def add(request: _Answered) -> None:
@@ -239,7 +284,7 @@ class RequestMonitor:
                 else:
                     dropped += 1
 
-        with self._observing(counts, add):
+        with self._observing(add):
             await call.item(None)
             while True:
                 await trio.sleep(0 if len(backlog) >= _PAGE else _FLUSH_S)
@@ -302,24 +347,9 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
     ]
 
 
-def _waiting_rows(counts: RequestCounts) -> list[dict[str, Any]]:
-    """Returns the requests that have waited longest. Those that wait for a lock come last."""
-    late = [one for one in counts.unanswered() if one.age_ns >= _WAITING_NS]
-    late.sort(key=lambda one: (one.operation == "setlkw", -one.age_ns))
-    return [
-        {
-            **_program(one.thread, one.uid).fields(),
-            "group": one.tree,
-            "operation": one.operation,
-            "seconds": one.age_ns / 1e9,
-        }
-        for one in late[:_ROWS_MAX]
-    ]
-
-
 def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
-    kind, group, operation = request.key
-    named = [paths.of(parent, name) for parent, name in request.names]
+    kind, (group, operation) = request.key[0], _labels(request.key)
+    named = [paths.of(parent, name) for parent, name in (*request.names, *request.places)]
     return {
         "time_ns": request.ended_ns,
         **request.program.fields(),
@@ -348,9 +378,11 @@ class _Paths:
                 self._names, self._named = {}, {}
             self._names[inode], self._named[request.names[-1]] = request.names[-1], inode
 
-    def of(self, inode: int, name: bytes = b"") -> bytes:
+    def of(self, inode: int | bytes, name: bytes = b"") -> bytes:
         """Returns the path, which has #INODE where a name is unknown."""
         names = [name] if name else []
+        if isinstance(inode, bytes):
+            return b"/".join([inode, *names])
         while inode != ROOT_INODE:
             if len(names) > _DEPTH_MAX or (found := self._name_of(inode)) is None:
                 names.append(b"#%d" % inode)

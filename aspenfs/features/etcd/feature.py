@@ -61,7 +61,8 @@ def _control(resources: Resources, supervisor: EtcdSupervisor | None) -> Mapping
     from aspenfs.features.etcd.service.methods import etcd_commands
     from aspenfs.features.etcd.service.permits import permit_commands
 
-    return etcd_commands(resources) | permit_commands(resources)
+    commands = etcd_commands(resources) | permit_commands(resources)
+    return {method: command._replace(internal=True) for method, command in commands.items()}
 
 
 async def _begin(resources: Resources, supervisor: EtcdSupervisor | None) -> None:

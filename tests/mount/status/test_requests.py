@@ -6,18 +6,22 @@ import re
 import signal
 import subprocess
 import sys
+import termios
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from itertools import takewhile
+from pathlib import Path
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import users_socket
+from tests.support.mount.clients import ClientHost, make_export, open_secrets
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN, Mount
-from tests.support.mount.networks import free_port
+from tests.support.mount.networks import free_port, usable_network
 from tests.support.mount.users import acting_as
 from tests.support.waiting import DEADLINE_S, wait_for
 
@@ -167,3 +171,98 @@ def test_the_log_goes_on_after_a_restart(mount):
                 assert any(json.loads(line)["paths"] == [f"files/{name}"] for line in log.stdout)
             if name == "first":
                 mount.restart()
+
+
+@contextmanager
+def expecting(node, fields, *wanted):
+    """Reads the log of the block's requests until it has had rows with the `wanted` values of `fields`."""
+    with ControlClient(str(node.state / "ctl.sock"), timeout_s=DEADLINE_S) as client:
+        items, seen = client.stream("requests.log", slower_ms=0), []
+        assert next(items) is None
+        yield
+
+        def has_all():
+            for row in (next(items) or {}).get("requests", ()):
+                assert "hunter2" not in str(row)
+                seen.append((*(row[field] for field in fields), *row["paths"]))
+            return {*wanted} <= {*seen}
+
+        assert wait_for(has_all), f"{ {*wanted} - {*seen} } not in {seen}"
+
+
+def test_both_sockets_and_etcd_are_observed_with_their_callers(mount, ports):
+    before, pid = metrics(mount), os.getpid()
+    with expecting(
+        mount,
+        ("kind", "uid", "pid", "address", "operation", "result"),
+        ("control", 0, pid, "", "kv.range", "ok"),
+        ("control", 4321, pid, "", "status", "EACCES"),
+        ("control", 4321, pid, "", "other", "EACCES"),
+        ("etcd", None, 0, "127.0.0.1", "Put", "NOT_FOUND"),
+    ):
+        with ControlClient(str(mount.state / "ctl.sock"), timeout_s=DEADLINE_S) as client:
+            assert client.get(b"hunter2") is None
+        path = str(users_socket(mount.state, 0))
+        with acting_as(4321), ControlClient(path, timeout_s=DEADLINE_S) as client:
+            for method in ("status", "hunter2"):
+                with pytest.raises(errors.AccessDenied):
+                    client.call(method)
+        ask(ports["etcd"], "POST", "/v3/kv/put", '{"key": "YQ==", "lease": 5}')
+    new = metrics(mount) - before
+    assert new['control_request_duration_seconds_count{method="kv.range"}'] == 1
+    assert new['control_errors_total{method="other"}'] == 1
+    assert 'method="etcd.' not in str(new)
+
+
+def test_a_member_observes_its_client_mounts():
+    with Cluster(1, network=usable_network(2)) as cluster, closing(ClientHost(2, cluster.network)) as host:
+        open_secrets(cluster.start())
+        member = cluster[1]
+        member.sh("mkdir files/app kv/app; echo hunter2 | tee secrets/secret/db kv/app/key files/app/a")
+        host.attach(make_export(member, "all", "files", "kv", "secrets/secret", "--client", "build7"))
+        with expecting(
+            member,
+            ("command", "operation", "result"),
+            ("build7", "open", "ok", b"secrets/secret/db"),
+            ("build7", "open", "ok", b"kv/app/key"),
+            ("build7", "open", "ok", b"files/app/a"),
+            ("build7", "rename", "ok", b"files/app/a", b"files/b"),
+            ("build7", "rmdir", "ENOTEMPTY", b"kv/app"),
+        ):
+            host.sh("cat secrets/secret/db kv/app/key >> files/app/a; mv files/app/a files/b")
+            host.sh("ln -s hunter2 files/link; ! rmdir kv/app")
+        found = metrics(member)
+        assert found['client_request_duration_seconds_count{tree="secrets"}'] >= 1
+        assert found['client_errors_total{tree="kv",operation="rmdir"}'] == 1
+        assert found['client_errors_total{tree="files",operation="lookup"}'] == 0
+        with running(
+            sys.executable, "-c", HOLDER, member.mountpoint / "files/b", stdin=subprocess.PIPE
+        ) as holder:
+            holder.stdout.readline()
+            with running("flock", host.mountpoint / "files/b", "true"):
+                line = rb"build7@\S+ +[\d.]+ s +files wait_for_lock"
+                assert wait_for(lambda: re.search(line, member.aspen("top", "-n1", "-d1s")))
+
+
+def test_q_leaves_top_and_restores_the_terminal(mount):
+    keys, terminal = os.openpty()
+    before = termios.tcgetattr(terminal)
+    command = "setsid", "--ctty", BIN / "aspen", "--state-dir", mount.state, "top", "--interval", "1h"
+    with subprocess.Popen(command, stdin=terminal, stdout=terminal) as top:
+        try:
+            assert wait_for(lambda: termios.tcgetattr(terminal) != before)
+            os.write(keys, b"xq")
+            assert top.wait(DEADLINE_S) == 0
+            assert termios.tcgetattr(terminal) == before
+        finally:
+            top.kill()
+            os.close(keys)
+            os.close(terminal)
+
+
+def test_cpu_time_and_memory_are_those_that_the_kernel_shows(mount):
+    found, process = metrics(mount), Path(f"/proc/{mount.pid}")
+    ticks = sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:13]))
+    anonymous_kib = int(re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())[1])
+    assert 0 < found["cpu_seconds_total"] == pytest.approx(ticks / os.sysconf("SC_CLK_TCK"), abs=0.5)
+    assert found["memory_bytes"] == pytest.approx(1024 * anonymous_kib, rel=0.1)

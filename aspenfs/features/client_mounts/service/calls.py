@@ -125,7 +125,13 @@ class ClientCall:
         self._filesystem, self._coherence = session.member.filesystem, session.member.coherence
         self.entries: list[tuple[Known, int, Attr]] = []
         self._used: list[Opened] = []
+        self._found: dict[int, Known] = {}  # by the id of their reference
         self._watched = watched
+
+    @property
+    def subjects(self) -> Sequence[Known | Opened]:
+        """The inodes or open files that the call has named, in that order, as far as it has got."""
+        return [self._found[id(one)] for one in self._call.arguments if id(one) in self._found] or self._used
 
     def run(self) -> Awaitable[Any]:
         if (table := self._session.slots) is not None and self._call.number in table.done:
@@ -218,6 +224,7 @@ class ClientCall:
     async def _find(self, reference: Reference, *, changes: bool = False) -> Known:
         """Returns an inode of the call, and chooses the user for its tree."""
         known = await self._cache.find(reference)
+        self._found[id(reference)] = known
         self._choose_user(known.path.tree)
         if changes and not known.path.is_writable:
             raise errors.ReadOnly("this path is exported read-only")

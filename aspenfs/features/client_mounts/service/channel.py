@@ -22,6 +22,7 @@ from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.client_mounts.core import protocol
 from aspenfs.features.client_mounts.core.export import FILES, SECRETS
 from aspenfs.features.client_mounts.core.protocol import Attach, Goodbye, Notice, WireCall
+from aspenfs.features.client_mounts.service import observing
 from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.features.client_mounts.service.session import Session
@@ -269,6 +270,7 @@ class ClientChannel(PeerChannel):
         self.cache.answered()  # the client must hear of each change during the call
         if self._is_slow(wire):
             self._slow.add(scope)
+        request = observing.begin(self.session, self.address, wire)
         table, token = self.session.slots, CURRENT.set(slot)
         try:
             with scope:
@@ -282,6 +284,9 @@ class ClientChannel(PeerChannel):
             log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
             outcome = errors.Lost("the member has failed at this call; its log has the cause")
         CURRENT.reset(token)
+        observing.end(
+            self.session, request, wire, call, outcome if isinstance(outcome, Exception) else result
+        )
         if written:
             self._marks.end(written)
         if table is None and wire.name == "reopen" and isinstance(outcome, errors.ClusterError):

@@ -95,6 +95,7 @@ class ClientServer:
             ChangeFeed(resources.store, filesystem.fronts, trees, resources.writers),
             CacheReserve(scopes[0]),
             self._recover,
+            resources.entrances,
         )
         if (ledger := filesystem.inodes.ledger) is not None:
             ledger.keep_handles(record[0] for record in self.member.records.values())

@@ -36,6 +36,7 @@ from aspenfs.features.files.api import FilesScope, commit_file, has_lost_change
 from aspenfs.features.kv.api import KvScope
 from aspenfs.features.secrets.api import SecretsScope, SecretsTree, SecretWriter
 from aspenfs.features.snapshots.api import SnapshotsScope, SnapshotsTree
+from aspenfs.host.entrances import Entrances
 from aspenfs.seams import Clock
 from aspenfs.state_machine.slots import Slot
 from aspenfs.vfs.coherence import Coherence
@@ -70,6 +71,7 @@ class Member(NamedTuple):
     changes: ChangeFeed
     reserve: CacheReserve
     recover: Callable[["Session", bytes, int, bytes, Collection[int] | None], Awaitable[Recovered]]
+    entrances: Entrances = Entrances()
 
 
 @dataclass(slots=True)

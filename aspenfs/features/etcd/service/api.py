@@ -122,13 +122,17 @@ class EtcdApi:
             if method not in _WITHOUT_TOKEN:
                 await caller.authenticate()
         except (errors.AspenError, EtcdError) as error:
-            self._link.note_call(method, began_ns, has_failed=True)
-            raise error if isinstance(error, EtcdError) else translate(error) from None
+            failure = error if isinstance(error, EtcdError) else translate(error)
+            self._note(method, caller, began_ns, failure.code.name)
+            raise failure from None
+
+    def _note(self, method: str, caller: EtcdCaller, began_ns: int, code: str) -> None:
+        self._link.note_call(method, began_ns, has_failed=bool(code), remote=caller.remote, code=code)
 
     async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Returns the response of a method that has one. Raises EtcdError."""
         self.call_count += method not in _WAITING
-        began_ns, has_failed = time.monotonic_ns(), False
+        began_ns, code = time.monotonic_ns(), ""
         try:
             if method == "Authenticate":
                 token = await caller.log_in(request.name, request.password)
@@ -139,11 +143,12 @@ class EtcdApi:
                 return await self._contend(method, request, caller)
             return await self._handlers[method](request)
         except (errors.AspenError, EtcdError) as error:
-            has_failed = True
-            raise error if isinstance(error, EtcdError) else translate(error) from None
+            failure = error if isinstance(error, EtcdError) else translate(error)
+            code = failure.code.name
+            raise failure from None
         finally:
             self.call_count -= method not in _WAITING
-            self._link.note_call(method, began_ns, has_failed=has_failed)
+            self._note(method, caller, began_ns, code)
 
     async def _contend(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Waits for a lock or an election. A caller that loses its rights meanwhile loses its place."""
@@ -169,7 +174,9 @@ class EtcdApi:
         needs = [] if method == "Watch" else list(rights.needs(method, request))
 
         async def forward() -> None:
+            began_ns = time.monotonic_ns()
             await caller.check(needs)
+            self._note(method, caller, began_ns, "")
             source = (
                 watch(self._link, request, caller) if method == "Watch" else self._handlers[method](request)
             )

@@ -74,6 +74,7 @@ class EtcdCaller:
     ) -> None:
         self._link, self._logins, self._client = link, logins, client
         self._token, self.needs_leader = token.removeprefix("Bearer "), needs_leader
+        self.remote = client.remote
         self.lasting: dict[int, Need] = {}
 
     async def log_in(self, name: str, password: str) -> str:

@@ -24,6 +24,7 @@ _WATCH_CONNECTIONS_MAX: Final = 512  # likewise; the rest of the daemon's connec
 _RECHECKS_MAX: Final = 32  # of streams at a time, so that a round leaves room for other calls
 _VIEW_S: Final = 1.0  # between two requests for the view
 _REPORT_S: Final = 0.1  # for which the timings of calls are collected
+_REPORT_CALLS_MAX: Final = 4096  # single calls in a report; far more than the process answers in that time
 
 Receiver = Callable[[protocol.Message], object]  # gets each {item}, and at last a {result} or an {error}
 
@@ -117,18 +118,31 @@ class DaemonLink:
         self._recheck: asyncio.Task[Any] | None = None
         self._recheck_turns = asyncio.Semaphore(_RECHECKS_MAX)
         self._timings = defaultdict[str, Histogram](Histogram)
+        self._answered: list[tuple[str, str, str, int]] = []  # the calls behind `_timings`
 
-    def note_call(self, method: str, began_ns: int, *, has_failed: bool) -> None:
-        """Counts a call of the API that has just ended, for the daemon's metrics."""
+    def note_call(
+        self, method: str, began_ns: int, *, has_failed: bool, remote: str = "", code: str = ""
+    ) -> None:
+        """Counts a call of the API that has just ended, for the daemon. `code` is that of its failure."""
         if not self._timings:
             asyncio.get_running_loop().call_later(_REPORT_S, self._report)
-        self._timings[method].note(time.monotonic_ns() - began_ns, has_failed)
+        self._timings[method].note(duration_ns := time.monotonic_ns() - began_ns, has_failed)
+        if len(self._answered) < _REPORT_CALLS_MAX:
+            self._answered.append((method, remote, code, duration_ns))
 
     def _report(self) -> None:
+        answered = self._answered
+
+        def send_if_wanted(message: protocol.Message) -> None:
+            if message.get("result"):
+                with suppress(errors.Overloaded):
+                    self._calls.start("etcd.calls", {"calls": answered}, lambda message: None)
+
         try:
             params = {method: one.words for method, one in self._timings.items()}
-            self._calls.start("etcd.timings", params, lambda message: None)
+            self._calls.start("etcd.timings", params, send_if_wanted)
             self._timings.clear()
+            self._answered = []
         except errors.Overloaded:
             asyncio.get_running_loop().call_later(_REPORT_S, self._report)
 

@@ -17,6 +17,7 @@ from aspenfs.features.etcd.service import client_urls
 from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
 from aspenfs.histogram import Histogram
+from aspenfs.host.entrances import EntranceRequest, Requester
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
 from aspenfs.state_machine import deletions, history, leases, ranges
 from aspenfs.state_machine.keys import KEYS
@@ -44,6 +45,7 @@ def etcd_commands(resources: Resources) -> dict[str, Command]:
         "etcd.urls": Command(methods.urls, small=True),
         "etcd.view": Command(methods.view, small=True),
         "etcd.timings": Command(methods.timings, small=True),
+        "etcd.calls": Command(methods.calls, small=True),
     }
 
 
@@ -238,10 +240,20 @@ class _Methods:
             ],
         }
 
-    async def timings(self, call: Call) -> None:
-        """Adds the calls that the process has answered since its last report: a histogram by method."""
+    async def timings(self, call: Call) -> bool:
+        """Adds the calls that the process has answered since its last report: a histogram by method.
+        Returns whether `etcd.calls` should follow.
+        """
         for method, words in call.params.items():
             self._resources.timings["etcd", method, ""] += Histogram(words)
+        return self._resources.entrances.observer is not None
+
+    async def calls(self, call: Call) -> None:
+        """Passes the single calls of the last report to `aspen top` and `aspen requests`."""
+        if (observer := self._resources.entrances.observer) is not None:
+            for method, remote, failure, duration_ns in call.params["calls"]:
+                request = EntranceRequest(("etcd", method, ""), Requester(address=remote))
+                observer(request, failure or "ok", bool(failure), duration_ns)
 
     async def _committed(self) -> int:
         return await self._store.committed(self._store.revision)

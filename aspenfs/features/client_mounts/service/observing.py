@@ -1,0 +1,45 @@
+"""Describes the calls of clients for the metrics, `aspen top` and `aspen requests`. No value gets there."""
+
+from typing import Any, Final
+
+from aspenfs.features.client_mounts.core.export import SECRETS, TREES
+from aspenfs.features.client_mounts.core.protocol import PATH_ID_BYTES, WireCall
+from aspenfs.features.client_mounts.service.calls import ClientCall
+from aspenfs.features.client_mounts.service.client_cache import Known
+from aspenfs.features.client_mounts.service.session import Opened, Session
+from aspenfs.host.entrances import EntranceRequest, Requester
+
+# For each inode of a call, the index of the argument that is a name below it.
+_NAMES: Final = {
+    **dict.fromkeys(("lookup", "mknod", "mkdir", "symlink", "unlink", "rmdir", "create"), (1,)),
+    "rename": (1, 3),
+}
+
+
+def begin(session: Session, address: str, wire: WireCall) -> EntranceRequest:
+    tree = "/"
+    match wire.arguments:
+        case ((int(), bytes(ticket)), *_) if paths := session.paths.get(ticket[:PATH_ID_BYTES]):
+            tree = TREES[paths[0].tree]
+        case (int(handle), *_) if wire.name != "watch" and handle in session.handles:
+            tree = TREES[session.handles[handle].path.tree]
+    requester = Requester(None, 0, address, session.grant.client)
+    return session.member.entrances.begin(("client", tree, wire.name), requester)
+
+
+def end(session: Session, request: EntranceRequest, wire: WireCall, call: ClientCall, outcome: Any) -> None:
+    """`outcome` is the call's result or error."""
+    entrances, arguments = session.member.entrances, wire.arguments
+    if entrances.observer is not None:
+        names = [arguments[index] or b"" for index in _NAMES.get(wire.name, ())] or [b""]
+        request.places = tuple(zip((_place(session, one) for one in call.subjects), names, strict=False))
+        data = arguments[2] if wire.name in ("write", "write_behind") else wire.name == "read" and outcome
+        request.size = len(data) if isinstance(data, bytes | bytearray | memoryview) else None
+    entrances.end(request, outcome)
+
+
+def _place(session: Session, subject: Known | Opened) -> int | bytes:
+    scope = session.scopes[subject.path.tree]
+    if subject.path.tree == SECRETS:  # each session has a tree of its own
+        return b"secrets/" + scope.describe(subject.ino)
+    return session.member.filesystem.inodes.inode_of(scope.tree, subject.ino)

@@ -1,0 +1,70 @@
+"""Counts and times the requests of client mounts, the control socket and etcd's API.
+
+Each of these entrances reports to the daemon's one `Entrances`. `daemon/status/requests.py` shows the result,
+together with the requests of FUSE and HTTP.
+"""
+
+import errno
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from aspenfs.histogram import new_timings
+
+# Those of `fuse/tap.c`: absent, unsupported or to be repeated. The last is that of a cancellation.
+_ROUTINE: Final = 0, errno.ENOENT, errno.ENODATA, errno.EOPNOTSUPP, errno.ESTALE, errno.ESHUTDOWN
+
+
+class Requester(NamedTuple):
+    """A local process, or a host at `address`. `name` is that of a client mount."""
+
+    uid: int | None = None
+    pid: int = 0
+    address: str = ""
+    name: str = ""
+
+
+@dataclass(slots=True, eq=False)
+class EntranceRequest:
+    """One request. Its key is as in `Timings`, and comes from a bounded set.
+
+    Each of `places` is an inode of the mount or a path, and a name below that or b"". They and `size`, the
+    bytes of a read or write, are only needed while there is an observer.
+    """
+
+    key: tuple[str, str, str]
+    requester: Requester
+    began_ns: int = 0
+    places: tuple[tuple[int | bytes, bytes], ...] = ()
+    size: int | None = None
+
+
+class Entrances:
+    """`observer` gets each answered request, its result, whether it has failed, and its nanoseconds."""
+
+    def __init__(self) -> None:
+        self.timings = new_timings()
+        self.unanswered: set[EntranceRequest] = set()
+        self.observer: Callable[[EntranceRequest, str, bool, int], None] | None = None
+
+    def begin(
+        self, key: tuple[str, str, str], requester: Requester, *, lasts: bool = False
+    ) -> EntranceRequest:
+        """Starts to time a request, for which `end` must follow. One that `lasts` is never late."""
+        request = EntranceRequest(key, requester, time.monotonic_ns())
+        if not lasts:
+            self.unanswered.add(request)
+        return request
+
+    def end(self, request: EntranceRequest, outcome: object = None) -> None:
+        """Counts a request: as an error if `outcome` is an exception, other than a routine one.
+
+        Call it before the answer is sent, since a short process may end right after that.
+        """
+        self.unanswered.discard(request)
+        code = getattr(outcome, "errno", 0) or errno.EIO if isinstance(outcome, Exception) else 0
+        duration_ns = time.monotonic_ns() - request.began_ns
+        self.timings[request.key].note(duration_ns, has_failed := code not in _ROUTINE)
+        if self.observer is not None:
+            self.observer(request, errno.errorcode[code] if code else "ok", has_failed, duration_ns)
