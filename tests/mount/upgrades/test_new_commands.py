@@ -46,10 +46,8 @@ def test_a_grant_stays_on_its_hosts(old, aspen):
         aspen(f"secrets put secret/{name} value=1")
     aspen("secrets allow 4711 secret/a --host other")
     aspen("secrets allow 4711 secret/b --host '*'")
-    assert (
-        aspen("secrets allow 4711 secret/c")
-        == "4711 may read secret/a, secret/c on other\n4711 may read secret/b\n"
-    )
+    rights = sorted(aspen("secrets allow 4711 secret/c").splitlines())  # the releases' orders differ
+    assert rights == ["4711 may read secret/a, secret/c on other", "4711 may read secret/b"]
     assert readable() == ["b"]
     aspen("secrets disallow 4711 secret/b")
     assert readable() == []
