@@ -22,7 +22,7 @@ KEPT = {
     "cli.remount", "cluster.raft", "daemon.mount_options", "daemon.tasks",
     "features.files.core.delegations.recalls", "features.forge.cli.gitea_import.source",
     "features.secrets.cli.secrets", "features.secrets.feature", "features.secrets.tree.engine_view",
-    "features.secrets.tree.plain_keys",
+    "features.secrets.cli.sops_files", "features.secrets.tree.plain_keys",
     "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw", "fuse.tap", "fuse.turns",
     "host.descendants", "limits", "sim.cluster", "sim.disk_image", "sim.faults", "sim.invariants",
     "sim.machine", "sim.network", "sim.process", "sim.releases", "sim.scheduler", "sim.simulation",

@@ -23,7 +23,7 @@ from aspenfs.console.output import Failure
 from aspenfs.daemon import readiness
 from aspenfs.features.forge.cli import remotes
 from aspenfs.features.forge.core.remotes import read_listing
-from aspenfs.features.secrets.cli import sops_files
+from aspenfs.features.secrets.cli import editor, sops_files
 from aspenfs.fuse import mounts
 from aspenfs.host import disk, identity, paths
 from aspenfs.host.paths import StateDirectory
@@ -225,8 +225,8 @@ def test_a_failed_write_of_a_sops_file_leaves_the_old_one_and_no_draft(
 
 
 def test_no_directory_counts_as_memory_unless_it_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
-    replace_os(monkeypatch, sops_files, access=lambda *_: False)
-    assert sops_files.memory_directory({}) is None
+    replace_os(monkeypatch, editor, access=lambda *_: False)
+    assert editor.memory_directory({}) is None
 
 
 def test_an_installed_editor_replaces_a_missing_setting_but_not_a_broken_one(
@@ -234,9 +234,9 @@ def test_an_installed_editor_replaces_a_missing_setting_but_not_a_broken_one(
 ) -> None:
     (tmp_path / "vi").touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert sops_files.editor({}) == ["vi"]
+    assert editor.editor({}) == ["vi"]
     with pytest.raises(errors.InvalidArgument, match="EDITOR: No closing"):
-        sops_files.editor({"EDITOR": "'vi"})
+        editor.editor({"EDITOR": "'vi"})
 
 
 def test_an_import_tells_a_failing_git_from_a_missing_one(

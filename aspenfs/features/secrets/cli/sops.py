@@ -1,6 +1,6 @@
 """`aspen secrets sops`: encrypts, decrypts and edits SOPS files, with the commands and options of sops(1).
 
-It needs no daemon. Keys are found in `sops_keys.py`, files are written and edited in `sops_files.py`, and the
+It needs no daemon. Keys are found in `sops_keys.py`, files are written in `sops_files.py`, and the
 format is implemented in `crypto/sops/file.py` and its folder.
 """
 
@@ -22,7 +22,8 @@ from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, flush, pr
 from aspenfs.crypto.sops import creation_rules, file, flat_metadata, formats
 from aspenfs.crypto.sops.metadata import MasterKey, SopsMetadata
 from aspenfs.crypto.sops.selection import RULES, EncryptionRule
-from aspenfs.features.secrets.cli.sops_files import editor, private_directory, run_editor, write_file
+from aspenfs.features.secrets.cli.editor import editor, private_directory, run_editor
+from aspenfs.features.secrets.cli.sops_files import write_file
 from aspenfs.features.secrets.cli.sops_keys import PLACES_HELP, identities, unwrap
 from aspenfs.host import user_files
 from aspenfs.host.system import SystemClock, SystemEntropy

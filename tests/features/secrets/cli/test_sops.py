@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 from ruamel.yaml import YAML
 
-from aspenfs.features.secrets.cli.sops_files import memory_directory
+from aspenfs.features.secrets.cli.editor import memory_directory
 from aspenfs.features.secrets.cli.sops_keys import unwrap
 from tests.support.control.calling import USAGE, Aspen
 from tests.support.mount import forking
