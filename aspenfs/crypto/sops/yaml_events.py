@@ -53,8 +53,11 @@ def events(text: str) -> Iterator[Event]:
                 raise line_error(text, event.start_mark.index, cause)
             yield event
     except MarkedYAMLError as error:
-        line = error.problem_mark.line + 1 if error.problem_mark else 1
-        problem = str(error.problem or "").partition(", but")[0]  # what follows may show the text
+        # A missing colon or quote is noticed only on a later line.
+        is_late = error.context in ("while scanning a simple key", "while scanning a quoted scalar")
+        mark = error.context_mark if is_late else error.problem_mark
+        line = mark.line + 1 if mark else 1
+        problem = re.split(", but| '!", str(error.problem or ""))[0]  # what follows may show the text
         raise errors.InvalidArgument(f"line {line}: no YAML: {problem}") from None
     except (YAMLError, ValueError, RecursionError):
         raise errors.InvalidArgument("no YAML: there are characters that it does not allow") from None
