@@ -24,7 +24,7 @@ def read_fields(words: Sequence[str]) -> dict[str, Any]:
 
     A NAME without `=` prompts for the value. `-` or `@FILE` alone reads fields from a JSON object.
     """
-    if sum(word.split("=", 1)[-1] in ("-", "@-", "@/dev/stdin") for word in words) > 1:
+    if sum(map(reads_standard_input, words)) > 1:
         raise click.UsageError("standard input can be read only once")
     fields: dict[str, Any] = {}
     for word in words:
@@ -34,6 +34,10 @@ def read_fields(words: Sequence[str]) -> dict[str, Any]:
             raise click.UsageError(f"{min(twice)} comes twice")
         fields |= some
     return fields
+
+
+def reads_standard_input(word: str) -> bool:
+    return word.split("=", 1)[-1] in ("-", "@-", "@/dev/stdin")
 
 
 def _fields_of(word: str) -> dict[str, Any]:
@@ -55,7 +59,8 @@ def _object(file: str) -> dict[str, Any]:
     try:
         value = strict_json.loads(user_files.read_text(file, CONTROL_FRAME_BYTES_MAX))
     except ValueError as error:
-        raise Failure(f"{user_files.name_of(file)} is not JSON: {error}") from None
+        advice = "`aspen secrets put` and `patch` take a .env or YAML file with --from-file"
+        raise Failure(f"{user_files.name_of(file)} is not JSON: {error}", advice=advice) from None
     if not isinstance(value, dict):
         raise Failure(f"{user_files.name_of(file)} is not a JSON object")
     return value

@@ -11,8 +11,9 @@ from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.secrets.cli.api import field_option, raw_option, read_fields, show
+from aspenfs.features.secrets.cli.api import field_option, raw_option, show
 from aspenfs.features.secrets.cli.completion import SecretPath
+from aspenfs.features.secrets.cli.field_files import file_option, format_option, given_fields
 from aspenfs.host import exact_json
 
 
@@ -87,23 +88,35 @@ def get(
 
 @click.command("put")
 @click.argument("path", type=SecretPath())
-@click.argument("fields", nargs=-1, required=True, metavar="NAME=VALUE...")
+@click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
+@file_option
+@format_option
 @click.option(
     "--cas", type=int, metavar="NUMBER", help="Only if this is the newest version; 0: only if there is none."
 )
 @json_option
 @click.pass_obj
-def put(settings: GlobalOptions, path: str, fields: Sequence[str], cas: int | None, as_json: bool) -> None:
+def put(
+    settings: GlobalOptions,
+    path: str,
+    fields: Sequence[str],
+    cas: int | None,
+    as_json: bool,
+    files: Sequence[str] = (),
+    format: str | None = None,
+) -> None:
     """Write a new version of the secret at PATH; with KV version 1, replace its value.
 
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
     showing what you type, so that nothing secret stands on the command line. @FILE or - alone reads fields
-    from a JSON object.
+    from a JSON object. Fields that you do not give are dropped; `patch` keeps them.
     """
+    if not (fields or files):
+        raise click.UsageError("give NAME=VALUE or --from-file FILE")
     secret = Secret.at(settings, path)
     if cas is not None:
         secret.require_versions()
-    data = read_fields(fields)
+    data = given_fields(fields, files, format)
     if secret.has_versions:
         data = {"data": data, "options": {} if cas is None else {"cas": cas}}
     try:

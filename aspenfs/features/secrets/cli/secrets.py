@@ -1,6 +1,6 @@
 """`aspen secrets`: the command group, and the commands init, unseal, seal, rekey and status.
 
-The commands that read and write secrets are in `kv.py` and `api.py`.
+The commands that read and write secrets are in `kv.py`, `fields.py` and `api.py`.
 """
 
 import os
@@ -25,6 +25,7 @@ _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.api",
     "aspenfs.features.secrets.cli.access",
 )
+_FIELDS: Final = "aspenfs.features.secrets.cli.fields"
 _ROOT_KEY: Final = "aspenfs.features.secrets.cli.root_key"
 COMMANDS: Final = {
     "init": (__name__, "init", "Make the keys, and show the shares that open them."),
@@ -36,6 +37,8 @@ COMMANDS: Final = {
     "status": (__name__, "status", "Whether they are open here."),
     "get": (_KV, "get", "Print a secret."),
     "put": (_KV, "put", "Write a new version of a secret."),
+    "patch": (_FIELDS, "patch", "Set or remove single fields of a secret."),
+    "edit": (_FIELDS, "edit", "Edit the fields of a secret in your editor."),
     "ls": (_KV, "ls", "List secrets."),
     "rm": (_KV, "rm", "Delete versions; undelete brings them back."),
     "undelete": (_KV, "undelete", "Bring deleted versions back."),

@@ -1,0 +1,70 @@
+"""The options `--from-file` and `--format`, by which `aspen secrets put` and `patch` read a file's fields."""
+
+import os
+from collections.abc import Sequence
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.console.output import Failure, failures
+from aspenfs.features.secrets.cli.api import read_fields, reads_standard_input
+from aspenfs.host import user_files
+
+TEXT_BYTES_MAX: Final = 4 << 20  # room for the largest secret, with quotes and comments
+_FORMATS: Final = {"env": "env", "yaml": "yaml", "yml": "yaml", "json": "json"}  # by a part of the name
+
+file_option = click.option(
+    "--from-file",
+    "files",
+    type=click.Path(readable=False),
+    multiple=True,
+    metavar="FILE",
+    help="Take the fields of a .env, YAML or JSON file; - is standard input.",
+)
+format_option = click.option(
+    "--format",
+    type=click.Choice(["env", "yaml", "json"]),
+    help="That file's format, if its name does not tell.",
+)
+
+
+def given_fields(words: Sequence[str], files: Sequence[str], format: str | None) -> dict[str, Any]:
+    """Returns the fields of `files`, and of arguments such as NAME=VALUE. No name may come twice."""
+    if format and not files:
+        raise click.UsageError("--format needs --from-file")
+    if sum(map(reads_standard_input, [*words, *(f"@{file}" for file in files)])) > 1:
+        raise click.UsageError("standard input can be read only once")
+    fields: dict[str, Any] = {}
+    for some in [*(_read(file, format or _format_of(file)) for file in files), read_fields(words)]:
+        if twice := some.keys() & fields.keys():
+            raise click.UsageError(f"{min(twice)} comes twice")
+        fields |= some
+    return fields
+
+
+def _format_of(file: str) -> str:
+    for part in reversed(os.path.basename(file).lower().split(".")):  # also .env.production
+        if part in _FORMATS:
+            return _FORMATS[part]
+    raise click.UsageError(
+        f"the format of {user_files.name_of(file)} is unknown: add --format env, yaml or json"
+    )
+
+
+def _read(file: str, format: str) -> dict[str, Any]:
+    from aspenfs.features.secrets.core.kv import field_texts  # imported late, to keep `get` and `put` fast
+
+    name = user_files.name_of(file)
+    if format == "json":
+        fields = read_fields([f"@{file}"])
+    else:
+        with failures():
+            text = user_files.read_text(file, TEXT_BYTES_MAX)
+            try:
+                fields = field_texts.parse_env(text) if format == "env" else field_texts.parse_yaml(text)
+            except errors.InvalidArgument as error:
+                raise errors.InvalidArgument(f"{name}: {error}") from None
+    if not fields:
+        raise Failure(f"{name} has no fields", advice="nothing was written", name="InvalidArgument")
+    return fields
