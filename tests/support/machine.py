@@ -33,6 +33,7 @@ ABILITIES: Final = {
     "loop": Ability(
         "loop devices", "--privileged", "truncate -s 8M f && mkfs.ext4 -q f && unshare -m mount -no loop f ."
     ),
+    "btrfs": Ability("Btrfs", "--privileged", "grep -qw btrfs /proc/filesystems || modprobe -qn btrfs"),
     "mounts": Ability("mount namespaces", "--cap-add SYS_ADMIN", "unshare -m mount -nt tmpfs none ."),
     "networks": Ability(
         "network namespaces",

@@ -12,7 +12,7 @@ from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.mount.mounting import Mount, alive
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.needs("btrfs")]
 SMALL_LOG = True
 
 
