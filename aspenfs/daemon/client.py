@@ -372,6 +372,12 @@ class Client:
             )
         elif link.login.failure:
             warnings.append(conditions.CLIENT_LOGIN_FAILING(*self._login_failed()))
+        if link.write_refusal and link.attached and remote.export.is_writable:
+            cause = (
+                f"this client cannot write through its member {link.attached.member}: {link.write_refusal}"
+            )
+            advice = "free some space; `aspen status` on a member names the full disks"
+            problems.append(conditions.CLIENT_CANNOT_WRITE(cause, advice))
         if link.is_file_outdated:
             cause = (
                 f"{options.client} names only a replaced CA and cannot be updated, so a new mount may fail"

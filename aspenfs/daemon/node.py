@@ -53,6 +53,7 @@ from aspenfs.daemon.status.metrics import timing_series
 from aspenfs.daemon.status.next_start import NextStart
 from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.daemon.status.requests import RequestMonitor
+from aspenfs.daemon.status.serving import ServingState
 from aspenfs.daemon.subtree import replace_removed_root
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
@@ -246,6 +247,9 @@ class Node:
         self._writers = OpenWriters(
             filesystem, peers, lambda: cluster.members.configuration.members - {store.node_id}
         )
+        serving = ServingState(store, cluster.reports, lambda: self.trees.is_sealed())
+        status.figures.append(serving.figures)
+        self.trees: Trees
         self.trees = trees = Trees(
             Resources(
                 store=store,
@@ -281,6 +285,7 @@ class Node:
                 timings=requests.timings,
                 conditions=lambda: cluster.conditions.latest,
                 entrances=requests.entrances,
+                failing=serving.failing,
             ),
             filesystem,
         )

@@ -16,6 +16,7 @@ from aspenfs import errors, features
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.audit.search import AuditSearch
 from aspenfs.access.service.inquiry import Report, report_commands
+from aspenfs.access.service.monitor import figures as seal_figures
 from aspenfs.access.service.rights.ports import ResourceRights
 from aspenfs.access.service.rights.rpc import RightsMethods
 from aspenfs.access.service.rpc import audited
@@ -102,6 +103,9 @@ class Trees:
     @property
     def _core(self) -> AccessCore | None:
         return next((part for *_, part in self._parts if isinstance(part, AccessCore)), None)
+
+    def is_sealed(self) -> bool:
+        return (core := self._core) is not None and bool(seal_figures(core.seal).get("sealed"))
 
     @cached_property
     def _reports(self) -> Mapping[str, Report]:

@@ -96,6 +96,7 @@ class Resources:
     timings: Timings = field(default_factory=new_timings)  # for the metrics and `aspen top`
     conditions: Callable[[], Sequence[Condition]] = tuple  # of all members; show others only their `public()`
     entrances: Entrances = field(default_factory=Entrances)  # adds to `timings`, and names callers
+    failing: Callable[[], Sequence[str]] = tuple  # the names of this node's failing checks: `host/serving.py`
 
     def with_released_options(self) -> "Resources":
         """Returns a copy in which the four fields of release 0.3.0 have the values of `options`."""

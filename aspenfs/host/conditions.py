@@ -182,6 +182,7 @@ INOTIFY_INCOMPLETE = _warning("inotify_incomplete", "inotify does not report all
 LISTENER_DOWN = _problem("listener_down", "an address is not served")
 HTTP_CROWDED = _warning("http_crowded", "HTTP clients have had to wait for a connection")
 EXPORT_MISSING = _warning("export_missing", "an exported directory is missing")
+CLIENT_CANNOT_WRITE = _problem("client_cannot_write", "the member of this client refuses writes")
 CLIENT_DISCONNECTED = _problem("client_disconnected", "no member serves this client")
 CLIENT_LOGIN_FAILING = _warning("client_login_failing", "this client cannot renew its login")
 CLIENT_OUTDATED = _warning("client_outdated", "this client has not followed a change of its export or CA")

@@ -10,6 +10,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs.cluster.peers import addresses
+from aspenfs.host import serving
 from aspenfs.host.ports import Ports
 from aspenfs.limits import METRICS_CONNECTIONS_MAX
 from aspenfs.web.server import HttpServer
@@ -18,11 +19,7 @@ CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 # The checks of each probe, with the figure of the status that each needs to be zero, or not zero.
 PROBES: Final[Mapping[str, Mapping[str, tuple[str, bool]]]] = {
     "/livez": {},
-    "/readyz": {
-        "leader": ("has_leader", True),
-        "state": ("quarantine", False),
-        "unsealed": ("secrets_sealed", False),
-    },
+    "/readyz": {name: serving.CHECKS[name][:2] for name in serving.READINESS},
     "/health": {"problems": ("problems", False)},
 }
 

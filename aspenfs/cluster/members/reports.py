@@ -10,6 +10,7 @@ problems (`daemon/status/health_checks.py`), deciding which clock is wrong (`wal
 
 A link's state is "connected", "hidden", or the seconds for which it is missed. Release 0.2.0 sends no links.
 Releases up to 0.5.0 send no conditions, and read only `problems`.
+From 0.6.0 on the map also has `failing`, the names of the failing checks of `host/serving.py`.
 A node of release 0.1.0 does not support this request, and so has no report.
 """
 
@@ -61,6 +62,7 @@ class MemberReport(NamedTuple):
     release: str = ""  # the version that it runs; empty if not reported
     links: LinkStates | None = None
     conditions: Sequence[Condition] | None = None
+    failing: Sequence[str] | None = None
 
 
 class MemberReports:
@@ -79,7 +81,12 @@ class MemberReports:
         self._conditions = conditions
         self._requests, self._clock, self._own = requests, clock, own
         self._last: dict[int, tuple[float, MemberReport]] = {}  # and when it came
+        self._failing: Callable[[], Sequence[str] | None] = lambda: None
         requests.handle(KIND, self._answer)
+
+    def report_failing(self, failing: Callable[[], Sequence[str]]) -> None:
+        """Adds the names of this node's failing checks to its reports."""
+        self._failing = failing
 
     @property
     def latest(self) -> Mapping[int, MemberReport]:
@@ -120,6 +127,7 @@ class MemberReports:
             "conditions": conditions,
             "reached": reached,
             "release": self._release,
+            "failing": self._failing(),
             "links": list(links.items()),
         }
 
@@ -147,7 +155,14 @@ class MemberReports:
         self._requests.add_relayed_addresses(reached)
         self._last[node] = (
             trio.current_time(),
-            MemberReport(problems, ahead_ns, release, _parse_links(told), conditions=_parse_conditions(told)),
+            MemberReport(
+                problems,
+                ahead_ns,
+                release,
+                _parse_links(told),
+                failing=_parse_failing(told),
+                conditions=_parse_conditions(told),
+            ),
         )
 
 
@@ -181,6 +196,10 @@ def _parse_links(told: Mapping[str, Any]) -> LinkStates | None:
     states = dict(pair for pair in links if _is_pair(pair, int))
     hidden = {node for node, state in states.items() if state == "hidden"}
     return LinkStates(states.keys(), hidden, dict(pair for pair in links if _is_pair(pair, int, int)))
+
+
+def _parse_failing(told: Mapping[str, Any]) -> list[str] | None:
+    return [*map(str, names)] if type(names := told.get("failing")) is tuple else None
 
 
 def _is_pair(value: Any, first: type, second: type = str) -> bool:

@@ -1,13 +1,16 @@
 """One member's disk is full: the others go on, get space back, and say which member it is."""
 
+import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import free_port, usable_network
 from tests.support.sizes import long_only
 
 pytestmark = pytest.mark.mount
@@ -62,3 +65,64 @@ def test_a_full_member_is_named_everywhere_and_keeps_no_deleted_file(cluster: Cl
     cluster.wait_healthy()
     third.sh("echo again > files/again")
     assert first.sh("cat files/again") == "again\n"
+
+
+def test_probes_and_clients_avoid_a_full_member_only_while_another_takes_writes(disk: Path) -> None:
+    metrics, etcd = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    with Cluster(2, network=usable_network(4)) as cluster, ExitStack() as stack:
+        other, full = cluster
+        full.state, full.options = disk / "state", f"metrics={metrics},etcd={etcd}"
+        full.environment["ASPEN_STATE_DIR"] = str(full.state)
+        open_secrets(cluster.start())
+        make_export(other)
+        free, pinned = (stack.enter_context(closing(ClientHost(n, cluster.network))) for n in (3, 4))
+        free.attach(add_client(other, "all", "free", full, other))
+        pinned.attach(add_client(other, "all", "pinned", full))
+        other.sh("echo 1 | tee files/old files/kept")
+        held = [
+            stack.enter_context(open(one.mountpoint / f"files/{one.number}", "wb", 0))
+            for one in (free, pinned)
+        ]
+        for file in held:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            file.write(b"before ")
+
+        def probes() -> list[int]:
+            urls = f"{metrics}/readyz {etcd}/readyz {etcd}/health {etcd}/health?exclude=NOSPACE"
+            curl = "curl", "-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}"
+            return [int(full.run(*curl, url).stdout) for url in urls.split()]
+
+        def is_full() -> bool:
+            other.sh("head -c 200k /dev/urandom > kv/traffic")
+            was_released = not (full.state / "reserve").stat().st_size
+            fill(disk / "filler")  # also the space of the reserve, with which the member would recover
+            return was_released and not (full.state / "reserve").stat().st_size
+
+        assert probes() == [200, 200, 200, 200]
+        other.aspen("secrets", "seal")
+        cluster.wait_for(lambda: "secrets_sealed" in str(full.call("status")["conditions"]))
+        cluster.wait_for(is_full)
+        cluster.wait_for(lambda: probes() == [200, 200, 503, 200])
+        cluster.wait_for(lambda: "cannot write through its member n2" in problems(free))
+        assert free.figure("connections_total") == 1
+
+        open_secrets(cluster)
+        cluster.wait_for(lambda: probes() == [503, 503, 503, 200])
+        free.wait_connected(but=full)
+        free.sh("echo moved | dd of=files/new conv=fsync")
+        cluster.wait_for(lambda: "no majority of the voters has space" in problems(free))
+        assert "No space" in free.sh("! dd if=/dev/urandom of=files/large bs=1M count=1 conv=fsync 2>&1")
+        cluster.wait_for(
+            lambda: pinned.figure("connections_total") > 1 and "cannot write" in problems(pinned)
+        )
+        assert pinned.sh("rm files/old; cat files/kept") == "1\n"
+
+        os.unlink(disk / "filler")
+        cluster.wait_for(
+            lambda: probes() == [200, 200, 200, 200] and problems(pinned) == problems(free) == "[]"
+        )
+        assert other.sh("flock -n files/3 true || flock -n files/4 true || echo held") == "held\n"
+        for file in held:
+            file.write(b"after")
+            os.fsync(file.fileno())
+        assert other.sh("cat files/3 files/4") == 2 * "before after"

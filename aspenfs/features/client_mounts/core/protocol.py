@@ -62,6 +62,7 @@ ABILITIES: Final = (
     "secret locks",  # secrets take locks, and can be reopened for that; the calls renew and lock_sharers
     "slots",  # the call recover_slots; a call that has run is sent again, and only answered
     "removed drafts",  # restore_draft with O_TMPFILE, for a secret that has lost its name
+    "write refusals",  # the notice UNWRITABLE
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -92,6 +93,7 @@ class Notice(IntEnum):
     PERMISSIONS = 24  # number of an inode with a new mode, owner or ACL; the count of these notices
     DIRECTORY = 25  # 0, the table and path of an empty or removed directory of secrets, its value unless gone
     REMOVED = 26  # number of a file or key that has lost its last name; older clients ignore it
+    UNWRITABLE = 27  # why the member refuses writes, or "" when it takes them again
 
 
 class Watched(IntEnum):

@@ -82,6 +82,7 @@ class ClientChannel(PeerChannel):
         self._login_due: tuple[str | None, float] = None, 0.0  # a token, and when calls stop waiting
         self._is_confirmed = False  # in this ping interval
         self._has_given_up = self._is_keeping = False
+        self._write_refusal = ""  # as the client knows it
         session.slots = None  # until its recovery
 
     @property
@@ -102,6 +103,12 @@ class ClientChannel(PeerChannel):
         if not self.cause:
             self.push(frames.encode(PeerFrameType.NOTICE, notice))
             self._check_unread()
+
+    def report_write_refusal(self, cause: str) -> None:
+        """Tells the client why this member refuses writes, or with "" that it takes them."""
+        if cause != self._write_refusal and "write refusals" in self.attach.abilities:
+            self._write_refusal = cause
+            self.notify((Notice.UNWRITABLE, cause))
 
     def confirm(self, *fields: Any) -> None:
         """Sends a confirmation, which also serves as a ping."""

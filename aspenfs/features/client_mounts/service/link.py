@@ -162,6 +162,7 @@ class MemberLink:
         self.since_s = self.now_s()  # when that began or ended
         self.refusal: errors.AspenError | None = None  # of the token
         self.failures: dict[str, str] = {}  # of the attempts since the last connection, by address
+        self.write_refusal = ""  # why the member of this connection takes no writes
         self.call_count = self.connection_count = 0
         self._is_shut = False
         self._arrived: _Connection  # by `connect`
@@ -385,6 +386,8 @@ class MemberLink:
             notice = frames.unpack(payload)
             if notice[0] == Notice.CONTACT:
                 self._learn(*notice[1:3])
+            elif notice[0] == Notice.UNWRITABLE:
+                self.write_refusal = notice[1]
             elif notice[0] == Notice.EXPIRY:
                 self.login.renewed(notice[1])
                 if not notice[1]:
@@ -571,6 +574,7 @@ class MemberLink:
             await connection.run()
             nursery.cancel_scope.cancel()
         self._connection, self.since_s = None, self.now_s()
+        self.write_refusal = ""
         log.info("disconnected member=%s: %s", attached.member, connection.cause)
         self.failures[self.address] = connection.cause
         self._take_back(connection.goodbye, listener)

@@ -53,6 +53,7 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.api import SecretsTree
 from aspenfs.features.snapshots.api import SnapshotsTree
 from aspenfs.file_locks.parking import make_tag
+from aspenfs.host import serving
 from aspenfs.host.periodic import repeat
 from aspenfs.limits import KIB, PEER_IDLE_MS
 from aspenfs.state_machine import levels
@@ -69,6 +70,7 @@ _EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's k
 _HAND_OVER, _LEAVE = "clients.hand_over", "clients.leave"  # requests of other members
 _ENDING_S: Final = 8.0  # for a member to end sessions in order
 _KEEP_ALIVE_S: Final = 3600.0  # between two renewals of the lease of a table of slots
+_MOVE_AGAIN_S: Final = 60.0  # for which a client stays that was sent to another member, and has come back
 _UNSENT_BYTES: Final = 256 * KIB
 
 
@@ -119,6 +121,7 @@ class ClientServer:
         self._kept_alive_at: dict[bytes, float] = {}  # of the tables of slots
         self.member.files.tree.volume.delegations.on_loss.append(self._on_loss)
         self._endings: dict[Session, trio.Event] = {}
+        self._moved_at: dict[int, float] = {}  # by the tag of the client's sessions
         self._refuses_until = float("-inf")  # since this member is about to be removed
         if resources.peers is not None:
             resources.peers.handle(_HAND_OVER, self._hand_over)
@@ -229,6 +232,7 @@ class ClientServer:
             tuple(usage),
         )
         channel.push(frames.encode(PeerFrameType.ATTACHED, attached))
+        channel.report_write_refusal(serving.cause_of(self.resources.failing(), serving.CLIENTS_WRITE))
         self.directories.add(grant.stored.export, channel.notify)
         self._tasks.start_soon(self._renew, key, grant)
         log.info("clients: client=%s export=%s address=%s connected", grant.client, attach.export, host)
@@ -407,6 +411,26 @@ class ClientServer:
                 channel.notify((Notice.CONTACT, *contact))
             await self._check_token(key, channel)
             await trio.lowlevel.checkpoint()
+        self._move_writers()
+
+    def _move_writers(self) -> None:
+        """Tells the clients whether they can write, and sends them away if they can do so elsewhere.
+
+        A client tries its last member last. One that reaches no other is admitted again, to read and delete.
+        A session without a tag stays, since its client could not reclaim its locks.
+        """
+        failed, now = self.resources.failing(), trio.current_time()
+        refusal, cause = (
+            serving.cause_of(failed, one) for one in (serving.CLIENTS_WRITE, serving.CLIENTS_MOVE)
+        )
+        self._moved_at = {tag: at for tag, at in self._moved_at.items() if cause and now - at < _MOVE_AGAIN_S}
+        for channel in self._channels.values():
+            channel.report_write_refusal(refusal)
+            session = channel.session
+            is_movable = cause and session.tag and session.grant.stored.export.is_writable
+            if is_movable and session.tag not in self._moved_at and not channel.is_leaving:
+                self._moved_at[session.tag] = now
+                self._leave(channel, cause, may_reclaim=True)
 
     async def _check_token(self, key: bytes, channel: ClientChannel) -> None:
         attach = channel.attach

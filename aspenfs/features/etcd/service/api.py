@@ -19,6 +19,7 @@ from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.features.etcd.service.keys import KeyService
 from aspenfs.features.etcd.service.locks import LockService
 from aspenfs.features.etcd.service.watches import watch
+from aspenfs.host import serving
 from aspenfs.limits import LEASE_TTL_MS_MAX, MIB
 
 # Clients choose features by the version: Kubernetes relies on ordered progress from 3.5.13 on, and kubeadm
@@ -86,6 +87,10 @@ class EtcdApi:
     def is_leaderless(self) -> bool:
         return self._link.lost_leader.is_set()
 
+    @property
+    def alarms(self) -> list[str]:
+        return [alarm for check, alarm in serving.ETCD_ALARMS.items() if check in self._link.view["failing"]]
+
     async def probe(self, check: str) -> str:
         """Runs one check of /livez or /readyz. Returns why it has failed, or ""."""
         try:
@@ -93,6 +98,8 @@ class EtcdApi:
                 if check == "unsealed":
                     is_sealed = self.is_checked and not await self._link.call("etcd.unsealed", {})
                     return "this node is sealed, so it cannot check logins" if is_sealed else ""
+                if check in serving.CHECKS:
+                    return serving.cause_of((await self._link.refresh_view())["failing"], [check])
                 is_local = check != "linearizable_read"
                 await self._handlers["Range"](pb.RangeRequest(key=b"\0", serializable=is_local))
         except TimeoutError:
@@ -303,7 +310,7 @@ class EtcdApi:
         if request.action != pb.AlarmAction.GET:
             raise unimplemented("changing an alarm")
         header, view = await self._header(), self._link.view
-        is_shown = view["is_full"] and request.alarm in (pb.AlarmType.NONE, pb.AlarmType.NOSPACE)
+        is_shown = "space" in view["failing"] and request.alarm in (pb.AlarmType.NONE, pb.AlarmType.NOSPACE)
         alarms = [pb.AlarmMember(memberID=view["node"], alarm=pb.AlarmType.NOSPACE)] if is_shown else []
         return pb.AlarmResponse(header=header, alarms=alarms)
 

@@ -21,6 +21,7 @@ from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, un
 from aspenfs.features.etcd.service.api import CLUSTER_VERSION, REQUEST_BYTES_MAX, VERSION, EtcdApi
 from aspenfs.features.etcd.service.callers import EtcdCaller
 from aspenfs.features.etcd.service.clients import EtcdClient
+from aspenfs.host import serving
 
 _BODY_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX  # base64 and names make JSON larger
 _IDLE_S: Final = 300  # after which a connection without a running request is closed
@@ -46,7 +47,13 @@ _PATHS: Final = {method.gateway_path: name for name, method in METHODS.items()} 
 _ROUTES: Final = {f"/{v3}/{path}".encode(): name for v3 in ("v3", "v3beta") for path, name in _PATHS.items()}
 _CHECKS: Final = {
     "livez": ("serializable_read",),
-    "readyz": ("data_corruption", "serializable_read", "linearizable_read", "unsealed"),
+    "readyz": (
+        "data_corruption",
+        "serializable_read",
+        "linearizable_read",
+        "unsealed",
+        *serving.ETCD_READINESS,
+    ),
 }
 _PROBES: Final = {f"/{probe}".encode(): checks for probe, checks in _CHECKS.items()} | {
     f"/{probe}/{check}".encode(): (check,) for probe, checks in _CHECKS.items() for check in checks
@@ -171,7 +178,10 @@ class GatewayConnection:
             await self._body()
             if path == b"/version":
                 return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION})
-            is_local = b"serializable=true" in request.target.partition(b"?")[2].split(b"&")
+            options = request.target.partition(b"?")[2].decode("latin-1").split("&")
+            if alarms := [alarm for alarm in api.alarms if f"exclude={alarm}" not in options]:
+                return await self._respond(503, {"health": "false", "reason": f"ALARM {alarms[0]}"})
+            is_local = "serializable=true" in options
             has_failed = await api.probe("serializable_read") if is_local else api.is_leaderless
             status, word = (503, "false") if has_failed else (200, "true")
             return await self._respond(status, {"health": word})

@@ -233,7 +233,7 @@ class _Methods:
             "leader": view.leader,
             "term": view.term,
             "level": store.level,
-            "is_full": store.condition == "full",
+            "failing": self._resources.failing(),
             "revision": store.engine.committed_revision,
             "members": [
                 [node, one.name, one.role == "learner"] for node, one in sorted(view.members.items())

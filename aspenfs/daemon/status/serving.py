@@ -1,0 +1,38 @@
+"""Measures the figures behind the checks of `host/serving.py`. That is far cheaper than the whole status."""
+
+from collections.abc import Callable
+
+from aspenfs.cluster.members.reports import MemberReports
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.host import serving
+
+
+class ServingState:
+    def __init__(self, store: NodeStore, reports: MemberReports, is_sealed: Callable[[], bool]) -> None:
+        self._store, self._reports, self._is_sealed = store, reports, is_sealed
+        reports.report_failing(self.failing)
+
+    def figures(self) -> dict[str, int]:
+        store, is_sealed = self._store, self._is_sealed()
+        is_full = store.space.is_full
+        voters = store.consensus.configuration.voters
+        full = {node: "space" in (report.failing or ()) for node, report in self._reports.latest.items()}
+        full[store.node_id] = is_full
+        full_count = sum(full.get(node, False) for node in voters)
+        return {
+            "has_leader": int(bool(store.consensus.leader)),
+            "quarantine": int(store.quarantine is not None),
+            "secrets_sealed": int(is_sealed),
+            "disk_full": int(is_full),
+            "majority_full": int(2 * full_count >= len(voters) > 0),
+            "writes_elsewhere": int(is_full and self._has_substitute(is_sealed)),
+        }
+
+    def failing(self) -> list[str]:
+        return serving.failing(self.figures())
+
+    def _has_substitute(self, is_sealed: bool) -> bool:
+        """Whether another member takes writes, and serves all that this one does."""
+        tolerated = {"copies", "unsealed"} if is_sealed else {"copies"}
+        reported = (report.failing for report in self._reports.latest.values())
+        return any(failing is not None and tolerated.issuperset(failing) for failing in reported)
