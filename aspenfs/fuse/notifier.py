@@ -264,12 +264,12 @@ class Notifier:
             self._unknown += failure in _HARMLESS
         return not failure
 
-    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
-        """Raises the size that the kernel has for a file to that of `content`, by storing its last byte. The
+    async def extend(self, inode: int, content: bytes, *, offset: int = 0, is_open: bool = True) -> None:
+        """Raises the kernel's size of a file to the end of `content` at `offset`, by storing a byte. The
         kernel may wait for a page that is being read, so a thread does it if the file `is_open`. Otherwise no
         page is: the kernel sends RELEASE only when the file's read-ahead and write-back have ended.
         """
-        last_byte = inode, len(content) - 1, content[-1:]
+        last_byte = inode, offset + len(content) - 1, content[-1:]
         with suppress(OSError):  # it has forgotten the inode
             if is_open:
                 await trio.to_thread.run_sync(pyfuse3.notify_store, *last_byte, abandon_on_cancel=True)

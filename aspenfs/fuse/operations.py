@@ -326,6 +326,10 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def read(self, fh: int, off: int, size: int) -> bytes:
         file = self.fs.file(fh)
+        if (generated := self.fs.generated).sizes:
+            inode = self.fs.handles[fh].inode
+            if inode in generated.sizes and not tap.arguments(READ_IN)[3] & READ_LOCKOWNER:
+                return generated.read_pages(inode, off, size)
         if not file.endless:
             read = file.read
             if isinstance(file, ValueHandle):
@@ -372,6 +376,8 @@ class Operations(pyfuse3.Operations):
                 written = await file.write(off, buf, mapped, unprivileged)
         finally:
             self.fs.announce_write(fh)
+        if file.is_generated and (handle := self.fs.handles.get(fh)):
+            await self.fs.generated.raise_size(handle.inode)  # for the answer; O_TRUNC has reset the size
         if syncs:
             await self._sync(request, file, file.sync(True), written)
         return written

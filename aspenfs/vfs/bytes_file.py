@@ -18,5 +18,8 @@ class FrozenFile(BytesFile):
     it to its end whatever length stat(2) reports.
     """
 
-    direct_io = True
+    direct_io = is_generated = True
     keep_cache = False
+
+    def generated_content(self) -> bytes:
+        return self.content

@@ -116,7 +116,7 @@ class NoKernel:
     def drop_attributes(self, inode: int) -> bool:
         return False
 
-    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
+    async def extend(self, inode: int, content: bytes, *, offset: int = 0, is_open: bool = True) -> None:
         pass
 
     def mark(self) -> int:

@@ -22,6 +22,7 @@ from aspenfs.vfs.answers import Answers
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT, UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.fronts import Front
+from aspenfs.vfs.generated import GeneratedFiles
 from aspenfs.vfs.guests import Guests
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.kernel_inodes import SETTLING
@@ -132,6 +133,7 @@ class FileSystem:
         self.guests = Guests(self.inodes, self.values)
         self.lock_guards, self.journals = LockGuards(self.inodes), self.inodes.journals
         self.lost_pages = LostPages(self.inodes.table, page_bytes)
+        self.generated = GeneratedFiles(self.inodes)
         self.lone_locks: Tree | None = None  # takes the locks in trees that have none
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
@@ -270,9 +272,11 @@ class FileSystem:
     def for_kernel(
         self, tree: Tree, inode: int, timeouts: CacheTimeouts, attr: Attr, walker: int = 0
     ) -> tuple[CacheTimeouts, Attr]:
-        """Adapts a reply to the open files of a whole value; see `WholeValues.for_kernel`."""
+        """Adapts a reply to the open files of a whole value or of a generated file."""
         if tree.user_inodes is not None:
             timeouts, attr = self.guests.for_kernel(inode, timeouts, attr)
+        if inode in self.generated.sizes:
+            return self.generated.for_kernel(inode, timeouts, attr)
         if tree.has_values or inode in self.values.views:
             return self.values.for_kernel(inode, timeouts, attr, walker)
         return timeouts, attr
@@ -381,7 +385,10 @@ class FileSystem:
             await self.paths.before_getattr(inode, caller.pid)
         began = self._changed.begin_getattr(inode)
         try:
-            return await self._getattr(inode, caller, fh)
+            reply = await self._getattr(inode, caller, fh)
+            if inode in self.generated.sizes:
+                self.generated.before_getattr_reply(inode, reply[1], is_for_seek=bool(fh))
+            return reply
         finally:
             self._changed.end_getattr(inode, began)
 
@@ -714,7 +721,10 @@ class FileSystem:
             except errors.Stale:
                 await target.release()
                 raise
-        return self._opened(tree, inode, target, flags)
+        opened = self._opened(tree, inode, target, flags)
+        if target.is_generated:
+            await self.generated.opened(inode, target)
+        return opened
 
     async def _wait_invalidated(self, inode: int) -> None:
         """Lets earlier changes reach the kernel before an open, so that they overtake none of its replies."""
@@ -856,6 +866,7 @@ class FileSystem:
         if self._ledger is not None:
             self._ledger.released(fh)
         self.inodes.released(handle.inode)
+        self.generated.released(handle.inode)
         self.lock_guards.released(fh)
         if handle.inode in self.lost_pages.inodes:
             self._drop_lost_pages(handle.inode)
@@ -1013,6 +1024,7 @@ class FileSystem:
             if isinstance(target, LostFile):
                 records[fh] = inode, direct_io, None
         self.values.take_over()
+        self.generated.take_over()
         if self._ledger is not None and (value := self._value(self._ledger.prepared_read[0])):
             value.note_whole_read(self._ledger.prepared_read[1])
         if is_behind:

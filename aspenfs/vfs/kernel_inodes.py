@@ -44,7 +44,7 @@ class KernelCache(Protocol):
     def drop_attributes(self, inode: int) -> bool:
         """Drops the inode's cached attributes synchronously. Returns False if the kernel lacks the inode."""
 
-    async def extend(self, inode: int, content: bytes, *, is_open: bool = True) -> None:
+    async def extend(self, inode: int, content: bytes, *, offset: int = 0, is_open: bool = True) -> None:
         """Raises the size that the kernel has for a file to that of `content`. `is_open` may be False only if
         the kernel has released all open files of the inode.
         """

@@ -45,11 +45,6 @@ class Mount:
     def drop_attributes(self, ino: int) -> None:
         """Drops the kernel's cached attributes of an inode synchronously."""
 
-    async def extend(self, ino: int, content: bytes) -> None:
-        """Tells the kernel the size of content that open(2) has made, and that is longer than stat(2) said.
-        sendfile(2) stops at the size that the kernel has, and does not ask for it again.
-        """
-
     async def write_back(self, ino: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that programs have changed through mappings were written."""
 

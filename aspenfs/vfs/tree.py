@@ -172,8 +172,13 @@ class OpenFile:
     is_local = False  # without locks, and no write waits for other nodes: close(2) needs no `flush`
     is_sync_repeatable = False  # a handover may cancel `flush` and `sync`, and leave them to the successor
     endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
+    is_generated = False  # its content is its own, whatever stat(2) says (`generated.py`); needs `direct_io`
     handle = 0  # the kernel's number for it; the mount sets it
     request = 0  # the kernel's number for the last write, as in `NumberedCaller`
+
+    def generated_content(self) -> bytes | None:
+        """Returns the content of a file that `is_generated`, or None if that is made as it is read."""
+        return None
 
     def may_clear_set_ids(self) -> bool:
         """Whether the kernel may clear the file's set-ID bits for a write through this handle."""

@@ -42,6 +42,8 @@ DEBIAN_REST=( # for the other tests
     "libsystemd-shared ls /usr/lib/*/systemd/libsystemd-shared-*.so"
     "make           command -v make"
     "nodejs         command -v node"
+    "busybox        command -v busybox"
+    "rust-coreutils command -v coreutils"
     "zstd           command -v zstd"
 )
 DEBIAN_LARGE=( # only for the test files that name them

@@ -25,7 +25,7 @@ def reopen_stream(stream: EventStream, position: tuple[int, int], lines: bytes) 
 
 
 class _StreamFile(OpenFile):
-    direct_io = True
+    direct_io = is_generated = True
     keep_cache = False
     endless = True
 

@@ -313,10 +313,7 @@ class ClusterTree(Tree):
             return await open_stream(self.stream)
         if ino == _LOCKS_INO and self._fetch_locks is not None:
             await self._fetch_locks()
-        told, content = self._made.get(ino), self.made(ino, anew=True).content
-        if told is not None and len(content) > len(told.content):
-            await self.mount.extend(ino, content)
-        return ClusterFile(self, ino, content)
+        return ClusterFile(self, ino, self.made(ino, anew=True).content)
 
     async def prepare_listing(self, ino: int) -> None:
         if child := self._child_of(ino):
@@ -383,12 +380,15 @@ class ClusterTree(Tree):
 
 
 class ClusterFile(OpenFile):
-    direct_io = True  # the kernel would read no further than the size, which may be that of another open file
+    direct_io = is_generated = True
     keep_cache = False
 
     def __init__(self, tree: ClusterTree, ino: int, content: bytes, ended: bool = False) -> None:
         self._tree, self._node, self._content = tree, ino, content
         self._ended = ended  # it was read to its end
+
+    def generated_content(self) -> bytes:
+        return self._content
 
     def describe(self) -> tuple[bytes, bool]:
         return self._content, self._ended

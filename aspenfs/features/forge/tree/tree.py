@@ -27,7 +27,6 @@ from aspenfs.features.forge.tree.nodes import UNFINISHED, ForgeCacheTimeouts, Fo
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedEdit, ReopenedFile, describe
 from aspenfs.state_machine.types import Event
-from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
@@ -215,10 +214,7 @@ class ForgeTree(Tree):
         node = await self._node(ino, caller)
         await node.enter(caller)
         node.record_open(caller)
-        file = await node.open(flags, caller)
-        if isinstance(file, FrozenFile) and file.content and not flags & os.O_ACCMODE:
-            await self._mount.extend(ino, file.content)
-        return file
+        return await node.open(flags, caller)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller

@@ -71,7 +71,7 @@ class ExchangeFile(RequestFile):
     or the error.
     """
 
-    direct_io = True
+    direct_io = is_generated = True
     keep_cache = False
     needs_flush = True  # so that close(2) reports a request that a takeover has lost
 

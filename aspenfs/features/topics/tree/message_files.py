@@ -57,7 +57,7 @@ class NextFile(OpenFile):
     `leasing` has the signals of all such requests of the mount. `opener` and `check` are as in `LineFile`.
     """
 
-    direct_io = endless = True
+    direct_io = endless = is_generated = True
 
     def __init__(
         self,

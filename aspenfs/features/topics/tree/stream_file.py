@@ -107,7 +107,7 @@ class TopicStreamFile(OpenFile):
 class StreamHandle(OpenFile):
     """One opener's share of a window. `check` raises if that user may read no more."""
 
-    direct_io = True
+    direct_io = is_generated = True
 
     def __init__(self, window: TopicStreamFile, opener: Sequence[int], check: Callable[[], None]) -> None:
         self._window, self._opener, self._check = window, opener, check

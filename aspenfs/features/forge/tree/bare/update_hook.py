@@ -28,7 +28,7 @@ class OpenUpdateHookFile(OpenFile):
     one line with the reason for a refusal, or nothing.
     """
 
-    direct_io = True
+    direct_io = is_generated = True
     keep_cache = False
     is_local = True
 

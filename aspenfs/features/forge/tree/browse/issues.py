@@ -254,6 +254,8 @@ class LabelFile(BrowseNode):
 
 
 class OpenLabelFile(FrozenFile):
+    is_generated = False  # it is always empty
+
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
