@@ -61,6 +61,8 @@ SECRET_DIRECTORIES: Final = 6  # mkdir(2) in secrets/ stores a row, which older 
 PIJUL: Final = (
     6  # Pijul repositories, which older releases would serve as git, and whose chunks they would free
 )
+LATE_ACKS: Final = 7  # a late acknowledgement withdraws a dead letter, which older releases would redrive
+CHAT_HOOKS: Final = 7  # a webhook with a line of text, whose declaration older releases could not read
 VALUE_ENDINGS: Final = 7  # tombstones have a time, and compaction notes when and how a spared value has ended
 
 KNOWN: Final = 7  # the highest level that this release supports

@@ -16,6 +16,7 @@ from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, SECOND
 from aspenfs.sim.workloads.services import Done, ProcessStore, first_outcome
+from aspenfs.state_machine import levels
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Compare, Operation
 
@@ -53,6 +54,7 @@ class SimTopicNode(ProcessStore):
     """
 
     alone = False
+    level = levels.KNOWN
 
     def __init__(self, nodes: SimTopicNodes, process: SimProcess) -> None:
         super().__init__(process)

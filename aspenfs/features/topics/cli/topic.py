@@ -387,7 +387,8 @@ def dead(settings: "GlobalOptions", name: str, group: str, **form: bool) -> None
             link = TopicClient(client, model.dead_topic(name, found["group"]), note=messages.note)
             shown = link.call("show").result
             for message in link.read(shown, [found["dead_from"]], follow=False, after_batch=output.flush):
-                print_message(link, message)
+                if message["offset"] not in found.get("dead_withdrawn", ()):  # 0.5.0 sends none
+                    print_message(link, message)
 
 
 @topic.command()

@@ -437,8 +437,8 @@ class Topics(TopicCatalog):
         return found
 
     async def ack(self, topic: str, group: str, ids: Sequence[str]) -> list[str]:
-        """Acknowledges messages. Returns the ids that were refused: too late, fenced, or already acknowledged
-        or rejected.
+        """Acknowledges messages. Returns the ids that were refused: handed out again, fenced, or already
+        acknowledged or rejected.
         """
         return await self._decide(topic, group, "ack", ids, 0)
 

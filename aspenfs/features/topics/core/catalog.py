@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import model, rows
-from aspenfs.features.topics.core.group import ConsumerGroup
+from aspenfs.features.topics.core.group import ConsumerGroup, withdrawn
 from aspenfs.features.topics.core.model import StoredMessage, TopicState
 from aspenfs.features.topics.core.ports import TopicHost
 from aspenfs.state_machine.store import Store
@@ -125,14 +125,19 @@ class TopicCatalog:
         ]
         dead = self.find(model.dead_topic(topic, group))
         dead_from = max(dead.partitions[0].first if dead else 0, state.redriven)
+        row = self.store.get(rows.overdue_key(rows.group_key(spans[0].topic_id, group))) if dead else None
+        overdue = rows.unpack_overdue(row.value if row else None)
+        dead_withdrawn = withdrawn(overdue, dead_from, dead.partitions[0].end) if dead else []
+        lanes[-1]["lag"] -= len(withdrawn(overdue, max(state.lanes[-1].next, spans[-1].first), spans[-1].end))
         return {
             "topic": topic,
             "group": group,
             **state.settings._asdict(),
             "lag": sum(lane["lag"] for lane in lanes),
             "leased": sum(bool(one.token) for one in state.pending.values()),
-            "dead": dead.partitions[0].end - dead_from if dead else 0,
+            "dead": dead.partitions[0].end - dead_from - len(dead_withdrawn) if dead else 0,
             "dead_from": dead_from,
+            "dead_withdrawn": dead_withdrawn,
             "redriven": lanes[-1]["lag"],
             "skipped": state.skipped,
             "generation": state.generation,

@@ -8,7 +8,7 @@ A group reads no rows: it sees messages only through a `Keys` function.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -58,7 +58,8 @@ class PendingMessage(NamedTuple):
     """A message that a group has taken from its lane, and that is neither acknowledged nor a dead letter yet.
 
     With a `token` it is in flight, and `due_ms` is its ack deadline. Without, it may be delivered from
-    `due_ms` on.
+    `due_ms` on. If its deadline has passed, `waiter` keeps the token for a late verdict. Releases up to 0.5.0
+    ignore that field then, and would not accept a further one.
     """
 
     key: int
@@ -67,10 +68,20 @@ class PendingMessage(NamedTuple):
     due_ms: int = 0
     waiter: int = 0  # the id of the call of `receive` that it is delivered to
 
+    @property
+    def last_token(self) -> int:
+        """The token of the delivery that has had no verdict yet, or 0."""
+        return self.token or self.waiter
+
 
 class GroupMember(NamedTuple):
     name: str
     deadline_ms: int
+
+
+def withdrawn(overdue: Mapping[int, int], first: int, end: int) -> list[int]:
+    """Returns the offsets of the withdrawn dead letters in [first, end), given `ConsumerGroup.overdue`."""
+    return [offset for offset, token in overdue.items() if not token and first <= offset < end]
 
 
 def assign(former: Sequence[int], members: Iterable[int]) -> list[int]:
@@ -109,6 +120,9 @@ class ConsumerGroup:
     members: dict[int, GroupMember] = field(default_factory=dict)
     pending: dict[tuple[int, int], PendingMessage] = field(default_factory=dict)  # by (lane, offset)
     reported: int = 0  # the part of `skipped` that was reported to a consumer
+    # The dead letters whose last delivery has had no verdict, in the order of their offsets in the last lane.
+    # Each has the token of that delivery, or 0 once a late acknowledgement has *withdrawn* it.
+    overdue: dict[int, int] = field(default_factory=dict)
 
     @property
     def is_partitioned(self) -> bool:
@@ -150,7 +164,8 @@ class ConsumerGroup:
                 del self.pending[place]
                 self.skipped += 1
             elif 0 < one.due_ms <= now_ms:
-                self.pending[place] = PendingMessage(one.key, one.deliveries)
+                self.pending[place] = PendingMessage(one.key, one.deliveries, waiter=one.token)
+        self._pass_withdrawn()
         silent = [number for number, member in self.members.items() if member.deadline_ms <= now_ms]
         for number in silent:
             self._fail_held(number)
@@ -306,6 +321,8 @@ class ConsumerGroup:
             size += weight
             place = number, self.lanes[number].next
             self.lanes[number].next += 1
+            if number == len(self.lanes) - 1 and self.overdue.pop(place[1], None) == 0:
+                continue
             self.pending[place] = PendingMessage(key)
             if not key or key not in seen:
                 places.append(place)
@@ -350,11 +367,11 @@ class ConsumerGroup:
         if self.is_partitioned:
             lane = self.lanes[number]
             return bool(lane.owner) and (lane.next, lane.token) == (offset, token)
-        return (number, offset) in self.pending and self.pending[number, offset].token == token != 0
+        return (number, offset) in self.pending and self.pending[number, offset].last_token == token != 0
 
     def ack(self, receipt: Receipt) -> bool:
         if not self.is_valid(receipt):
-            return False
+            return self._withdraw(receipt.token)
         if self.is_partitioned:
             lane = self.lanes[receipt.lane]
             lane.next, lane.failures = lane.next + 1, 0
@@ -371,7 +388,7 @@ class ConsumerGroup:
             return False
         place = receipt[:2]
         if not self.is_partitioned:
-            self.pending[place] = self.pending[place]._replace(token=0, due_ms=due_ms)
+            self.pending[place] = self.pending[place]._replace(token=0, due_ms=due_ms, waiter=0)
             return True
         lane = self.lanes[receipt.lane]
         lane.failures, lane.due_ms = lane.failures + 1, due_ms
@@ -391,7 +408,9 @@ class ConsumerGroup:
         if self.is_partitioned:
             self.heartbeat(self.lanes[receipt.lane].owner, now_ms)
         else:
-            self.pending[place] = self.pending[place]._replace(due_ms=now_ms + self.settings.timeout_ms)
+            one, due_ms = self.pending[place], now_ms + self.settings.timeout_ms
+            waiter = one.waiter if one.token else 0
+            self.pending[place] = one._replace(token=receipt.token, due_ms=due_ms, waiter=waiter)
         return True
 
     def seek(self, number: int, offset: int) -> None:
@@ -421,10 +440,37 @@ class ConsumerGroup:
         """
         return self.pending.pop(place).deliveries
 
+    def note_dead_letter(self, place: tuple[int, int], offset: int) -> None:
+        """Lets a late acknowledgement find an exhausted message at `offset` in the dead-letter topic."""
+        overdue = self.overdue
+        while overdue and next(reversed(overdue)) >= offset:  # that topic was deleted, and begins again
+            overdue.popitem()
+        if token := self.pending[place].last_token:
+            overdue[offset] = token
+            if len(overdue) > PENDING_MAX:
+                del overdue[next(at for at in overdue if overdue[at])]
+
+    def _withdraw(self, token: int) -> bool:
+        offset = next((at for at, one in self.overdue.items() if one == token != 0), None)
+        if offset is not None:
+            self.overdue[offset] = 0
+            self._pass_withdrawn()
+        return offset is not None
+
+    def _pass_withdrawn(self) -> None:
+        """Moves the last lane past the withdrawn letters at its head, and forgets the letters behind it."""
+        lane = self.lanes[-1]
+        while self.overdue.get(lane.next) == 0:
+            lane.next += 1
+            self.redriven = max(self.redriven, lane.next)
+        while self.overdue and (oldest := next(iter(self.overdue))) < lane.next:
+            del self.overdue[oldest]
+
     def redrive(self, first: int, end: int) -> int:
         """Makes the dead letters in [first, end) deliverable. Returns how many of them were not deliverable
         before.
         """
-        count = max(0, end - max(first, self.redriven))
+        first = max(first, self.redriven)
+        count = max(0, end - first) - len(withdrawn(self.overdue, first, end))
         self.redriven = max(self.redriven, end)
         return count

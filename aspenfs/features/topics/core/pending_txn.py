@@ -26,12 +26,15 @@ from aspenfs.state_machine.types import (
 
 
 class PendingTxn:
-    def __init__(self, state: RowReader, now_ms: int, time_ns: int, no_space: str = "") -> None:
+    def __init__(
+        self, state: RowReader, now_ms: int, time_ns: int, no_space: str = "", *, notes_overdue: bool = False
+    ) -> None:
         """Begins an empty transaction on `state`.
 
         `now_ms` is log time and `time_ns` the wall clock. `no_space` is the store's error message if the disk
-        is full.
+        is full. `notes_overdue` means that all members know withdrawn dead letters.
         """
+        self.notes_overdue = notes_overdue
         self.state, self._time_ns, self._no_space = state, time_ns, no_space
         self.published: set[str] = set()  # names of topics
         self.served: set[int] = set()  # ids of waiting consumers that have or had messages in flight
@@ -80,6 +83,7 @@ class PendingTxn:
         if isinstance(found, bytes):
             found = self._rows[key] = rows.unpack_group(found)
             found.reported, held = rows.unpack_notes(self.get(rows.notes_key(key)))
+            found.overdue = rows.unpack_overdue(self.get(rows.overdue_key(key)))
             for index, lane in enumerate(found.lanes):
                 lane.held = held.get((index, lane.token), 0)
         return found
@@ -146,9 +150,9 @@ class PendingTxn:
         operations = [put(rows.CLOCK, rows.pack(self.now_ms, self._token))]
         for key, value in list(self._rows.items()):
             if key.startswith(rows.GROUP):
-                self.set(
-                    rows.notes_key(key), rows.pack_notes(value) if isinstance(value, ConsumerGroup) else None
-                )
+                group = value if isinstance(value, ConsumerGroup) else None
+                self.set(rows.notes_key(key), rows.pack_notes(group) if group else None)
+                self.set(rows.overdue_key(key), rows.pack_overdue(group) if group else None)
         for key, value in self._rows.items():
             if isinstance(value, TopicState):
                 value = rows.pack_topic(value)

@@ -206,7 +206,7 @@ def decide(
     def is_taken(receipt: Receipt) -> bool:
         if receipt.lane >= len(lanes) or receipt.offset >= lanes[receipt.lane].end:
             return False
-        if pending := group.pending.get(receipt[:2]):
+        if (pending := group.pending.get(receipt[:2])) and pending.token:
             draft.served.add(pending.waiter)  # a former leader may have made the delivery
         if verdict == "nack":
             return group.nack(receipt, delay_ms and draft.now_ms + delay_ms)
@@ -235,6 +235,8 @@ def tend(draft: PendingTxn, topic: str, name: str) -> None:
         if dead is None:  # offsets continue after those of a deleted one, so the last lane never goes back
             dead = TopicState(draft.new_token(), TopicSettings(), [Partition(group.redriven, group.redriven)])
             draft.set(rows.topic_key(model.dead_topic(topic, name)), dead)
+        if draft.notes_overdue:
+            group.note_dead_letter((lane, offset), dead.partitions[0].end)
         headers = {**message.headers, "aspen-deliveries": b"%d" % group.take_dead_letter((lane, offset))}
         if lane < len(lanes) - 1:
             headers["aspen-origin"] = f"{topic}/{lane}/{offset}".encode()

@@ -74,6 +74,11 @@ def notes_key(group: bytes) -> bytes:
     return NOTES + group.removeprefix(GROUP)
 
 
+def overdue_key(group: bytes) -> bytes:
+    """Returns the key of the row with `ConsumerGroup.overdue`, which releases up to 0.5.0 do not read."""
+    return notes_key(group) + b"/overdue"
+
+
 def segment_key(topic_id: int, partition: int, last: int) -> bytes:
     return SEGMENT + pack_u64(topic_id) + partition.to_bytes(2, "big") + pack_u64(last)
 
@@ -156,6 +161,14 @@ def unpack_notes(value: bytes | None) -> tuple[int, dict[tuple[int, int], int]]:
     if value is None:
         return 0, {}
     return _decoded(value, lambda reported, held: (reported, {(at, token): end for at, token, end in held}))
+
+
+def pack_overdue(group: ConsumerGroup) -> bytes | None:
+    return pack(list(group.overdue.items())) if group.overdue else None
+
+
+def unpack_overdue(value: bytes | None) -> dict[int, int]:
+    return {} if value is None else _decoded(value, dict)
 
 
 def digests(upload: bytes) -> list[bytes]:

@@ -16,6 +16,7 @@ from aspenfs.features.topics.core.pending_txn import PendingTxn
 from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.waitlist import Waitlist
 from aspenfs.seams import Clock
+from aspenfs.state_machine import levels
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
@@ -238,7 +239,11 @@ class Sequencer:
         """Evaluates the first `limit` requests of the batches. Returns the pending transaction and the
         replies.
         """
-        draft, replies = PendingTxn(self._store, self.time.now_ms(), self._clock.time_ns(), no_space), []
+        notes_overdue = self._store.level >= levels.LATE_ACKS or self._store.is_only_member
+        draft = PendingTxn(
+            self._store, self.time.now_ms(), self._clock.time_ns(), no_space, notes_overdue=notes_overdue
+        )
+        replies = []
         for envelope in envelopes:
             if limit > 0:
                 replies.append(_evaluate_batch(draft, envelope, limit))
