@@ -33,7 +33,8 @@ def test_the_page_is_true(page):
 def test_the_page_is_true_with_secrets_and_http(page):
     address = f"127.0.0.1:{free_port()}"
     with Cluster(1, options=f"http={address}") as cluster:
-        type_with(cluster.start()[1], page, {"127.0.0.1:8200": address, "ci.example.com": address})
+        places = dict.fromkeys(("127.0.0.1:8200", "ci.example.com", "chat.example.com"), address)
+        type_with(cluster.start()[1], page, places)
 
 
 @long_only

@@ -77,6 +77,7 @@ def hook() -> None:
 Examples:
   aspen hook put site --on forge.ref_update --prefix forge/site/ -- /usr/local/bin/rebuild
   aspen hook put ci --on 'forge.*' --webhook https://ci.example.com/aspen --secret secret/hooks/ci
+  aspen hook put chat --on 'forge.*' --url-secret secret/hooks/chat --text '{type}: {subject}'
   aspen hook put changes --on 'kv.*' --topic changes
   aspen hook put site --file site.toml"""
 )
@@ -95,6 +96,7 @@ Examples:
     metavar="SECRET",
     help="The path of the secret with the webhook's key. Repeat it during a rotation.",
 )
+@click.option("--text", metavar="LINE", help="Post this to Slack or Mattermost, with fields like {subject}.")
 @click.option("--header", multiple=True, metavar="NAME=VALUE", help="Of the webhook, stored in clear.")
 @click.option(
     "--secret-header",
@@ -137,7 +139,7 @@ def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options
         raise click.UsageError("give either --file, or --on and a handler")
     text = _read(file) if file else _declaration(options)
     click.echo(f"{'declared' if _ask(settings, 'put', name=name, text=text).result else 'replaced'} {name}")
-    if "?" in (options["webhook"] or ""):
+    if options["webhook"] and ("?" in options["webhook"] or options["text"]):
         click.echo("The URL is stored in clear. If it has a token, use --url-secret.", err=True)
     if refusal := _ask(settings, "dry_run", text=text).result["refusal"]:
         click.echo(f"This host cannot run it: {_line(refusal)}", err=True)
@@ -154,6 +156,7 @@ def _declaration(options: Mapping[str, Any]) -> str:
         "exec": {"command": options["command"] or None, "shell": options["shell"]},
         "webhook": {
             "url": options["webhook"],
+            "text": options["text"],
             "secret": keys[0] if len(keys) == 1 else keys or None,
             **{name: options[name] for name in _WEBHOOK_FIELDS},
         },

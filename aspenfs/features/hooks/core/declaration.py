@@ -14,6 +14,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.events.core.envelope import GAP, StreamEvent
 from aspenfs.events.core.selection import EventSelection
+from aspenfs.features.hooks.core.chat_line import ChatLine
 from aspenfs.features.hooks.core.toml_table import TomlTable
 from aspenfs.features.topics import api as topics
 from aspenfs.limits import KIB
@@ -61,6 +62,7 @@ class Webhook:
     proxy: Url | str = ""  # "": none
     dead_on: tuple[int, ...] = DEAD_ON  # statuses that make the event a dead letter at once
     pause_on: tuple[int, ...] = ()  # statuses that pause the hook; they win over `dead_on`
+    text: ChatLine | None = None  # is sent in place of the event
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,15 +150,15 @@ def parse(text: str) -> HookDeclaration:
         given.flag("jitter"),
     )
     is_new = "jitter" in given.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
+    webhook = table.table("webhook").values
+    level = levels.HOOK_SETTINGS if is_new or _has_new_webhook_fields(webhook) else levels.FIRST
     return HookDeclaration(
         _selection(table),
         dict(_filters(table.table("where"), "")),
         _HANDLERS[kinds[0]](table.table(kinds[0])),
         table.seconds("timeout", 30.0, TIMEOUT_HOURS_MAX),
         retry,
-        levels.HOOK_SETTINGS
-        if is_new or _has_new_webhook_fields(table.table("webhook").values)
-        else levels.FIRST,
+        levels.CHAT_HOOKS if "text" in webhook else level,
     )
 
 
@@ -232,13 +234,17 @@ def _webhook(table: TomlTable) -> Handler:
         "proxy_secret",
         "dead_on",
         "pause_on",
+        "text",
     )
     if not (url := _url_or_secret(table, "url")):
         raise table.refusal("url", "is missing")
     if isinstance(proxy := _url_or_secret(table, "proxy"), Url) and not is_proxy(proxy):
         raise table.refusal("proxy", "must be http://HOST:PORT")
     keys = table.texts("secret") if isinstance(table.values.get("secret"), list) else (table.text("secret"),)
-    if not 0 < len(keys) <= KEYS_MAX:
+    text = _chat_line(table)
+    if text and "secret" not in table.values:  # a chat checks no signature
+        keys = ()
+    elif not 0 < len(keys) <= KEYS_MAX:
         raise table.refusal("secret", f"must be one path of a secret, or a list of up to {KEYS_MAX}")
     certificate = _secret(table, "certificate_secret") if "certificate_secret" in table.values else ""
     if certificate and isinstance(url, Url) and not url.has_tls:
@@ -251,7 +257,16 @@ def _webhook(table: TomlTable) -> Handler:
         proxy,
         _statuses(table, "dead_on", DEAD_ON),
         _statuses(table, "pause_on", ()),
+        text,
     )
+
+
+def _chat_line(table: TomlTable) -> ChatLine | None:
+    text = table.text("text")
+    try:
+        return ChatLine(text) if "text" in table.values else None
+    except ValueError as error:
+        raise table.refusal("text", str(error)) from None
 
 
 def is_header_value(text: str) -> bool:

@@ -126,7 +126,7 @@ class HookHandlers:
         )
         sends_secrets = bool(hook.secret_headers or route.is_secret or (proxy and proxy.is_secret))
         return webhook.WebhookEndpoint(
-            route, context, keys, headers, proxy, sends_secrets, hook.dead_on, hook.pause_on
+            route, context, keys, headers, proxy, sends_secrets, hook.dead_on, hook.pause_on, hook.text
         )
 
     async def _route(

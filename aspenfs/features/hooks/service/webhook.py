@@ -22,6 +22,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
+from aspenfs.features.hooks.core.chat_line import ChatLine
 from aspenfs.features.hooks.core.declaration import DEAD_ON
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import forward, host_file
@@ -60,6 +61,7 @@ class WebhookEndpoint:
     sends_secrets: bool = False  # then an answer is not kept, because it may quote the request
     dead_on: Sequence[int] = DEAD_ON
     pause_on: Sequence[int] = ()
+    text: ChatLine | None = None
 
 
 def signing_key(secret: str) -> bytes:
@@ -138,7 +140,8 @@ def resolve(
 
 
 async def post(endpoint: WebhookEndpoint, delivery: HookDelivery) -> DeliveryOutcome:
-    route, proxy, body, answer = endpoint.route, endpoint.proxy, delivery.body, None
+    route, proxy, answer = endpoint.route, endpoint.proxy, None
+    body = endpoint.text.body(delivery.event) if endpoint.text else delivery.body
     try:
         async with request(
             route, proxy, endpoint.context, _headers(endpoint, delivery, body), body
@@ -161,11 +164,12 @@ def _without_host(text: str, url: Url) -> str:
 def _headers(endpoint: WebhookEndpoint, delivery: HookDelivery, body: bytes) -> dict[str, str]:
     named = f"{delivery.event.source} {delivery.series} {delivery.event.id}"
     identity, now_s = f"msg_{hashlib.sha256(named.encode()).hexdigest()[:32]}", int(time.time())
+    signatures = " ".join(signature(key, identity, now_s, body) for key in endpoint.keys)
     return {
-        "content-type": "application/cloudevents+json",
+        "content-type": "application/json" if endpoint.text else "application/cloudevents+json",
         "webhook-id": identity,
         "webhook-timestamp": str(now_s),
-        "webhook-signature": " ".join(signature(key, identity, now_s, body) for key in endpoint.keys),
+        **({"webhook-signature": signatures} if signatures else {}),
         **endpoint.headers,
     }
 
