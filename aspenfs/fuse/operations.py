@@ -28,6 +28,7 @@ from aspenfs.vfs.acl import ACCESS, DEFAULT
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.last_lines import LineWriter
 from aspenfs.vfs.permissions import in_group
 from aspenfs.vfs.tree import Attr, Caller, NeverThere, NumberedCaller, OpenFile, SetAttr
 from aspenfs.vfs.values.handle import ValueHandle
@@ -372,6 +373,9 @@ class Operations(pyfuse3.Operations):
             if mapped:
                 write = functools.partial(file.write, off, buf, mapped, unprivileged)
                 written = await self.fs.lost_pages.write_back(tap.header().inode, off, len(buf), write)
+            elif isinstance(file, LineWriter):
+                header = tap.header()
+                written = await self.fs.last_lines.write(file, header.inode, header.pid, header.uid, buf)
             else:
                 written = await file.write(off, buf, mapped, unprivileged)
         finally:
@@ -412,7 +416,9 @@ class Operations(pyfuse3.Operations):
         else:
             unlocked = self.fs.closed(fh, owner)
             inode, thread, request = header.inode, header.pid, header.unique
-            if not (file.is_only_created() and await self.fs.is_standard_output(inode, thread)):
+            if isinstance(file, LineWriter):
+                await self.fs.last_lines.flush(file, thread)
+            elif not (file.is_only_created() and await self.fs.is_standard_output(inode, thread)):
                 await self._sync(request, file, file.flush(thread))
         if unlocked is not None:
             await unlocked.wait()

@@ -192,9 +192,15 @@ class Callers:
             own, shared, blocked, ignored, caught = (int(mask, 16) for mask in found.groups())
             own &= ~(1 << signal.SIGKILL - 1)  # by which exit(2) ends the other threads
             signals = _numbers((own | shared) & ~(blocked | ignored | caught | _NOT_FATAL))
-        with suppress(OSError, IndexError):
-            signals.add(int(_read(f"{thread}/stat").rpartition(b")")[2].split()[49]) & 0x7F)
+        signals.add((self.exit_status(thread) or 0) & 0x7F)
         return bool(signals - {0, signal.SIGPIPE})
+
+    def exit_status(self, thread: int) -> int | None:
+        """Returns the status of a waiting thread that `is_exiting`, in the form of wait(2)."""
+        with suppress(OSError, IndexError):
+            os.readlink(f"/proc/{thread}/cwd")  # it is refused to those for whom `stat` always shows 0
+            return int(_read(f"{thread}/stat").rpartition(b")")[2].split()[49])
+        return None
 
     def is_only_looking(self, thread: int) -> bool | None:
         """Whether a waiting thread is in a system call for which the kernel would have used a cached name. It

@@ -120,7 +120,9 @@ STATE_DAMAGED = _problem("state_damaged", "the state database has damaged rows")
 CHUNKS_DAMAGED = _problem("chunks_damaged", "chunks of files are damaged on disk")
 CHUNKS_UNAVAILABLE = _problem("chunks_unavailable", "no reachable member has some chunks of files")
 CHANGES_LOST = _problem("changes_lost", "changes were lost under the option nowsync")
-VALUE_NOT_STORED = _warning("value_not_stored", "a key or secret was not stored after its last write")
+VALUE_NOT_STORED = _warning(
+    "value_not_stored", "a key, secret or message was not stored after its last write"
+)
 OBJECT_STORE_FAILING = _problem("object_store_failing", "an object store is unreachable or refuses")
 OBJECTS_LOST = _problem("objects_lost", "an object store has lost or damaged content of files")
 UPLOADS_STALLED = _warning("uploads_stalled", "chunks wait for their upload to the object store")

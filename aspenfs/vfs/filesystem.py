@@ -27,6 +27,7 @@ from aspenfs.vfs.guests import Guests
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.kernel_inodes import SETTLING
 from aspenfs.vfs.kernel_names import Entry, Name
+from aspenfs.vfs.last_lines import LastLines
 from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.lock_check import run_guarded
 from aspenfs.vfs.lock_guards import LockGuards
@@ -134,6 +135,7 @@ class FileSystem:
         self.lock_guards, self.journals = LockGuards(self.inodes), self.inodes.journals
         self.lost_pages = LostPages(self.inodes.table, page_bytes)
         self.generated = GeneratedFiles(self.inodes)
+        self.last_lines = LastLines(self.values)
         self.lone_locks: Tree | None = None  # takes the locks in trees that have none
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
@@ -849,6 +851,8 @@ class FileSystem:
         handle = self.handles.get(fh)
         if handle is None:
             return
+        if fh in self.last_lines.begun:
+            await self.last_lines.release(handle.target)
         had_turn = isinstance(handle.target, ValueHandle) and await self.values.release(handle.target)
         tree, ino = self._locking(handle.inode)
         if (committed := tree.commit_guarded(ino, closes=True)) is not None:

@@ -15,6 +15,7 @@ log = logging.getLogger(__name__)
 _WARNING_NS: Final = 3600 * 10**9
 NOT_STORED: Final = "a value that was written to this file has not been stored: write it again"
 EMPTY: Final = "it was empty, and its writer may have been killed; only a sync before the close stores that"
+CUT_LINE: Final = "its last line had no newline and was dropped, since its writer failed or could not be seen"
 
 
 class Failures:
@@ -34,8 +35,9 @@ class Failures:
         """Shows a failure in the log and the status. Every user can read the status, so it gets no name.
         The text of the error might quote a secret.
         """
-        is_empty = str(error) == EMPTY
-        cause = EMPTY if is_empty else f"{type(error).__name__}: {os.strerror(error.errno)}"
+        is_empty, is_cut = str(error) == EMPTY, str(error) == CUT_LINE
+        self._facts["is cut"] = is_cut
+        cause = str(error) if is_empty or is_cut else f"{type(error).__name__}: {os.strerror(error.errno)}"
         log.warning("a written value may not be stored: %s/%s uid=%d: %s", tree, label, uid, cause)
         self._facts["last"] = self._clock.time_ns(), tree, uid, error.errno
         self._facts.update(
@@ -49,7 +51,7 @@ class Failures:
     def raise_unreported(self) -> None:
         """For `aspen sync`: raises Lost once after a failure."""
         if self._facts.pop("is unreported", False):
-            raise errors.Lost("a key or secret was not stored at its close: `aspen status` has the cause")
+            raise errors.Lost("a value or message was not stored at its close: `aspen status` has the cause")
 
     def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice, for an hour after a failure."""
@@ -58,6 +60,7 @@ class Failures:
         time_ns, tree, uid, number = self._facts["last"]
         ago_s = max(0, self._clock.time_ns() - time_ns) // 10**9
         why = EMPTY if self._facts.get("is empty") else os.strerror(number)
+        why = CUT_LINE if self._facts.get("is cut") else why
         cause = (
             f"storing a file of {tree}/ for uid {uid} failed after its last write, {ago_s} s ago: "
             f"{why} ({self._facts.get('count', 1)} in all)"

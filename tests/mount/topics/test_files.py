@@ -60,13 +60,12 @@ def fails(number: int) -> Iterator[None]:
         yield
 
 
-def test_a_line_counts_with_its_newline_and_never_in_part(topic: Path) -> None:
+def test_a_line_counts_with_its_newline_or_the_close_and_never_in_part(topic: Path) -> None:
     with (topic / "publish").open("ab", 0) as one, (topic / "publish").open("wb", 0) as other:
         one.write(b"a\nb")
         other.write(b"\xff\0\r\n\n")
-        one.write(b"c\nunfinished")
-        with fails(errno.EINVAL):
-            one.close()
+        one.write(b"c\nlast")
+        one.close()
         other.write(bytes(MIB))
         for more in (b"x", b"\n"):
             with fails(errno.EFBIG):
@@ -76,8 +75,63 @@ def test_a_line_counts_with_its_newline_and_never_in_part(topic: Path) -> None:
     (topic / "publish-keyed").write_text("k\tv\tw\n")
     for encoding in ("utf-8-sig", "utf-16"):
         (topic / "publish-keyed").write_text("k\tü\r\n\r\n", encoding)
-    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"v\tw", "ü\r".encode(), "ü".encode()]
-    assert [one["key"] for one in call(topic, "read", offsets=[4], limit=9)] == [b"k"] * 3
+    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"last", b"v\tw", "ü\r".encode(), "ü".encode()]
+    assert [one["key"] for one in call(topic, "read", offsets=[5], limit=9)] == [b"k"] * 3
+
+
+LAST_LINES = {
+    "printf a >> publish; printf b > publish; echo c >> publish": "a b c",
+    "printf 'a\\nb' | cat >> publish": "a b",
+    "printf a | busybox cat >> publish": "a",
+    "{ printf a; /bin/printf b; busybox printf c; /bin/false; printf d; } >> publish": "abcd",
+    "exec 3>> publish; printf a >&3; printf b >&3": "ab",
+    "exec 3>> publish; printf a >&3; { while kill -0 $$; do sleep 0.05; done; printf b >&3; } &": "ab",
+    "printf 'k\\tv' | iconv -t utf-16 > publish-keyed": "v",
+    "exec >> publish; sh -c 'printf a; exit 1'; printf '\\nb'": "a b",
+    "exec >> publish; printf 'a\\nb'; exit 1": "a dropped",
+    "exec 3>> publish; printf a >&3; kill -9 $$": "dropped",
+    "sh -c 'printf a; kill -PIPE $$' >> publish; true": "dropped",
+    "{ sh -c 'printf a; kill $$'; printf b; } >> publish": "dropped",
+    "{ /bin/printf a; kill -9 $$; } >> publish": "dropped",
+}
+
+
+@pytest.mark.parametrize("shell", ["dash", "bash"])
+@pytest.mark.parametrize("script", LAST_LINES)
+def test_a_last_line_counts_unless_its_writer_has_failed(
+    host: Mount, topic: Path, shell: str, script: str
+) -> None:
+    call(topic, "configure", publishers=["uid:1001"])
+    subprocess.run([shell, "-c", script], cwd=topic, user=1001, timeout=60)
+    log = []
+
+    def outcome() -> str:
+        log.append(host.new_log())
+        count = "".join(log).count(f"topics/{topic.name}/publish uid=1001: its last line")
+        return b" ".join(stored(topic) + [b"dropped"] * count).decode()
+
+    assert wait_for(lambda: outcome() == LAST_LINES[script], 20), outcome()
+
+
+def test_the_close_of_a_last_line_has_its_error(topic: Path) -> None:
+    (topic / "publish").write_text("job")
+    delivery = (topic / "groups/g/next").read_text().split()[0]
+    (topic / "groups/g/ack").write_text(delivery)
+    assert (topic / "groups/g/lag").read_text() == "0\n"
+    with fails(errno.ESTALE):
+        (topic / "groups/g/ack").write_text(delivery)
+
+
+def test_a_last_line_outlasts_a_restart_and_its_loss_in_a_crash_is_reported(host: Mount, topic: Path) -> None:
+    with (topic / "publish").open("wb", 0) as file:
+        file.write(b"kept")
+        host.restart()
+    with fails(errno.EIO), (topic / "publish").open("wb", 0) as file:
+        file.write(b"lost")
+        host.crash()
+    assert stored(topic) == [b"kept"]
+    assert wait_for(lambda: "topics/ for uid 0" in (host.mountpoint / "cluster/status.json").read_text(), 60)
+    assert f"{topic.name}/publish uid=0: Lost" in host.new_log()
 
 
 def test_a_file_is_one_message_when_it_is_moved_and_whole(topic: Path) -> None:
@@ -144,38 +198,39 @@ def test_receive_ends_in_time_and_gives_key_headers_attempt_and_gap(topic: Path)
         (group / "nack").write_bytes(delivery + b"\n")
 
 
-HANDLERS = {
-    "bash": 'handle() { echo "$@"; test "$1" = good; }',
-    "js": "function handle(...all) { console.log(all.join(' ')); if (all[0] != 'good') throw 1; }",
-    "sh": "handle() { :; }",
-}
+PAGE = (Path(__file__).parents[3] / "docs/topics.md").read_text()
 
 
-def recipe(language: str, group: Path) -> list[str]:
-    """The command that runs a worker of the manual."""
-    docs = Path(__file__).parents[3] / "docs"
-    page = (docs / "topics.md").read_text() + (docs / "reference/topics.md").read_text()
-    text = re.findall(f"```{language}\n(.*?)```", page, re.DOTALL)[0]
-    script = f"{HANDLERS[language]}\n" + text.replace("/mnt/aspen/topics/jobs/groups/workers", str(group))
-    return ["node", "--input-type=module", "-e", script] if language == "js" else [language, "-c", script]
+def loop(group: Path, handler: str) -> list[str]:
+    """The command that runs the manual's shell loop, with BusyBox's shell and cat."""
+    text = re.findall("```sh\n(.*?)```", PAGE, re.DOTALL)[0]
+    script = text.replace("/mnt/aspen/topics/jobs/groups/workers", str(group))
+    return ["busybox", "sh", "-c", f"cat() {{ busybox cat; }}; handle() {{ {handler}; }}\n{script}"]
 
 
-@pytest.mark.parametrize("language", ["bash", "js"])
-def test_a_worker_of_the_manual_decides_and_ends_at_sigterm(topic: Path, language: str) -> None:
-    (topic / "publish-keyed").write_text("k 1\tbad\nk 2\tgood\n")
-    with subprocess.Popen(recipe(language, topic / "groups/g"), stdout=subprocess.PIPE) as worker:
+@pytest.mark.parametrize("deliveries", [5, 1])
+def test_the_loop_does_a_slow_job_once(topic: Path, deliveries: int) -> None:
+    call(topic, "create_group", group="slow", timeout_ms=1000, max_deliveries=deliveries)
+    (topic / "publish").write_text("job\n")
+    group, handler = (
+        topic / "groups/slow",
+        """until grep -q '"leased": 0' info; do sleep 0.1; done; echo $1""",
+    )
+
+    def is_done() -> bool:
+        facts = json.loads((group / "info").read_text())
+        return facts["lag"] == facts["dead"] == 0
+
+    with subprocess.Popen(loop(group, handler), stdout=subprocess.PIPE) as worker:
         try:
-            assert wait_for(lambda: (topic / "groups/g/lag").read_text() == "1\n", 60)
-            worker.terminate()
-            assert worker.communicate(timeout=60)[0].startswith(b"bad k 1 1\ngood k 2 1\n")
+            assert wait_for(is_done, 60)
         finally:
             worker.kill()
-    assert worker.returncode == 0
-    assert subprocess.call(recipe(language, topic / "groups/none"), timeout=60) == 1
+        assert worker.communicate(timeout=60)[0] == b"job\n"
 
 
 def test_the_loop_over_next_fails_when_it_cannot_read(tmp_path: Path) -> None:
-    assert subprocess.call(recipe("sh", tmp_path), timeout=60) == 1
+    assert subprocess.call(loop(tmp_path, ":"), timeout=60) == 1
 
 
 def test_waiting_reads_are_bounded_and_can_be_interrupted(topic: Path) -> None:

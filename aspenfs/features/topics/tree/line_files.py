@@ -1,7 +1,7 @@
 """Files that act on each line written to them: publish, publish-keyed, ack, nack and extend.
 
-The write(2) that completes a line commits that line or fails. close(2) commits nothing: shells ignore its
-errors, and a writer that is killed in the middle of a line closes its files too.
+The write(2) that completes a line commits that line or fails. A last line without a newline is committed at
+the last close, if `vfs/last_lines.py` finds that it is whole.
 """
 
 import codecs
@@ -17,15 +17,15 @@ from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.tree.drafts import UnpublishedBudget
 from aspenfs.features.topics.tree.layout import TopicPath, TopicPathKind
 from aspenfs.features.topics.tree.publisher import FailedWrite, FilePublisher
-from aspenfs.host.callers import CALLERS
 from aspenfs.limits import MIB
+from aspenfs.vfs.last_lines import LineWriter
 from aspenfs.vfs.tree import OpenFile
 
 LINE_BYTES_MAX: Final = 1 * MIB
 _VERDICT: Final = re.compile(rb"([0-9-]{1,64})(?:[ \t]+([0-9]{1,9}(?:\.[0-9]{1,9})?)s?)?")
 
 
-class LineFile(OpenFile):
+class LineFile(LineWriter):
     """An open file that publishes each written line, or applies it as a verdict on a delivery.
 
     It needs no lock, because the kernel sends one write of an inode at a time.
@@ -35,7 +35,7 @@ class LineFile(OpenFile):
     and a gid or empty for an operator, may write no more.
     """
 
-    direct_io = needs_flush = True
+    direct_io = True
 
     def __init__(
         self,
@@ -51,7 +51,10 @@ class LineFile(OpenFile):
     ) -> None:
         self._opener, self._check = opener, check
         self._publisher = FilePublisher()
-        self._topics, self._place, self._pid = topics, place, pid
+        self._topics, self._place, self.opening_thread = topics, place, pid
+        self.needs_space = not place.group
+        directory = f"{place.topic}/groups/{place.group}" if place.group else place.topic
+        self.label = f"{directory}/{place.kind.name.lower().replace('_', '-')}"
         self._unfinished = budget.new_buffer()
         # The lines of `publish` may begin with any bytes.
         self._may_be_marked = place.kind is not TopicPathKind.PUBLISH and not is_begun
@@ -79,7 +82,8 @@ class LineFile(OpenFile):
     def _opening(self) -> tuple[Any, bool] | None:
         if self._is_writing or not self._unfinished.is_whole:
             return None
-        ids = (self._pid, *self._opener) if self._opener else self._pid  # older releases need one field
+        pid = self.opening_thread
+        ids = (pid, *self._opener) if self._opener else pid  # older releases need one field
         return ids, not self._may_be_marked
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -88,6 +92,21 @@ class LineFile(OpenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
+        await self._add(data)
+        return len(data)
+
+    @property
+    def has_begun_line(self) -> bool:
+        return bool(self._unfinished) and self._unfinished.is_whole
+
+    def refuse_line(self, error: errors.AspenError) -> None:
+        self._unfinished.refuse(error)
+
+    async def end_line(self) -> None:
+        if self.has_begun_line:
+            await self._add(b"", ending=b"\n")
+
+    async def _add(self, data: bytes, ending: bytes = b"") -> None:
         self._unfinished.check()
         is_whole = not self._unfinished and data.endswith(b"\n")
         self._is_writing = True  # it stays so if the write is cancelled
@@ -96,7 +115,7 @@ class LineFile(OpenFile):
             self._changed(self)
         try:
             self._check()
-            if lines := self._split(self._recoded(data)):
+            if lines := self._split(self._recoded(data) + ending):
                 await (self._decide(lines) if self._place.group else self._publish(lines))
         except errors.AspenError as error:
             self._is_writing = False
@@ -104,7 +123,6 @@ class LineFile(OpenFile):
                 self._unfinished.refuse(error)
             raise
         self._is_writing = False
-        return len(data)
 
     def _recoded(self, data: bytes) -> bytes:
         """Converts the bytes to UTF-8 if the first write began with a byte order mark of UTF-16 or UTF-32."""
@@ -123,6 +141,7 @@ class LineFile(OpenFile):
         if max(len(self._unfinished) + len(parts[0]), max(map(len, parts))) > LINE_BYTES_MAX:
             raise errors.TooLarge(f"a line has at most {LINE_BYTES_MAX} bytes: publish by tmp/ and new/")
         if lines:
+            self.line_number += 1
             lines[0] = self._unfinished.whole() + lines[0]
             self._unfinished.resize(0)
         self._unfinished.append(rest)
@@ -147,20 +166,13 @@ class LineFile(OpenFile):
                     decide = topics.ack if place.kind is TopicPathKind.ACK else topics.extend
                     refused += await decide(place.topic, place.group, ids)
         if refused:
-            raise errors.Stale(f"the lease {refused[0]} has expired")
+            raise errors.Stale(f"the message of {refused[0]} was handed out again, or has had its verdict")
 
     def _verdict(self, line: bytes) -> tuple[str, int]:
         found = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
         if found is None or (found[2] and self._place.kind is not TopicPathKind.NACK):
             raise errors.InvalidArgument("each line is the id of a delivery; nack takes seconds after it")
         return found[1].decode(), round(float(found[2] or 0) * 1000)
-
-    async def flush(self, thread: int = 0) -> None:
-        """Raises InvalidArgument if the opener closes the file in the middle of a line. After a child's close
-        the line may go on, and a hidden process may be a child.
-        """
-        if self._unfinished and self._unfinished.is_whole and CALLERS.same_process(thread, self._pid):
-            raise errors.InvalidArgument("the last line has no newline, and does not count")
 
     async def sync(self, data_only: bool) -> None:
         """Raises the error that has cost the beginning of a line."""
