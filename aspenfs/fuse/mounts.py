@@ -2,7 +2,7 @@
 
 A hung mount cannot hang the caller: the table is read from /proc, and the one call that has to go through the
 mount itself is made by a child process with a deadline. All functions block for some ms at most (`probe` up
-to its deadline); from an event loop, call them in a thread.
+to its deadline, and `await_first_answers` without one); from an event loop, call them in a thread.
 
 Without a keeper, a killed daemon keeps its mount until its last thread has ended. A thread that syncs ends
 when the disk answers. A thread that sends an invalidation may wait for a request that no daemon has read, and
@@ -27,6 +27,7 @@ from aspenfs.host.mount_table import MountInfo, parse_mountinfo, read_mounts
 FUSECTL: Final = Path("/sys/fs/fuse/connections")
 BDI: Final = Path("/sys/class/bdi")
 OUR_TYPES: Final = frozenset({"fuse", "fuse.aspen"})
+_STATFS: Final = "import os, sys\ntry: os.statvfs(sys.argv[1])\nexcept OSError as e: sys.exit(e.errno % 256)"
 PROBE_S: Final = 2.0  # a live daemon answers within this, or counts as hung
 
 _STACKED_MAX: Final = 16  # mounts one over the other that `recover_stale` takes away in one call
@@ -108,14 +109,22 @@ def probe(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> M
         return MountState.ABSENT
     # statfs, since the kernel may answer a stat from its cache. In a child, since nothing can end a
     # thread that waits for an answer.
-    status = _child_status(
-        "import os, sys\ntry: os.statvfs(sys.argv[1])\nexcept OSError as e: sys.exit(e.errno % 256)",
-        mount.mountpoint,
-        timeout_s,
-    )
+    status = _child_status(_STATFS, mount.mountpoint, timeout_s)
     if status is None:
         return MountState.HUNG
     return MountState.STALE if status in (errno.ENOTCONN, errno.ECONNABORTED) else MountState.SERVED
+
+
+def await_first_answers(mountpoint: str) -> None:
+    """Blocks until this process's new mount has answered statfs(2) and stat(2). Raises OSError for the first.
+
+    Until its first GETATTR the root has mode 0, and the kernel discards a reply that an invalidation has
+    overtaken, as that of a takeover does. A child makes the calls: after SIGKILL, a thread would wait for
+    ever for the answer of its own process, whose /dev/fuse it keeps open.
+    """
+    command = [sys.executable, "-I", "-S", "-c", f"{_STATFS}\nos.path.exists(sys.argv[1])", mountpoint]
+    if (number := subprocess.run(command, check=False).returncode) > 0:
+        raise OSError(number, os.strerror(number), mountpoint)
 
 
 def is_stale(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> bool:

@@ -1,6 +1,5 @@
 """One FUSE session: mounting, serving, and ending without leaving a dead mountpoint behind."""
 
-import contextlib
 import logging
 import os
 from collections.abc import Callable
@@ -220,14 +219,8 @@ async def _terminate_on(
 
 
 async def _announce(mountpoint: str, ready: Callable[[], None]) -> None:
-    """Calls statvfs on the mount to see that it answers, raises the read-ahead if running as root, then calls
-    `ready`.
-    """
-    await trio.to_thread.run_sync(os.statvfs, mountpoint, abandon_on_cancel=True)
-    # Until its first GETATTR the root has mode 0, and the kernel discards a reply that an invalidation has
-    # overtaken, as that of a takeover does.
-    with contextlib.suppress(OSError):
-        await trio.to_thread.run_sync(os.stat, mountpoint, abandon_on_cancel=True)
+    """Waits until the mount answers, raises the read-ahead if running as root, then calls `ready`."""
+    await trio.to_thread.run_sync(mounts.await_first_answers, mountpoint, abandon_on_cancel=True)
     if os.geteuid() == 0:
         try:
             await trio.to_thread.run_sync(

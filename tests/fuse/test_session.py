@@ -68,3 +68,24 @@ def test_a_mount_is_ready_although_sysfs_is_read_only(
         trio.run(session._announce, str(tmp_path), ready)
     ready.assert_called_once()
     assert "read-ahead stays as it is" in caplog.text
+
+
+def test_a_daemon_that_is_killed_before_its_first_answer_exits(tmp_path: Path) -> None:
+    code = f"""
+from aspenfs.fuse import session
+import os, pyfuse3, trio
+class Killed(pyfuse3.Operations):
+    async def statfs(self, context):
+        os.kill(os.getpid(), 9)
+async def main():
+    pyfuse3.init(Killed(), "{tmp_path}")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(session._announce, "{tmp_path}", print)
+        await pyfuse3.main()
+trio.run(main)
+"""
+    with subprocess.Popen([sys.executable, "-c", code], cwd=ROOT) as daemon:
+        try:
+            assert daemon.wait(DEADLINE_S) == -signal.SIGKILL
+        finally:
+            subprocess.run(["umount", "-icfl", tmp_path], check=True)
