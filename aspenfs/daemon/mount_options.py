@@ -189,6 +189,8 @@ class MountOptions(_FeatureFields):
         """Yields each option that this kind of mount can have, under the first of its names."""
         keys = {"state_dir", *map(_key, filter(is_for_daemon, self.words))}
         foreign = {"create", "joinable", *((*_FOR_MEMBERS, "wsync") if self.client else ("client",))}
+        if not self.mountpoint:
+            foreign |= {*_FOR_MOUNTS, "read_only", "exec", "keeper", "inotify"}
         for key, (field, _) in _VALUES.items():
             if key not in foreign:
                 value = f"{self.umask:03o}" if key == "umask" and self.umask else getattr(self, field)

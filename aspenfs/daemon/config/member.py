@@ -52,7 +52,7 @@ class MemberSettings:
         command, file = "aspen backup schedule DIR [OPTIONS]", self._state / schedule.RECIPIENTS_FILE
         found = [Setting("backup.directory", None, DEFAULT, command)]
         if (plan := schedule.read(self._state)) is not None:
-            chosen = "directory", "every", "at", "keep", "recipients", "has_timer"
+            chosen = (name for name in plan._fields if not name.startswith(("last_", "failure", "disk")))
             values = {name: getattr(plan, name) for name in chosen}
             found = settings_of("backup", values, command, source=str(self._state / schedule.FILE_NAME))
         with suppress(FileNotFoundError):

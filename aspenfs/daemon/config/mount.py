@@ -25,7 +25,8 @@ async def mount_settings(options: MountOptions) -> list[Setting]:
     words = options.words
     unit = options.unit and shlex.quote(options.unit)
     conf = options.unit and f"/etc/aspenfs/{options.unit.partition('@')[2].removesuffix('.service')}.conf"
-    anew = f"edit {conf}; systemctl restart {unit}" if unit else "unmount, and mount again"
+    by_hand = "unmount, and mount again" if options.mountpoint else "aspen stop, and start again"
+    anew = f"edit {conf}; systemctl restart {unit}" if unit else by_hand
     place = {
         "cluster": options.name,
         "subtree": options.subtree,
