@@ -6,7 +6,6 @@ import shlex
 import sys
 import time
 import zlib
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -203,12 +202,7 @@ def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions)
     credentials_file.write(path, given)
     try:
         words = tuple(word for word in options.words if word != "bg")  # only a line that works is saved
-        checked = mount.check(replace(options, words=words))
-        with suppress(OSError), os.scandir(checked.mountpoint) as entries:
-            if any(entries):
-                hidden = "its contents are hidden until you unmount it"
-                click.echo(f"warning: {checked.mountpoint} is not empty; {hidden}", err=True)
-        mount.start(checked)
+        mount.start(mount.check(replace(options, words=words)))
     except (mount.Refused, errors.AspenError) as refusal:
         if former is None:
             path.unlink()

@@ -97,15 +97,18 @@ class _ArgumentParser(argparse.ArgumentParser):
         raise Refused(ExitCode.USAGE, f"{message}\n{self.format_usage().strip()}")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs `mount.aspen` and returns its exit code. With -f it executes the keeper instead of returning."""
+def main(arguments: Sequence[str] | None = None, prepare: Callable[[str], None] | None = None) -> int:
+    """Runs `mount.aspen` and returns its exit code. With -f it executes the keeper instead of returning.
+
+    `prepare` is called with the bare mountpoint, once all checks have passed.
+    """
     if arguments is None and os.path.basename(sys.argv[0]) == umount.NAME:
         return umount.main(sys.argv[1:])
     unit = None
     try:
         parsed = _parse_arguments(sys.argv[1:] if arguments is None else arguments)
         unit = parsed.unit
-        return _mount(parsed)
+        return _mount(parsed, prepare)
     except Refused as refusal:
         code, text = refusal.code, str(refusal)
         if unit is not None and code == ExitCode.MOUNT_FAILED and not refusal.is_transient:
@@ -166,7 +169,7 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     return parsed
 
 
-def _mount(arguments: argparse.Namespace) -> int:
+def _mount(arguments: argparse.Namespace, prepare: Callable[[str], None] | None) -> int:
     # mount(8) hands -f on for *its* -f, "fake": do everything but the mount.
     fake = arguments.foreground and _called_by_mount()
     if arguments.namespace is not None:
@@ -193,6 +196,8 @@ def _mount(arguments: argparse.Namespace) -> int:
         print(f"mount.aspen: {options.to_json()}", file=sys.stderr)
     if fake:
         return ExitCode.OK
+    if prepare is not None and options.mountpoint:
+        prepare(options.mountpoint)
     if FORGET not in options.words and (remembered := remembered_text(options.words)):
         print(f"mount.aspen: {remembered}", file=sys.stderr, flush=True)
     if (directory.path / schedule.FILE_NAME).exists():

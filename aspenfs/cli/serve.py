@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +31,7 @@ from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
 from aspenfs.daemon.mount_options import is_client, join_options
 from aspenfs.host import descendants, identity, user_files
+from aspenfs.host.mountpoint import first_names, set_immutable
 
 _STOPPING: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _PASSED_ON: Final = _STOPPING | {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
@@ -39,7 +41,7 @@ _PASSED_ON: Final = _STOPPING | {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
     epilog="""\b
 Examples:
   aspen serve /mnt/aspen --create demo
-  aspen serve /mnt/aspen --ticket-file /run/secrets/ticket -o unseal=/run/secrets/unseal
+  aspen serve /mnt/aspen --ticket-file /run/secrets/ticket -o forget_options,unseal=/run/secrets/unseal
   aspen serve /mnt/aspen                                   continues, or else fails
   aspen serve --no-mount --ticket-file /run/secrets/ticket
   aspen serve /mnt/builds -o client=/run/secrets/client,bg
@@ -57,6 +59,9 @@ has failed. docs/containers.md shows it under Docker, Podman and Kubernetes.
     help="If there is no node yet, join with the ticket in FILE.",
 )
 @click.option("--learner", is_flag=True, help="Join as a member that does not vote.")
+@click.option(
+    "--writable-mountpoint", is_flag=True, help="Leave DIR writable while nothing is mounted on it."
+)
 @node_options
 @click.pass_context
 def serve(
@@ -65,6 +70,7 @@ def serve(
     create: str | None,
     ticket_file: Path | None,
     learner: bool,
+    writable_mountpoint: bool,
     node: NodeOptions,
 ) -> None:
     """Mount at DIR and stay in the foreground, with the log on stderr, as the main process of a container.
@@ -72,6 +78,9 @@ def serve(
     A node that is in the state directory continues. An empty state directory is an error without --create or
     --ticket-file, so a lost volume never becomes a new cluster by itself. With -o client=FILE it mounts as a
     client. SIGTERM unmounts, and writes everything to the disk.
+
+    An empty DIR becomes immutable, so that no program saves files there while the mount is absent. To remove
+    it, first run `chattr -i DIR`.
     """
     is_member = not is_client(node.mount_options)
     if (create is not None) + (ticket_file is not None) + (not is_member) > 1:
@@ -99,7 +108,21 @@ def serve(
     with suppress(OSError):  # it exists, perhaps as a dead mount; the mount reports anything else
         os.makedirs(directory)
     options = (word for one in (*lists, join_options(words)) if one for word in ("-o", one))
-    sys.exit(mount.main(["-f", create or mount.OWN_CLUSTER, directory or "--no-mount", *options]))
+    prepare = partial(_protect, is_wanted=not writable_mountpoint)
+    sys.exit(mount.main(["-f", create or mount.OWN_CLUSTER, directory or "--no-mount", *options], prepare))
+
+
+def _protect(path: str, *, is_wanted: bool) -> None:
+    if is_wanted and first_names(path):  # the daemon warns, and the operator must be able to move them
+        return
+    try:
+        set_immutable(path, is_wanted)
+    except OSError as error:
+        if is_wanted:
+            cause = f"its file system refuses `chattr +i` ({error.strerror})"
+            if isinstance(error, PermissionError):
+                cause = "`chattr +i` needs root, and in a container --cap-add LINUX_IMMUTABLE"
+            click.echo(f"aspen: {path} stays writable while the mount is absent: {cause}", err=True)
 
 
 def _continue_in_child(meanwhile: Callable[[], None]) -> None:

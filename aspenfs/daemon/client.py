@@ -52,6 +52,7 @@ from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
 from aspenfs.host import conditions, free_memory, installation_guard, installed, process_usage
+from aspenfs.host.mountpoint import covered_files, first_names
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import repeat
 from aspenfs.host.system import SystemClock
@@ -170,6 +171,8 @@ class Client:
             flags = _FLAGS | (handshake.DONT_MASK if has_acls else 0)
             initialised = handshake.Handshake(flags, unwanted=handshake.ASYNC_DIO).initialised
             echo = Echo(operations, options.mountpoint)
+            if not self._is_kept:
+                self._facts["covered"] = first_names(options.mountpoint)
             try:
                 stays = await serve(
                     operations,
@@ -243,7 +246,7 @@ class Client:
             nursery.start_soon(inotify.run, echo, self._stop)
         progress.mounted()
         self._is_kept = self._takeover is not None
-        warning = "\n".join(map(": ".join, callers.warnings(self._options.allow_other)))
+        warning = "\n".join(map(": ".join, (*self._covered(), *callers.warnings(self._options.allow_other))))
         progress.ready({"ready": True, "warning": warning} if warning else {"ready": True})
 
     async def _tick(self) -> None:
@@ -316,6 +319,9 @@ class Client:
 
     # --- status ---
 
+    def _covered(self) -> list[conditions.Finding]:
+        return covered_files(self._options.mountpoint, self._facts.get("covered", ()))
+
     def _refused(self) -> tuple[str, str]:
         known = self._link.credentials
         if known.login is not None:
@@ -383,7 +389,7 @@ class Client:
                 f"{options.client} names only a replaced CA and cannot be updated, so a new mount may fail"
             )
             warnings.append(conditions.CLIENT_OUTDATED(cause, self._new_line()))
-        warnings += *remote.warnings(), *self._value_failures.warnings()
+        warnings += *self._covered(), *remote.warnings(), *self._value_failures.warnings()
         has_hidden_callers = self._filesystem.coherence.has_hidden_callers
         warnings += callers.warnings(options.allow_other, has_hidden_callers=has_hidden_callers)
         warnings += (warning for source in self._warnings for warning in source())

@@ -79,6 +79,7 @@ from aspenfs.host import conditions, descriptors, identity, installed, state_swa
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.echo import obstacle as inotify_obstacle
 from aspenfs.host.listeners import Listeners
+from aspenfs.host.mountpoint import covered_files, first_names
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
 from aspenfs.host.shared_timer import SharedTimer
@@ -330,6 +331,7 @@ class Node:
         self._value_failures = filesystem.values.failures
         cluster.health_checks.add(self._value_failures.warnings)
         if options.mountpoint:
+            cluster.health_checks.add(self._covered)
             cluster.health_checks.add(
                 lambda: callers.warnings(options.allow_other, has_hidden_callers=coherence.has_hidden_callers)
             )
@@ -461,6 +463,8 @@ class Node:
         fast_paths = lock_fast_paths(self.filesystem)
         echo, initialised = Echo(operations, options.mountpoint), self._handshake().initialised
         self.filesystem.guests.refresh = None if os.geteuid() else echo.refresh
+        if not self._is_kept:
+            self._facts["covered"] = first_names(options.mountpoint)
 
         def mounted() -> None:
             self._serving(nursery, progress)
@@ -485,6 +489,9 @@ class Node:
             self._announcing.cancel()
             if self._inotify is None:  # which would stop it
                 await echo.stop()
+
+    def _covered(self) -> list[conditions.Finding]:
+        return covered_files(self.options.mountpoint, self._facts.get("covered", ()))
 
     async def _serve_without_mount(self, nursery: trio.Nursery, progress: MountCallbacks) -> bool:
         """Waits for the end, while the other entrances serve. Returns whether a successor follows."""
@@ -666,7 +673,7 @@ class Node:
             warnings += [*await self.trees.ready(), *map(": ".join, self.cluster.acl_problems())]
             warnings += map(": ".join, self.listeners.problems())
             if self.options.mountpoint:
-                warnings += map(": ".join, callers.warnings(self.options.allow_other))
+                warnings += map(": ".join, (*self._covered(), *callers.warnings(self.options.allow_other)))
         if self._announcing.cancel_called:  # unmounted meanwhile
             return
         if self._facts.pop("ended a backup", False):

@@ -176,6 +176,7 @@ KEEPER_GONE = _warning("keeper_gone", "the keeper has ended, so a crash would en
 NEXT_START_AT_RISK = _warning("next_start_at_risk", "something that the next start needs has changed")
 TASK_FAILING = _warning("task_failing", "a recurring task keeps failing")
 MOUNT_FAILED = _problem("mount_failed", "the mount is gone, or does not answer")
+FILES_COVERED = _warning("files_covered", "a mount covers files that were saved while it was absent")
 MOUNT_WITHOUT_LOCKS = _problem("mount_without_locks", "other hosts do not see the locks of a mount")
 MOUNT_WITHOUT_ACL = _problem("mount_without_acl", "a mount ignores the ACLs that the cluster uses")
 CALLERS_HIDDEN = _warning("callers_hidden", "the daemon cannot see the open files of some programs")

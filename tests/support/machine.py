@@ -45,6 +45,7 @@ ABILITIES: Final = {
         "--cap-add IPC_LOCK",
         "test $(wc -l < /proc/swaps) = 1 || setpriv -dd | grep -q '^Effective.*ipc_lock' || ulimit -l 65536",
     ),
+    "immutable": Ability("immutable files", "--cap-add LINUX_IMMUTABLE", "chattr +i . && chattr -i ."),
     "devices": Ability("CAP_MKNOD", "--cap-add MKNOD", "mknod f c 1 3"),
     "tracing": Ability(
         "CAP_SYS_PTRACE", "--cap-add SYS_PTRACE", "setpriv -dd | grep -q '^Effective.*sys_ptrace'"

@@ -69,9 +69,12 @@ class Host:
         self.etc, self.mount = self._home / "etc/aspenfs", self._home / "srv/aspen/mnt"
         self._place = f"--network ns:/proc/{network.hosts[number].pid}/ns/net --hostname {name} {LIMITS}"
         self.etc.mkdir(parents=True)
+        for file in ("passwd", "group"):
+            shutil.copy(f"/etc/{file}", self.etc.parent)
+        CLEANUP.callback(sh, f"umount --lazy {self.mount} || :; chattr -i {self.mount}", check=False)
 
     def __call__(self, script: str, *, check: bool = True) -> str:
-        script = re.sub(r"(-v|>|-p|(?<=/srv/aspen)) (?=/(srv|etc)/aspen)", rf"\1 {self._home}", script)
+        script = re.sub(r"(-v|>|-p|(?<=/srv/aspen)) (?=/srv/aspen|/etc[/:])", rf"\1 {self._home}", script)
         script = re.sub(r"(--name|exec|-v) aspen\b", rf"\1 {self.name}", script).replace(
             " --network host", ""
         )
@@ -174,6 +177,15 @@ def find_the_load(host: Host) -> None:
     )
 
 
+def try_accounts(host: Host) -> None:
+    host('useradd --prefix "$PWD" --uid 61234 ann')  # it replaces the files under the running container
+    host("podman exec aspen sh -ec 'aspen secrets allow ann secret/db; aspen identity link ann unix:ann'")
+    read = f"setpriv --reuid 61234 --regid 61234 --clear-groups cat {host.mount}/secrets/secret/db"
+    expect("a new user of the host reads a secret", sh(read), "hunter2")
+    host.aspen("identity disable ann")
+    host.await_("the disabled user is refused", lambda: not sh(read, check=False))
+
+
 def try_kubernetes(host: Host) -> None:
     """Runs the commands of the page's objects under Podman, and has an API server validate them."""
     daemons, pod = YAML(typ="safe").load_all(re.search(r"```yaml\n(.*?)```", PAGE, re.DOTALL)[1])
@@ -226,6 +238,9 @@ def run(arguments: argparse.Namespace) -> int:
     program = "podman run" + block("secrets allow").partition("podman run")[2]
     expect("a program reads a secret and writes a key", b(program), "hunter2")
     expect("another member has the key", (c.mount / "kv/app/state").read_text(), "ready\n")
+    try_accounts(a)
+    settings = {host("podman exec aspen aspen config cluster") for host in (a, b, c)}
+    expect("all members print the same settings of the cluster", len(settings), 1)
 
     before = c.processes()
     os.kill(next(pid for pid in before if b"cli.daemon" in Path(f"/proc/{pid}/cmdline").read_bytes()), 9)
@@ -261,6 +276,8 @@ def run(arguments: argparse.Namespace) -> int:
         )
         is_flushed = "all is on disk" in sh(f"podman logs {host.name} 2>&1")
         expect(f"{host.name} stops in order", (code, is_flushed, os.listdir(host.mount)), ("0\n", True, []))
+        refusal = sh(f"LC_ALL=C mkdir {host.mount}/files 2>&1", check=False)
+        expect("root cannot write into its bare mountpoint", "not permitted" in refusal, True)
     sh(f"podman rm {d.name}; podman start {b.name} {c.name}")
     c.await_healthy(3)
     try_kubernetes(d)

@@ -1,4 +1,4 @@
-"""`aspen serve` runs a node in the foreground. In `tools/stress containers` it also continues one."""
+"""`aspen serve` runs a node in the foreground. `tools/stress containers` runs it under Podman."""
 
 import os
 import signal
@@ -64,6 +64,46 @@ def test_it_creates_a_cluster_reaps_orphans_and_stops_during_a_takeover(node):
         finally:
             first.send_signal(signal.SIGCONT)
         assert wait_for(lambda: children(first.pid) == {keeper})
+
+
+@pytest.mark.needs("immutable")
+def test_not_even_root_can_write_into_the_bare_mountpoint_unless_that_is_wanted(node):
+    node.start().stop()
+    with serving(node):
+        pass
+    with pytest.raises(PermissionError):
+        (node.mountpoint / "files").mkdir()
+    with serving(node, "--writable-mountpoint"):
+        pass
+    node.mountpoint.rmdir()
+
+
+def test_it_forgets_options_reports_covered_files_and_knows_the_hosts_accounts(node, monkeypatch):
+    node.start(f"metrics=127.0.0.1:{free_port()}").stop()
+    (node.mountpoint / "saved").touch()
+    monkeypatch.setenv("ASPEN_ACCOUNTS_DIR", str(node.base))
+    with pytest.raises(RuntimeError, match=r"ASPEN_ACCOUNTS_DIR: .*/passwd: No such file"):
+        node.start()
+    (node.base / "passwd").write_text("root:x:0:0:::\nann:x:61234:61234:::\n")
+    (node.base / "group").write_text("root:x:0:\n")
+
+    def ann_reads():
+        secret = node.mountpoint / "secrets/secret/db"
+        return subprocess.run(["cat", secret], user=61234, capture_output=True, check=False).stdout
+
+    with serving(node, "-o", "forget_options"):
+        assert wait_for(lambda: "forget_options" in (node.state / "mount.json").read_text())
+        node.aspen("restart")  # a successor cannot look below the mount
+        status = node.aspen("status").decode()
+        assert "('saved')" in status
+        assert "listens on" not in status
+        for line in ("init", "put secret/db value=hunter2", "allow ann secret/db"):
+            node.aspen("secrets", *line.split())
+        node.aspen("identity", "link", "ann", "unix:ann")
+        assert ann_reads() == b"hunter2"
+        node.aspen("identity", "disable", "ann")
+        assert wait_for(lambda: not ann_reads())
+    (node.mountpoint / "saved").unlink()
 
 
 @pytest.mark.timeout(900)

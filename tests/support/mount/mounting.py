@@ -17,6 +17,7 @@ from pathlib import Path
 
 from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.fuse import mounts
+from aspenfs.host.mountpoint import set_immutable
 from aspenfs.host.paths import StateDirectory, users_socket
 from tests.support.mount.forking import forked
 from tests.support.mount.forking.confinement import outer_pid
@@ -159,6 +160,8 @@ class Mount:
             )
         for suffix in (".sock", ".ssh"):  # a killed daemon leaves them
             users_socket(self.state, os.geteuid()).with_suffix(suffix).unlink(missing_ok=True)
+        with suppress(OSError):
+            set_immutable(self.mountpoint, False)  # after `aspen serve`
         shutil.rmtree(self.base)
 
     # --- looking ---

@@ -1,0 +1,53 @@
+"""Guards the bare mountpoint: the directory of the host's own disk, which programs reach without the mount.
+
+A file that is saved there never reaches the cluster, and the next mount covers it. Call these functions only
+while aspenfs is not mounted at the path.
+"""
+
+import fcntl
+import os
+import shlex
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from aspenfs.host import conditions
+from aspenfs.host.mount_table import read_mounts
+
+_NAMES_SHOWN: Final = 3
+_FLAGS: Final = struct.Struct("I")  # ioctl_iflags(2), although the numbers have the size of a long
+_FS_IOC_GETFLAGS: Final = 0x8000_6601 | struct.calcsize("l") << 16
+_FS_IOC_SETFLAGS: Final = 0x4000_6602 | struct.calcsize("l") << 16
+_FS_IMMUTABLE_FL: Final = 0x10
+
+
+def first_names(path: str) -> list[str]:
+    """Returns a few of the names that a mount at `path` would cover, quoted, and "..." if there are more."""
+    names: list[str] = []
+    with suppress(OSError):
+        # A listing of an automount point would wait for the very mount that is starting.
+        if not any((one.mountpoint, one.fs_type) == (path, "autofs") for one in read_mounts()):
+            names = sorted(os.listdir(path))
+    return [*map(repr, names[:_NAMES_SHOWN]), *["..."] * (len(names) > _NAMES_SHOWN)]
+
+
+def covered_files(path: str, names: Sequence[str]) -> list[conditions.Finding]:
+    """Returns the condition of a mount that has found these `first_names`. It reads no file."""
+    if not names:
+        return []
+    place, aside = shlex.quote(path), shlex.quote(f"{path}.covered")
+    cause = f"{path} is not empty: the mount covers files that are only on this host ({', '.join(names)})"
+    advice = f"unmount, run `mv -T {place} {aside} && mkdir {place}`, mount again, and copy in what you need"
+    return [conditions.FILES_COVERED(cause, advice, subject=conditions.HOST)]
+
+
+def set_immutable(path: str | os.PathLike[str], is_immutable: bool) -> None:
+    """Does what `chattr +i` or `chattr -i` does. Unlike a mode, it stops root too. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        (old,) = _FLAGS.unpack(fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, _FLAGS.pack(0)))
+        if bool(old & _FS_IMMUTABLE_FL) != is_immutable:
+            fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, _FLAGS.pack(old ^ _FS_IMMUTABLE_FL))
+    finally:
+        os.close(descriptor)
