@@ -3,16 +3,25 @@
 `aspen backup schedule` writes the file, and the daemon reads it for the status and for the other members.
 """
 
+import calendar
 import json
+import os
+import re
+import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.host import identity
+from aspenfs.host import conditions, identity
+from aspenfs.host.mount_table import read_mounts
 
 FILE_NAME: Final = "backup-schedule.json"
 RECIPIENTS_FILE: Final = "backup-recipients"  # in the state directory
 PERIODS_S: Final = {"hour": 3600, "day": 86_400, "week": 7 * 86_400}
+SUFFIX: Final = ".aspen.zst.age"
+STAMP: Final = "%Y%m%dT%H%M%SZ"
+_SINCE_0_6: Final[dict[str, Any]] = {"last_file": "", "is_moved_away": False}
 
 
 class BackupSchedule(NamedTuple):
@@ -25,9 +34,46 @@ class BackupSchedule(NamedTuple):
     has_timer: bool = True
     last_ns: int = 0  # when the last verified backup was finished
     failure: str = ""  # of the last run
+    last_file: str = ""  # the name of the last verified backup
+    is_moved_away: bool = False  # another program moves the files out of the directory
+
+    def lacks_last(self, present: Sequence[Path]) -> bool:
+        """Returns whether the last backup should be among the files, and is not."""
+        return not self.is_moved_away and not any(self.last_file in ("", file.name) for file in present)
 
     def is_overdue(self, now_ns: int) -> bool:
         return is_late(self.every, abs(now_ns - self.last_ns))
+
+
+def prefix(node: identity.NodeIdentity) -> str:
+    """Returns the start of a node's file names. A restored cluster has another id, and so never prunes the
+    backup that it came from.
+    """
+    return f"{node.name}-{node.cluster_id.hex()[:8]}-n{node.node_id}-"
+
+
+def files(start: str, plan: BackupSchedule, form: str = "{}") -> list[Path]:
+    """Returns the backups with the prefix `start`, the oldest first. `form` is a pattern around the name."""
+    pattern = form.format(re.escape(start) + r"\d{8}T\d{6}Z" + re.escape(SUFFIX))
+    return sorted(file for file in Path(plan.directory).glob("*") if re.fullmatch(pattern, file.name))
+
+
+def taken_ns(file: Path) -> int:
+    stamp = file.name.removesuffix(SUFFIX).rpartition("-")[2]
+    return calendar.timegm(time.strptime(stamp, STAMP)) * 10**9
+
+
+def container_warning(plan: BackupSchedule) -> conditions.Finding | None:
+    """Returns a warning if the directory is in a container's own layer. Raises OSError."""
+    kind = {mount.mountpoint: mount.fs_type for mount in read_mounts()}.get(plan.disk, "")
+    is_container = any(map(os.path.exists, ("/.dockerenv", "/run/.containerenv")))  # on Btrfs or ZFS too
+    if "overlay" not in kind and not (is_container and plan.disk == "/"):
+        return None
+    return conditions.BACKUP_IN_CONTAINER(
+        f"{plan.directory} is in a container's own layer: replacing the container deletes the backups",
+        "mount a volume, and run `aspen backup schedule DIR` with a directory in it",
+        subject=conditions.HOST,
+    )
 
 
 def is_late(every: str, age_ns: int) -> bool:
@@ -38,7 +84,7 @@ def is_late(every: str, age_ns: int) -> bool:
 def read(state: Path) -> BackupSchedule | None:
     """Returns the schedule, or None if there is none. Raises InvalidArgument if the file is unusable."""
     try:
-        fields = json.loads((state / FILE_NAME).read_bytes())
+        fields = _SINCE_0_6 | json.loads((state / FILE_NAME).read_bytes())
         found = BackupSchedule(*(fields[name] for name in BackupSchedule._fields))
         if (
             [*map(type, found)] != [*map(type, BackupSchedule())]

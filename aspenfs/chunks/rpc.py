@@ -46,8 +46,7 @@ from aspenfs.cluster.members import manager
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Handler
 from aspenfs.control.keepalive import with_keepalive
-from aspenfs.host import conditions, identity
-from aspenfs.host.periodic import repeat
+from aspenfs.host import conditions, identity, recurring
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 from aspenfs.seams import Entropy, PeerRequests
@@ -95,7 +94,7 @@ class ChunksControl:
         """Probes the object stores, and deletes the saved logins if this node is removed, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.probes.run)
-            nursery.start_soon(repeat, _REMOVAL_POLL_S, self.log_out_if_removed)
+            nursery.start_soon(recurring.OBJECTS.repeat, _REMOVAL_POLL_S, self.log_out_if_removed)
 
     async def log_out_if_removed(self) -> None:
         """Deletes the saved credentials of a removed node, so that it can no longer delete the cluster's

@@ -11,14 +11,14 @@ import time
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import click
 
 from aspenfs import errors
 from aspenfs.backup import encoding, verification
 from aspenfs.backup import schedule as schedule_file
-from aspenfs.backup.schedule import PERIODS_S, RECIPIENTS_FILE, BackupSchedule
+from aspenfs.backup.schedule import PERIODS_S, RECIPIENTS_FILE, STAMP, SUFFIX, BackupSchedule
 from aspenfs.cli import backup, backup_timer
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
@@ -30,8 +30,6 @@ from aspenfs.host import identity
 from aspenfs.host.directory_lock import locked_directory
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.system import SystemEntropy
-
-_SUFFIX: Final = ".aspen.zst.age"
 
 
 def _time_of_day(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
@@ -49,8 +47,8 @@ Examples:
 
 \b
 With --json: {{"schedule", "backups", "elsewhere"}}. "schedule" is this host's: null, or {{"directory",
-"every", "at", "keep", "timer", "failure"}}; "backups" are its files, the oldest first. "elsewhere" has
-{{"member", "directory", "every", "at", "keep", "removed"}} for each other host's schedule.
+"every", "at", "keep", "timer", "moved_away", "failure"}}; "backups" are its files, the oldest first.
+"elsewhere" has {{"member", "directory", "every", "at", "keep", "removed"}} for each other host's schedule.
 
 {EXIT_CODES_HELP}"""
 )
@@ -61,6 +59,12 @@ With --json: {{"schedule", "backups", "elsewhere"}}. "schedule" is this host's: 
 @backup.recipient_option
 @backup.recipient_files_option
 @click.option("--timer/--no-timer", "has_timer", default=None, help="Without the timer, have cron use --run.")
+@click.option(
+    "--moved-away/--no-moved-away",
+    "is_moved_away",
+    default=None,
+    help="Another program moves the backups out of DIR, so they count without their files.",
+)
 @click.option("--run", is_flag=True, help="Take a backup and prune now, as the timer does.")
 @click.option("--off", is_flag=True, help="Remove the schedule and its timer. The backups stay.")
 @json_option
@@ -138,10 +142,11 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
                 raise Failure(cause, advice="name a directory on another disk")
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         new = new._replace(directory=str(directory), disk=_disk_of(directory))
-    is_proven = (new.directory, new.recipients) == (old.directory, old.recipients) and _own_files(state, new)
-    if not is_proven or new.failure or new.is_overdue(time.time_ns()):
-        _take(settings, new, reporter)
-        new = new._replace(last_ns=time.time_ns(), failure="")
+    is_proven = (new.directory, new.recipients) == (old.directory, old.recipients)
+    is_gone = not new.is_moved_away and not _own_files(state, new)
+    if not is_proven or is_gone or new.failure or new.is_overdue(time.time_ns()):
+        newest = _take(settings, new, reporter)
+        new = new._replace(last_file=newest.name, last_ns=time.time_ns(), failure="")
     schedule_file.write(state, new)
     if new.has_timer:
         backup_timer.install(state, new)
@@ -155,7 +160,7 @@ def _run(settings: GlobalOptions, reporter: ProgressReporter) -> None:
     try:
         with failures():
             newest = _take(settings, plan, reporter)
-            plan = plan._replace(last_ns=time.time_ns(), failure="")
+            plan = plan._replace(last_file=newest.name, last_ns=time.time_ns(), failure="")
             # A later date means that the clock is or was wrong. Such a file stays, and does not count.
             others = [file for file in reversed(_own_files(state, plan)) if file < newest]
             for file in others[plan.keep - 1 :]:
@@ -186,7 +191,7 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
     encode = partial(
         encoding.encode, compress=True, recipients=[*keys, once.recipient], entropy=SystemEntropy()
     )
-    file = directory / f"{_prefix(state)}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{_SUFFIX}"
+    file = directory / f"{_prefix(state)}{time.strftime(STAMP, time.gmtime())}{SUFFIX}"
     draft = file.with_name(f".{file.name}.unverified")
     try:
         header, *_ = backup.take(settings, str(draft), False, encode, reporter)
@@ -203,18 +208,13 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
 
 
 def _prefix(state: Path) -> str:
-    """Returns the start of this node's file names. A restored cluster has another id, and so never prunes the
-    backup that it came from.
-    """
     if (node := identity.read(state)) is None:
         raise Failure(f"{state} holds no node", advice="run this on a member, or name its --state-dir")
-    return f"{node.name}-{node.cluster_id.hex()[:8]}-n{node.node_id}-"
+    return schedule_file.prefix(node)
 
 
 def _own_files(state: Path, plan: BackupSchedule, form: str = "{}") -> list[Path]:
-    """Returns the backups of this node's schedule, the oldest first. `form` is a pattern around the name."""
-    pattern = form.format(re.escape(_prefix(state)) + r"\d{8}T\d{6}Z" + re.escape(_SUFFIX))
-    return sorted(file for file in Path(plan.directory).glob("*") if re.fullmatch(pattern, file.name))
+    return schedule_file.files(_prefix(state), plan, form)
 
 
 def _disk_of(directory: Path) -> str:
@@ -227,7 +227,11 @@ def _show(state: Path, elsewhere: list[dict[str, Any]], as_json: bool) -> None:
     timer = f"{backup_timer.name(state)}.timer" if plan and plan.has_timer else None
     if as_json:
         names = "directory", "every", "at", "keep", "failure"
-        shown = {name: getattr(plan, name) for name in names} | {"timer": timer} if plan else None
+        shown = (
+            {name: getattr(plan, name) for name in names} | {"timer": timer, "moved_away": plan.is_moved_away}
+            if plan
+            else None
+        )
         print_json({"schedule": shown, "backups": files, "elsewhere": elsewhere})
         return
     for one in elsewhere:
@@ -246,5 +250,9 @@ def _show(state: Path, elsewhere: list[dict[str, Any]], as_json: bool) -> None:
             click.echo("  test your private key where you keep it: aspen backup --verify --identity KEY FILE")
             if os.stat(plan.directory).st_dev == state.stat().st_dev:
                 click.echo("  they are on the same disk as the node: copy them to another place")
+        if plan.is_moved_away:
+            click.echo("  another program moves them away, so the status does not look for them")
+        if warning := schedule_file.container_warning(plan):
+            click.echo(f"  warning: {'; '.join(warning)}")
         if plan.failure:
             click.echo(f"  the last run has failed: {plan.failure}")

@@ -120,6 +120,7 @@ def _report(settings: GlobalOptions, is_chosen: bool, verbose: bool, as_json: bo
             _print_node(daemon, serving)
             _print_losses(daemon.get("losses", ()), verbose)
             if verbose:
+                _print_tasks(daemon.get("tasks", ()))
                 print_details(daemon)
                 if "client" not in daemon:
                     print_members(daemon.get("members", ()), indent="  ")
@@ -184,7 +185,9 @@ def _print_verdict(
     else:
         click.echo("healthy" if not problems else "not healthy")
     if warnings:
-        click.echo(f"  {len(warnings)} warning{'s' if len(warnings) > 1 else ''}")
+        counts = {"problem": len(problems), "warning": len(warnings)}
+        words = [f"{count} {word}{'s' if count > 1 else ''}" for word, count in counts.items() if count]
+        click.echo(f"  {', '.join(words)}")
     for mark, found in ("!", problems), ("*", warnings):
         for cause, advice in found:
             click.echo(f"  {mark} {cause}")
@@ -256,6 +259,20 @@ def _print_losses(losses: Sequence[Mapping[str, Any]], verbose: bool) -> None:
             click.echo(f"    {path}")
         if len(shown) < len(loss["paths"]):
             click.echo("    and more: aspen status --verbose")
+
+
+def _print_tasks(tasks: Sequence[Mapping[str, Any]]) -> None:
+    if tasks:
+        click.echo()
+        rows = [
+            (
+                one["name"],
+                f"{one['last_success'][:19]}Z" if one["last_success"] else "-",
+                one["failure"] or "-",
+            )
+            for one in tasks
+        ]
+        print_table(("TASK", "LAST SUCCESS", "FAILURE"), rows, indent="  ")
 
 
 def _print_members(rows: Sequence[Mapping[str, Any]], serving: str) -> None:

@@ -12,7 +12,7 @@ import trio
 from aspenfs.daemon.tasks import pause
 from aspenfs.fuse import expiry
 from aspenfs.fuse.notifier import Notifier
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring
 from aspenfs.vfs.filesystem import FileSystem
 
 log = logging.getLogger(__name__)
@@ -31,8 +31,8 @@ class CacheExpiry:
     async def run(self) -> None:
         """Polls the membership and advances the cache timers, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(repeat, LOOK_S, self._expire, self._is_due)
-            nursery.start_soon(repeat, TICK_S, self.filesystem.tick)
+            nursery.start_soon(recurring.MOUNT.repeat, LOOK_S, self._expire, self._is_due)
+            nursery.start_soon(recurring.MOUNT.repeat, TICK_S, self.filesystem.tick)
 
     def _is_due(self) -> bool:
         self._must_expire = self.filesystem.refresh_membership() or self._must_expire

@@ -77,6 +77,7 @@ class ChunkParts:
             leads=lambda: consensus.leading,
             sync=self.sync,
             disk_size=self._disk_size,
+            directory=path,
         )
         self.collection = GarbageCollection(port, chunk_store, store.space.note_collection, self._room)
 

@@ -51,10 +51,9 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
-from aspenfs.host import conditions, free_memory, installation_guard, installed, process_usage
+from aspenfs.host import conditions, free_memory, installation_guard, installed, process_usage, recurring
 from aspenfs.host.mountpoint import covered_files, first_names
 from aspenfs.host.paths import StateDirectory
-from aspenfs.host.periodic import repeat
 from aspenfs.host.system import SystemClock
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
@@ -156,9 +155,9 @@ class Client:
             nursery.start_soon(stop_at_signals, self._unmount)
             await nursery.start(control.serve, str(self._directory.control_socket))
             nursery.start_soon(self._outage.run)
-            nursery.start_soon(repeat, TICK_S, self._tick)
-            nursery.start_soon(repeat, _SWEEP_S, self._sweep)
-            nursery.start_soon(repeat, _CONDITIONS_S, self._note_starts)
+            nursery.start_soon(recurring.MOUNT.repeat, TICK_S, self._tick)
+            nursery.start_soon(recurring.MOUNT.repeat, _SWEEP_S, self._sweep)
+            nursery.start_soon(recurring.MOUNT.repeat, _CONDITIONS_S, self._note_starts)
             nursery.start_soon(self._admit_writers_at_stop)
             if takeover is not None:
                 nursery.start_soon(takeover.listen, self._stop.set, self._keeper_gone)
@@ -390,6 +389,7 @@ class Client:
             )
             warnings.append(conditions.CLIENT_OUTDATED(cause, self._new_line()))
         warnings += *self._covered(), *remote.warnings(), *self._value_failures.warnings()
+        warnings += recurring.warnings()
         has_hidden_callers = self._filesystem.coherence.has_hidden_callers
         warnings += callers.warnings(options.allow_other, has_hidden_callers=has_hidden_callers)
         warnings += (warning for source in self._warnings for warning in source())
@@ -422,6 +422,7 @@ class Client:
             "mountpoint": options.mountpoint,
             "subtree": options.subtree,
             **status_fields(self._conditions()),
+            "tasks": recurring.for_status(),
             "client": {
                 "name": link.attached.client if link.attached else link.credentials.client,
                 "export": remote.export.described(),

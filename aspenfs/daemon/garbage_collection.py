@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.local.store import ChunkStore
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring
 from aspenfs.limits import CHUNK_SEGMENT_BYTES, MIB
 
 PERIOD_S: Final = 2.0
@@ -45,8 +45,8 @@ class GarbageCollection:
         stop.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(repeat, PERIOD_S, self._collect)
-            nursery.start_soon(repeat, PERIOD_S, self._search)
+            nursery.start_soon(recurring.CHUNK_COLLECTION.repeat, PERIOD_S, self._collect)
+            nursery.start_soon(recurring.CHUNK_COLLECTION.repeat, PERIOD_S, self._search)
 
     async def _search(self) -> float | None:
         """Scans the next rows for unreferenced chunks that are not on the in-memory list of candidates.

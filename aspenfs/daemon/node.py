@@ -75,13 +75,13 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
-from aspenfs.host import conditions, descriptors, identity, installed, state_swap
+from aspenfs.host import conditions, descriptors, identity, installed, recurring, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.echo import obstacle as inotify_obstacle
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.mountpoint import covered_files, first_names
 from aspenfs.host.paths import StateDirectory
-from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
+from aspenfs.host.periodic import TRANSIENT_ERRORS
 from aspenfs.host.shared_timer import SharedTimer
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import START_CHECK_S
@@ -324,7 +324,10 @@ class Node:
         status.figures.extend(
             (self.listeners.figures, trees.figures, chunks.objects.figures, self.front.figures)
         )
-        cluster.health_checks.add(chunks.objects.warnings, self.front.warnings)
+        cluster.health_checks.add(
+            chunks.objects.problems, chunks.objects.warnings, self.front.warnings, recurring.warnings
+        )
+        status.series.append(recurring.series)
         cluster.health_checks.add(*trees.warning_checks(), unnamed=conditions.OTHER_WARNING)
         cluster.health_checks.add(partial(filesystem.lock_guards.warnings, with_paths=True))
         status.series.append(lambda: condition_list.series(cluster.conditions.latest))
@@ -661,7 +664,7 @@ class Node:
         progress.mounted()
         for part in (self._backups, self._next_start, self._certificates, self._steps):
             nursery.start_soon(part.run)
-        nursery.start_soon(repeat, _REFILL_S, self._refill_start_reserve)
+        nursery.start_soon(recurring.START_RESERVE.repeat, _REFILL_S, self._refill_start_reserve)
         self._is_kept = self.takeover is not None
         nursery.start_soon(self._announce, progress)
 

@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import Invalidation
 
@@ -38,7 +38,7 @@ async def replace_removed_root(filesystem: FileSystem, subtree: str) -> None:
         else:
             await _invalidate_root(filesystem)
 
-    await repeat(_CHECK_S, check)
+    await recurring.MOUNT.repeat(_CHECK_S, check)
 
 
 async def _invalidate_root(filesystem: FileSystem) -> None:

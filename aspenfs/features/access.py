@@ -211,11 +211,11 @@ async def _run(resources: Resources, core: AccessCore) -> None:
 
     import trio
 
-    from aspenfs.access.core.maintenance import SecretsMaintenance
+    from aspenfs.access.core.maintenance import TURN, SecretsMaintenance
     from aspenfs.access.service import rechecks
     from aspenfs.access.service.audit.copies import copy_records
     from aspenfs.access.service.keyholder.seal_watch import follow_root_key, seal_when_removed
-    from aspenfs.host.periodic import repeat
+    from aspenfs.host import recurring
 
     async def follow_rules() -> None:
         if core.seal.is_open:
@@ -229,15 +229,20 @@ async def _run(resources: Resources, core: AccessCore) -> None:
         nursery.start_soon(seal_when_removed, core, resources.is_removed)
         nursery.start_soon(follow_root_key, core, resources.options.get("unseal"))
         nursery.start_soon(rechecks.run, core)
-        nursery.start_soon(repeat, _DENIALS_S, follow_rules)
+        nursery.start_soon(recurring.SECRETS.repeat, _DENIALS_S, follow_rules)
         for trail in (_trail(core), *_act_trails(core).values()):
             nursery.start_soon(trail.run)
             nursery.start_soon(copy_records, core, trail.batches, _trail(core).copy_problems)
+        failed_at = 0
         while True:
             await trio.sleep(LOOK_S)
             try:
                 await maintenance.take_turn()
+                if (turn := core.store.get(TURN)) and turn.mod_revision > failed_at:  # most calls do less
+                    recurring.SECRETS.succeeded()
             except errors.AspenError as error:
+                failed_at = core.store.revision
+                recurring.SECRETS.failed(error)
                 log.warning("secrets: left to the next turn: %s", error)
 
 

@@ -13,7 +13,7 @@ from typing import Final, Self, cast
 import trio
 
 from aspenfs.errors import InvalidArgument
-from aspenfs.host import hangups
+from aspenfs.host import hangups, recurring
 from aspenfs.host.validity import ValidityPeriod
 from aspenfs.limits import HTTP_CERTIFICATE_CHECK_S
 
@@ -69,7 +69,9 @@ class ReloadingCertificate:
             except InvalidArgument as error:
                 if is_asked or not missing:
                     log.warning("TLS: continues with the former certificate: %s", error)
-                missing = True
+                if missing:  # for a moment it may be, while it is replaced
+                    recurring.CERTIFICATE_FILES.failed(error)
+                missing, self._mark = True, ()
                 continue
             missing = False
             settled, last = mark == last, mark  # else the other file may still be on its way
@@ -86,7 +88,9 @@ class ReloadingCertificate:
             self.renewed.set()
             self.renewed = trio.Event()
             log.info("TLS: took up the new certificate file=%s", self._files[0])
+            recurring.CERTIFICATE_FILES.succeeded()
         except InvalidArgument as error:
+            recurring.CERTIFICATE_FILES.failed(error)
             log.warning("TLS: continues with the former certificate: %s", error)
 
     def _stat_files(self) -> _FileStamps:

@@ -88,7 +88,7 @@ def test_a_daemon_without_problems_is_healthy(directory: Path) -> None:
     ):
         assert status(directory, code=HEALTHY).output == (
             "healthy\n"
-            "  demo at -, this node is db1\n"
+            "  demo without a mount, this node is db1\n"
             "\n"
             "  NAME  ROLE    STATE      LAG  RELEASE  ADDRESS\n"
             "  db1   leader  here       0    0.2.0    192.0.2.1:7420\n"

@@ -4,7 +4,7 @@ import inspect
 import re
 from collections.abc import Iterator
 
-from aspenfs.host import conditions
+from aspenfs.host import conditions, recurring
 from tools.reference_pages.markdown import escaped, prose, table
 
 
@@ -25,3 +25,9 @@ def blocks() -> Iterator[str]:
         kinds = [getattr(conditions, name) for name in re.findall(r"^([A-Z_]+)\b", section, re.MULTILINE)]
         rows = ((f"`{one.name}`", one.severity, escaped(one.summary)) for one in kinds)
         yield table(("name", "severity", "meaning"), rows)
+    yield "## Recurring tasks"
+    yield prose(f"""`aspen status --verbose` shows the last success and the failure of each task that this
+        daemon has run. A failure that has no condition of its own raises `task_failing`; a conflict or a lack
+        of space must first recur for {recurring.PATIENCE_S:g} seconds.""")
+    tasks = (one for one in vars(recurring).values() if isinstance(one, recurring.RecurringTask))
+    yield table(("task", "what it does"), ((f"`{one.name}`", one.summary) for one in tasks))

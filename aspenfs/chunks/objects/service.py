@@ -6,6 +6,7 @@ all the same: it starts while a change is applied, where the refusal of a late i
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
@@ -20,8 +21,7 @@ from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.catalog import InThread, ObjectCatalog
 from aspenfs.chunks.objects.tier import BucketTier
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.host import conditions
-from aspenfs.host.periodic import repeat
+from aspenfs.host import conditions, recurring
 from aspenfs.limits import OBJECT_GRACE_S
 from aspenfs.seams import Clock, Entropy, PeerRequests
 from aspenfs.state_machine.keys import pack_u64
@@ -29,7 +29,7 @@ from aspenfs.state_machine.types import put
 from aspenfs.vfs.tree import Usage
 
 if TYPE_CHECKING:
-    from aspenfs.chunks.objects.check import Report
+    from aspenfs.chunks.objects.check import ObjectProblem, Report
 
 ESSENTIAL: Final = (rows.KEYSPACE, CHUNK_PREFIX)  # written on a full disk too: uploads are what frees it
 FREE_BYTES: Final = 1 << 50  # for df: an object store reports no capacity
@@ -69,6 +69,7 @@ class ObjectService:
         sync: Callable[[], Awaitable[None]],
         disk_size: Callable[[], tuple[int, int]],
         in_thread: InThread = trio.to_thread.run_sync,
+        directory: Path | None = None,
     ) -> None:
         """`is_in_use` returns whether a write on this node still needs a chunk. `sync` makes the chunk store
         durable.
@@ -78,6 +79,7 @@ class ObjectService:
         self._buckets, self._replicator, self._store = buckets, replicator, replicator.store
         self._peers, self._clock, self._entropy, self._in_thread = peers, clock, entropy, in_thread
         self._is_in_use, self._leads, self._sync, self._disk_size = is_in_use, leads, sync, disk_size
+        self._directory = directory
         self._holds: set[int] = set()  # their leases
         self.tier: BucketTier | None = None
 
@@ -114,10 +116,11 @@ class ObjectService:
             leads=self._leads,
             sync=self._sync,
             disk_size=self._disk_size,
+            directory=self._directory,
         )
         self._store.observe(tier.observe, (CHUNK_PREFIX[:2],))
         replicator.attach(tier)
-        nursery.start_soon(repeat, OBJECT_GRACE_S / 10, self._renew_holds)
+        nursery.start_soon(recurring.OBJECTS.repeat, OBJECT_GRACE_S / 10, self._renew_holds)
         return tier
 
     # --- status ---
@@ -131,6 +134,9 @@ class ObjectService:
             return None
         of_maintenance = tier.collector.failure or tier.generations.failure
         return tier.uploader.failure or tier.reader.failure or of_maintenance
+
+    def problems(self) -> list[conditions.Finding]:
+        return self.tier.losses.problems() if self.tier else []
 
     def warnings(self) -> list[conditions.Finding]:
         """Returns (cause, advice) for `aspen status` if uploads fail or have stalled."""
@@ -228,7 +234,14 @@ class ObjectService:
             return 0
         from aspenfs.chunks.objects.check import ObjectCheck
 
-        return await ObjectCheck(self.tier.catalog, self._replicator, report, read=read).run()
+        losses = self.tier.losses
+
+        async def note(flaw: "ObjectProblem") -> None:
+            losses.note(flaw.lost)
+            await report(flaw)
+
+        await losses.review()
+        return await ObjectCheck(self.tier.catalog, self._replicator, note, read=read).run()
 
     @asynccontextmanager
     async def holding(self) -> AsyncIterator[None]:

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -25,11 +26,12 @@ from aspenfs.chunks.objects.bypass import ReplicationBypass
 from aspenfs.chunks.objects.cache import IDLE_S, DiskCache, DiskSize
 from aspenfs.chunks.objects.catalog import ObjectCatalog
 from aspenfs.chunks.objects.collector import ObjectCollector
+from aspenfs.chunks.objects.losses import LostChunks
 from aspenfs.chunks.objects.reader import UNREAD_S, ObjectReader
 from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication.push import Recipients
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring
 from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.state_machine.types import Event, cut, exists, merge
@@ -38,6 +40,7 @@ logger = logging.getLogger(__name__)
 
 PERIOD_S: Final = 1.0
 SWEEP_S: Final = 6 * 3600.0
+_SWEEP_AGAIN_S: Final = 600.0  # after a failure
 _UNBORROWED_A_STEP: Final = 16  # chunks, in memory together
 _FINISH_S: Final = 3.0  # programs may be waiting
 _RECENT_MAX: Final = 8  # fetched chunks that stay in memory for their readers although the disk has them
@@ -59,6 +62,7 @@ class BucketTier:
         leads: Callable[[], bool],
         sync: Callable[[], Awaitable[None]],
         disk_size: DiskSize,
+        directory: Path | None = None,
     ) -> None:
         """Creates the parts, and starts their tasks in `nursery`. `ObjectService` describes the options."""
         self.catalog, self._replicator = catalog, replicator
@@ -66,6 +70,7 @@ class BucketTier:
         self._clock, self._is_in_use, self._leads = clock, is_in_use, leads
         self.uploader = ObjectUploader(catalog, replicator.chunk_store, self._is_wanted, clock.monotonic_ns)
         self.reader = ObjectReader(catalog, replicator.chunk_store, self._keep, nursery)
+        self.losses = LostChunks(catalog, directory)
         self._bypass = ReplicationBypass(self.uploader)
         self.backlog = UploadBacklog(catalog, self.uploader, replicator, peers, leads)
         self.collector = ObjectCollector(catalog, replicator, clock, leads)
@@ -79,14 +84,15 @@ class BucketTier:
         self.waits = 0  # of writers, for a full cache
         self._admits_all = False
         nursery.start_soon(self.uploader.run)
-        nursery.start_soon(repeat, IDLE_S, self.cache.step)
-        nursery.start_soon(repeat, 3 * OBJECT_GRACE_S, self._sweep)
+        nursery.start_soon(recurring.OBJECTS.repeat, IDLE_S, self.cache.step)
+        nursery.start_soon(recurring.OBJECTS.repeat, 3 * OBJECT_GRACE_S, self._sweep)
         for step in (self.backlog.step, self.collector.step, self.collector.sample, self.reader.spill):
-            nursery.start_soon(repeat, PERIOD_S, step)
-        nursery.start_soon(repeat, PERIOD_S, self._unborrow)
-        nursery.start_soon(repeat, PERIOD_S, self._keep_stream_ends)
-        nursery.start_soon(repeat, generations.PERIOD_S, self.generations.step)
-        nursery.start_soon(repeat, 5 * PERIOD_S, self.reader.probe)
+            nursery.start_soon(recurring.OBJECTS.repeat, PERIOD_S, step)
+        nursery.start_soon(recurring.OBJECTS.repeat, PERIOD_S, self._unborrow)
+        nursery.start_soon(recurring.OBJECTS.repeat, PERIOD_S, self._keep_stream_ends)
+        nursery.start_soon(recurring.OBJECTS.repeat, generations.PERIOD_S, self.generations.step)
+        nursery.start_soon(recurring.OBJECTS.repeat, 5 * PERIOD_S, self.reader.probe)
+        nursery.start_soon(recurring.OBJECTS.repeat, PERIOD_S, self.losses.step, self.losses.has_work)
 
     def reset(self) -> None:
         """Restarts the background work after the settings or the whole state have changed."""
@@ -157,6 +163,7 @@ class BucketTier:
 
     async def finish(self) -> None:
         """Does the work that the next daemon could not find in the rows. Call it after the last write."""
+        await self.losses.save()
         with trio.move_on_after(_FINISH_S), suppress(errors.ClusterError):
             await self._unborrow()
 
@@ -272,6 +279,7 @@ class BucketTier:
                 with suppress(errors.ClusterError):
                     await catalog.store.barrier()  # the chunk may have moved, and this node's rows lag
                 if catalog.location(digest) == location:
+                    self.losses.note([digest] if location else ())
                     raise
 
     async def _fetch_located(self, digest: bytes, location: Location, ahead: Sequence[bytes]) -> bytes:
@@ -308,9 +316,12 @@ class BucketTier:
             return None
         await self.collector.review_deferrals()
         places, self._to_sweep = {*self._to_sweep, *self.catalog.places_in_use()}, {self.catalog.target}
+        pause_s = SWEEP_S
         for place in filter(self.catalog.buckets.owns, sorted(places)):
             try:
                 await orphan_objects.sweep(self.catalog, place, self._clock.time_ns())
             except errors.BucketError as error:
                 logger.info("objects without a row are left for the next sweep: %s", error)
-        return SWEEP_S
+                recurring.OBJECTS.failed(error)
+                pause_s = _SWEEP_AGAIN_S
+        return pause_s

@@ -21,6 +21,7 @@ from aspenfs import errors
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.catalog import TRANSIENT_ERRORS, ObjectCatalog
 from aspenfs.chunks.replication.push import FRESH_NS
+from aspenfs.host import recurring
 from aspenfs.limits import (
     CHUNK_FACTS_MAX,
     OBJECT_BYTES,
@@ -238,12 +239,14 @@ class ObjectUploader:
             if is_done and digests:
                 self._note_secured(digests)
                 self._succeeded_at, self.failure = trio.current_time(), None
+                recurring.UPLOADS.succeeded("chunks")
         except TRANSIENT_ERRORS as error:
             chunks.clear()  # the error may keep this frame
             if self.failure is None:
                 logger.info("uploads wait: %s", error)
             self.failure = error.with_traceback(None)
             self.failures += 1
+            recurring.UPLOADS.failed(error, "chunks", has_condition=True)
             await trio.sleep(RETRY_S)
         if is_done:
             self._again.difference_update(batch)
@@ -255,6 +258,7 @@ class ObjectUploader:
         self._sending_bytes -= sum(batch.values())
         if self.is_idle:
             self.failure = None
+            recurring.UPLOADS.keep_only()
         slots.release()
         self._ended.set()
         self._ended = trio.Event()

@@ -18,6 +18,7 @@ from aspenfs.chunks.core import references
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication.pins import ChunkPins
+from aspenfs.host import recurring
 from aspenfs.limits import CHUNK_PIN_S
 from aspenfs.state_machine.store import Store
 
@@ -70,7 +71,9 @@ class GarbageSearch:
             if self._is_shared():
                 try:
                     await self._once()
+                    recurring.CHUNK_COLLECTION.succeeded()
                 except errors.ClusterError as error:
+                    recurring.CHUNK_COLLECTION.failed(error)
                     logger.info("looking for chunks without a name waits: %s", error)
                     self._walk, self._to_sweep = None, True
 

@@ -21,6 +21,7 @@ from aspenfs.chunks.core.locations import needs_disks
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication.fetch import ChunkFetcher
+from aspenfs.host import recurring
 from aspenfs.limits import CHUNK_MISSING_MAX
 from aspenfs.state_machine.store import Store
 
@@ -133,12 +134,14 @@ class ChunkRepair:
         while True:
             try:
                 await step()
+                recurring.CHUNK_REPAIR.succeeded()
             except (errors.SyncFailed, errors.Closed):
                 raise
             except errors.ClusterError as error:
                 logger.info("repair of chunks waits: %s", error)
                 await trio.sleep(AFTER_FAILURE_S)
-            except Exception:
+            except Exception as error:
+                recurring.CHUNK_REPAIR.failed(error)
                 logger.exception("repair of chunks failed, and continues in %g s", AFTER_FAILURE_S)
                 await trio.sleep(AFTER_FAILURE_S)
 

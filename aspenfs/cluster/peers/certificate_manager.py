@@ -47,7 +47,7 @@ from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.endorsements import ENDORSEMENTS_MAX, Endorsement, endorse
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.errors import AccessDenied, AspenError, InvalidArgument, NotSupported
-from aspenfs.host import identity
+from aspenfs.host import identity, recurring
 from aspenfs.limits import CA_CHECK_S, PROPOSAL_TIMEOUT_MS
 from aspenfs.seams import Clock
 from aspenfs.state_machine.store import Store
@@ -234,7 +234,9 @@ class CertificateManager:
                 try:
                     await self._reconcile_locked()
                     complaint, pause_s = "", float(CA_CHECK_S)
+                    recurring.CA.succeeded()
                 except (AspenError, OSError) as error:
+                    recurring.CA.failed(error)
                     pause_s = min(2 * pause_s, CA_CHECK_S) if complaint else _RETRY_S
                     if str(error) != complaint:
                         complaint = str(error)

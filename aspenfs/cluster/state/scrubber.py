@@ -18,6 +18,7 @@ from aspenfs.cluster.state.damage import StateDamage
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.pages import READABLE
 from aspenfs.errors import Closed, Corrupt, StorageError
+from aspenfs.host import recurring
 from aspenfs.limits import DIGEST_GROWTH_BYTES_MAX, DIGEST_PERCENT, SCRUB_PERIOD_S, START_CHECK_S
 
 logger = logging.getLogger(__name__)
@@ -74,7 +75,9 @@ class Scrubber:
             self._damage.note(error)
         except (_GivenUp, Closed, StorageError) as error:
             logger.info("the state was not checked completely: %s", error)
+            recurring.SCRUBBING.failed(str(error), has_condition=not isinstance(error, StorageError))
         else:
+            recurring.SCRUBBING.succeeded()
             logger.info(
                 "index=%d state looked over rows=%d damaged=%d",
                 found.applied_index,

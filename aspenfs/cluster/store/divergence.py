@@ -26,6 +26,7 @@ from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.checkpoints import UNREADABLE, CheckpointDigest, Checkpoints
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.errors import AspenError, Corrupt
+from aspenfs.host import recurring
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import (
     DIGEST_AGAIN_S,
@@ -187,7 +188,9 @@ class DivergenceDetector:
                 if self._leads and self._store.quarantine is None and trio.current_time() >= self._next_at:
                     try:
                         await (await self._begin(hurry=False)).over.wait()
+                        recurring.STATE_COMPARISON.succeeded()
                     except AspenError as error:
+                        recurring.STATE_COMPARISON.failed(error)
                         logger.debug("states not compared: %s", error)
 
     @property

@@ -20,6 +20,7 @@ from aspenfs.cluster.store.history_compaction import HistoryCompaction
 from aspenfs.cluster.store.outage_detector import LeadershipSample, OutageDetector
 from aspenfs.cluster.store.pipeline import Pipeline
 from aspenfs.cluster.store.writer import CommandWriter
+from aspenfs.host import recurring
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import SYNC_INTERVAL_MS
 from aspenfs.state_machine import levels
@@ -50,6 +51,7 @@ class StoreMaintenance:
         self.compaction = HistoryCompaction(engine, writer, space, pipeline.applier.state.free_bytes)
         self._outages = OutageDetector(engine, directory)
         self._is_writing = False
+        self._has_failed = False
 
     async def run(self) -> None:
         """Runs the maintenance every SYNC_INTERVAL_MS, until cancelled."""
@@ -64,6 +66,9 @@ class StoreMaintenance:
                 if has_work and self._health.is_sound and not self._is_writing:
                     self._is_writing = True
                     nursery.start_soon(self._write)  # its wait for a quorum must not delay the local work
+                elif self._has_failed and not has_work:  # it is the next leader's
+                    self._has_failed = False
+                    recurring.HISTORY.keep_only()
 
     async def expire_leases(self) -> None:
         """Ends the expired leases. If there are none, a single node may record log time instead."""
@@ -123,7 +128,10 @@ class StoreMaintenance:
             except errors.NoSpace as error:  # compaction may be what makes room
                 logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
             await self.compaction.take_turn(is_alone=self._consensus.replica.alone)
+            recurring.HISTORY.succeeded("compaction")
         except tolerated as error:
+            recurring.HISTORY.failed(error, "compaction")
+            self._has_failed = True
             logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
         except Exception as error:
             self._health.fail(error)

@@ -2,14 +2,14 @@
 
 Only `aspen backup` knows that a backup has reached its disk, so it reports that. The members exchange the
 time and keep it in the file `last-backup`. It is no row, since a backup must work without writing to the
-cluster.
+cluster. A scheduled backup stops counting when its host no longer finds its file.
 
 A schedule is a file on its host, whose daemon copies it into a row. That outlasts the member, and a restore:
 
     c/backup/ cluster id(16) node(8)    msgpack map, see `SharedSchedule`
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -20,8 +20,7 @@ import trio
 from aspenfs import errors
 from aspenfs.backup import schedule
 from aspenfs.control.command import Call
-from aspenfs.host import conditions, identity
-from aspenfs.host.periodic import repeat
+from aspenfs.host import conditions, identity, recurring
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete, prefix_end, put
@@ -30,6 +29,8 @@ KIND: Final = "backup.last"
 OLD_DAYS: Final = 8  # a weekly backup is never that old
 _ROWS: Final = b"c/backup/"
 _SOON_S, _ASK_S, _ANSWER_S = 3.0, 30.0, 2.0
+_SHOWN: Final = ("member", "directory", "every", "at", "keep")
+_LIST_S: Final = 20.0  # a disk may have to spin up
 _ADVICE: Final = "run `aspen backup schedule DIR` on a member, or `aspen backup schedule --off` to do without"
 _AHEAD_NS: Final = 3600 * 10**9  # a later time comes from a wrong clock, and would hide all real backups
 
@@ -40,6 +41,33 @@ class SharedSchedule(NamedTuple):
     every: str
     at: str
     keep: int
+    gone_ns: int | None = None  # when its last backup was finished, if that file is gone
+    kept_ns: int | None = None  # its newest backup that still counts; only while some schedule has `gone_ns`
+
+
+class BackupFiles(NamedTuple):
+    """What this host has found in the directory of `plan`."""
+
+    plan: schedule.BackupSchedule | None = None
+    gone_ns: int | None = None
+    kept_ns: int = 0
+    warnings: Sequence[conditions.Finding] = ()
+
+
+def _find_files(state: Path, plan: schedule.BackupSchedule) -> BackupFiles:
+    """Lists the directory, which may block. Raises OSError."""
+    warnings = [*filter(None, [schedule.container_warning(plan)])]
+    node = identity.read(state)
+    if node is None or not plan.lacks_last(files := schedule.files(schedule.prefix(node), plan)):
+        return BackupFiles(plan, None, plan.last_ns, warnings)
+    missing = conditions.BACKUP_MISSING(
+        f"the last backup is no longer in {plan.directory}, which has {len(files) or 'no'} others",
+        "`aspen backup schedule --run` takes a new one; if a program moves them elsewhere, run "
+        "`aspen backup schedule --moved-away`",
+        subject=conditions.HOST,
+    )
+    kept_ns = max((at_ns for at_ns in map(schedule.taken_ns, files) if at_ns <= plan.last_ns), default=0)
+    return BackupFiles(plan, plan.last_ns, kept_ns, [missing, *warnings])
 
 
 class ClusterSchedules:
@@ -55,6 +83,8 @@ class ClusterSchedules:
     ) -> None:
         self._state, self._store, self._name, self._is_member = state, store, name, is_member
         self._prefix = _ROWS + cluster_id
+        self.files = BackupFiles()
+        self._listing = trio.CapacityLimiter(1)  # a share that hangs keeps only one thread
 
     def _key(self, node: int) -> bytes:
         return self._prefix + node.to_bytes(8)
@@ -73,6 +103,35 @@ class ClusterSchedules:
     def active(self) -> list[SharedSchedule]:
         return list(self._read()[0].values())
 
+    async def look_for_files(self) -> None:
+        try:
+            plan = schedule.read(self._state)
+        except errors.InvalidArgument:  # a warning reports it
+            plan = None
+        recurring.BACKUPS.keep_only()
+        if plan is None:
+            self.files = BackupFiles()
+            return
+        recurring.BACKUPS.succeeded(at_ns=plan.last_ns)
+        if plan.failure:
+            recurring.BACKUPS.failed(plan.failure, plan.directory, has_condition=True)
+        try:
+            with trio.fail_after(_LIST_S):
+                self.files = await trio.to_thread.run_sync(
+                    _find_files, self._state, plan, abandon_on_cancel=True, limiter=self._listing
+                )
+        except (OSError, trio.TooSlowError) as error:
+            cause = f"the backups in {plan.directory} cannot be listed: {str(error) or 'it does not answer'}"
+            unknown = conditions.BACKUP_MISSING(cause, "check its disk or share", subject=conditions.HOST)
+            self.files = BackupFiles(plan, warnings=[unknown])
+
+    def counted(self, last_ns: int) -> int:
+        """Returns the time of the last backup, or if its file is gone, that of the newest that remains."""
+        active = self._read()[0].values()
+        if any(last_ns <= (one.gone_ns or 0) for one in active):
+            return max(one.kept_ns or 0 for one in active)
+        return last_ns
+
     async def publish(self, *, forgets: bool = False) -> None:
         """Updates this node's row from its file. With `forgets`, it deletes the orphaned rows."""
         try:
@@ -81,6 +140,9 @@ class ClusterSchedules:
             return
         (active, orphaned), key = self._read(), self._key(self._store.node_id)
         own = plan and SharedSchedule(self._name(), plan.directory, plan.every, plan.at, plan.keep)
+        others = (one.gone_ns for at, one in active.items() if at != key)
+        if own and self.files.plan == plan and (self.files.gone_ns or any(others)):
+            own = own._replace(gone_ns=self.files.gone_ns, kept_ns=self.files.kept_ns)
         changes = [delete(one) for one in orphaned if forgets]
         if own != active.get(key) and self._is_member(self._store.node_id):
             changes.append(put(key, msgpack.packb(own._asdict())) if own else delete(key))
@@ -91,12 +153,16 @@ class ClusterSchedules:
         """Handles `backup.schedules`, and returns the schedules of other hosts. With `changed`, an operator
         has just set or removed this host's schedule, which settles the orphaned ones.
         """
+        await self.look_for_files()
         if call.params.get("changed"):
             await self._store.barrier()
             await self.publish(forgets=True)
+        else:
+            with trio.move_on_after(_ANSWER_S), suppress(errors.AspenError):  # showing needs no quorum
+                await self.publish()
         active, orphaned = self._read()
         return [
-            {**one._asdict(), "removed": key in orphaned}
+            {name: getattr(one, name) for name in _SHOWN} | {"removed": key in orphaned}
             for key, one in (active | orphaned).items()
             if key != self._key(self._store.node_id)
         ]
@@ -147,11 +213,12 @@ class BackupStatus:
         await self.ask_members()  # this host may be lost before they ask
 
     async def run(self) -> None:
-        await repeat(_SOON_S, self._look)
+        await recurring.BACKUP_REPORTS.repeat(_SOON_S, self._look)
 
     async def _look(self) -> float:
         await self.ask_members()
         if self._schedules is not None:
+            await self._schedules.look_for_files()
             await self._schedules.publish()
         return _ASK_S
 
@@ -181,7 +248,6 @@ class BackupStatus:
                     await trio.to_thread.run_sync(identity.write_file, self._file, b"%d\n" % time_ns)
 
     def warnings(self) -> list[conditions.Finding]:
-        now_ns, advice = self._clock.time_ns(), "fix that; `aspen backup schedule --run` tries it again"
         try:
             plan = schedule.read(self._state)
         except errors.InvalidArgument as error:
@@ -190,6 +256,14 @@ class BackupStatus:
                     "the schedule of backups is damaged", str(error), subject=conditions.HOST
                 )
             ]
+        files = self._schedules.files if self._schedules else BackupFiles()
+        return [*self._late(plan), *(files.warnings if files.plan == plan else ())]
+
+    def _counted_ns(self) -> int:
+        return self._schedules.counted(self._last_ns) if self._schedules else self._last_ns
+
+    def _late(self, plan: schedule.BackupSchedule | None) -> list[conditions.Finding]:
+        now_ns, advice = self._clock.time_ns(), "fix that; `aspen backup schedule --run` tries it again"
         if plan is not None and plan.failure:
             return [
                 conditions.BACKUP_FAILED(
@@ -214,6 +288,6 @@ class BackupStatus:
 
     def figures(self) -> dict[str, int]:
         return {
-            "backup_last_timestamp_seconds": self._last_ns // 10**9,
-            "backup_overdue": len(self.warnings()),
+            "backup_last_timestamp_seconds": self._counted_ns() // 10**9,
+            "backup_overdue": int(any(one.kind != conditions.BACKUP_IN_CONTAINER for one in self.warnings())),
         }

@@ -8,6 +8,7 @@ The control method `status` returns it as a map:
 - `conditions`: a list of {name, member, severity, since, cause, advice}, those of all members.
 - `problems`: those of that severity, as {cause, advice}. Empty or absent means healthy.
 - `warnings`: a list of the same form, of what needs attention on a healthy node too.
+- `tasks`: a list of {name, last_success, failure}, the recurring tasks of this node. cluster/ omits it.
 - `mountpoint`: the client itself checks whether the mount answers. `pid` is for advice.
 - `members`, `upgrade` (what is to be upgraded) and `problems` appear on the first screen of `aspen status`.
 - `figures` (numbers by name; those that end in `bytes` are shown with a unit) and all other flat values
@@ -35,7 +36,7 @@ from aspenfs.daemon.status.metrics import Metrics, for_prometheus, with_types
 from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.fuse.notifier import Notifier
-from aspenfs.host import installation_guard, process_usage
+from aspenfs.host import installation_guard, process_usage, recurring
 from aspenfs.host.conditions import PROBLEM
 from aspenfs.vfs.filesystem import FileSystem
 
@@ -117,6 +118,7 @@ class NodeStatus:
             "figures": numbers,
             "metrics": with_types(numbers),
             **self._chunks.summary(),
+            **({"tasks": recurring.for_status()} if with_paths else {}),
             "losses": self._losses.rows(with_paths=with_paths),
             "events": self._events.for_status(),
         }

@@ -8,6 +8,8 @@ HELP: Final = {
     "problems": "Problems in aspen status. With any, the node is not healthy.",
     "warnings": "Warnings in aspen status.",
     "condition": "Conditions of all members. A series exists while its condition lasts.",
+    "task_last_success_timestamp_seconds": "When a recurring task last succeeded on this node.",
+    "task_failing": "1 if the last run of a recurring task has failed on this node.",
     "listeners_down": "Addresses that this node cannot listen on, and keeps retrying.",
     "next_start_failures": "Things that would fail at this node's next start or boot.",
     "certificates_expiring": "Certificates of HTTPS and etcd's API that expire soon, or have expired.",

@@ -20,10 +20,9 @@ from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.cluster.peers import addresses, settings
 from aspenfs.daemon import last_mount, start_files
 from aspenfs.daemon.mount_options import MountOptions, given_options
-from aspenfs.host import conditions, systemd
+from aspenfs.host import conditions, recurring, systemd
 from aspenfs.host.listeners import is_own_address
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
-from aspenfs.host.periodic import repeat
 from aspenfs.web.certificate import ReloadingCertificate
 
 LOOK_S: Final = 30.0
@@ -43,7 +42,7 @@ class NextStart:
         self._confirmed: list[_Finding] = []
 
     async def run(self) -> None:
-        await repeat(_SOON_S, self.look)
+        await recurring.EARLY_WARNINGS.repeat(_SOON_S, self.look)
 
     async def look(self) -> float:
         """Returns the seconds until the next look. A finding counts when two looks in a row have it, since a

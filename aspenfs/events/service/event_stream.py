@@ -12,7 +12,7 @@ from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
 from aspenfs.events.service.idle_watchers import IdleWatchers
 from aspenfs.events.service.watch_source import EventSource, UserEventSource, item
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring
 from aspenfs.limits import KEY_BYTES_MAX
 
 _TURN_S: Final = 0.5
@@ -27,7 +27,7 @@ async def run(stream: EventStream) -> None:
     async def turn() -> float | None:
         return _HURRIED_TURN_S if await maintenance.take_turn() else None
 
-    await repeat(_TURN_S, turn)
+    await recurring.JOURNAL.repeat(_TURN_S, turn)
 
 
 def figures(stream: EventStream) -> Mapping[str, int]:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.features.forge.core.rows import KEYSPACE, chunks_of
-from aspenfs.features.record import Feature
+from aspenfs.features.record import Feature, Monitor
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -129,6 +129,12 @@ def _figures(tree: ForgeTree) -> Mapping[str, int]:
     return forge.figures
 
 
+def _monitor(resources: Resources, tree: ForgeTree) -> Monitor:
+    from aspenfs.features.forge.service.monitor import MirrorMonitor
+
+    return MirrorMonitor(resources, tree.forge)
+
+
 def _events(resources: Resources, tree: ForgeTree) -> EventDecoder:
     from aspenfs.features.forge.service.events import decoder
 
@@ -186,4 +192,5 @@ FEATURE: Final = Feature(
     run=_run,
     check=_check,
     figures=_figures,
+    monitor=_monitor,
 )

@@ -82,13 +82,19 @@ async def _run(resources: Resources, tree: TopicsTree) -> None:
     import trio
 
     from aspenfs.features.topics.core.maintenance import TopicMaintenance
+    from aspenfs.host import recurring
+
+    def failed(error: Exception) -> None:
+        log.debug("topics: upkeep waits: %s", error)
+        recurring.TOPICS.failed(error, "retention")
 
     log = logging.getLogger(__name__)
-    maintenance = TopicMaintenance(tree.topics, lambda error: log.debug("topics: upkeep waits: %s", error))
+    maintenance = TopicMaintenance(tree.topics, failed)
     while True:
         try:
-            await maintenance.run()
-        except Exception:
+            await maintenance.run(lambda: recurring.TOPICS.succeeded("retention"))
+        except Exception as error:
+            failed(error)
             log.exception("topics: upkeep failed, and starts again in a minute")
             await trio.sleep(60)
 

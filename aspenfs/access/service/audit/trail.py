@@ -27,7 +27,7 @@ from aspenfs.access.core.audit.acts import SECRETS
 from aspenfs.access.core.audit.chain import ChainLink, read_link
 from aspenfs.access.core.audit.records import OK, AuditRecord, HashedPath, TrailHead, TrailHeads
 from aspenfs.access.core.fields import show_time
-from aspenfs.host import conditions
+from aspenfs.host import conditions, recurring
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX, KIB
@@ -267,7 +267,9 @@ class AuditTrail:
                 if self._heads.is_kept():
                     await self._heads.write(head)
                     self._published = head
+                recurring.AUDIT_HEADS.succeeded()
             except errors.AspenError as error:
+                recurring.AUDIT_HEADS.failed(error)
                 log.warning("audit: the cluster is told later how far the trail is: %s", error)
 
     async def _keep_synced(self) -> None:

@@ -18,9 +18,8 @@ from aspenfs.features.client_mounts.tree.cache import Answer, Question
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
-from aspenfs.host import conditions
+from aspenfs.host import conditions, recurring
 from aspenfs.host.display import utc
-from aspenfs.host.periodic import repeat
 
 log = logging.getLogger(__name__)
 
@@ -69,8 +68,8 @@ class ClientOutageReads:
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(repeat, _POLL_S, self._poll)
-            await repeat(_REST_S_MIN, self._refresh)
+            nursery.start_soon(recurring.MOUNT.repeat, _POLL_S, self._poll)
+            await recurring.MOUNT.repeat(_REST_S_MIN, self._refresh)
 
     async def _poll(self) -> float | None:
         if not self._remote.export.outage_s:

@@ -53,8 +53,7 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.api import SecretsTree
 from aspenfs.features.snapshots.api import SnapshotsTree
 from aspenfs.file_locks.parking import make_tag
-from aspenfs.host import serving
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring, serving
 from aspenfs.limits import KIB, PEER_IDLE_MS
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.slots import Head
@@ -149,13 +148,17 @@ class ClientServer:
                 del self.member.records[key, handle]
         async with trio.open_nursery() as self._tasks:
             self._is_running.set()
-            self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
-            self._tasks.start_soon(repeat, _KEEP_ALIVE_S / 60, self._keep_tables_alive)
+            self._tasks.start_soon(recurring.CLIENT_SESSIONS.repeat, CHECK_S / 4, self._expire)
             self._tasks.start_soon(
-                repeat, PERIOD_S, Confirmations(self.member, self._channels.values()).round
+                recurring.CLIENT_SESSIONS.repeat, _KEEP_ALIVE_S / 60, self._keep_tables_alive
             )
-            self._tasks.start_soon(repeat, 0, self.member.changes.round)
-            await repeat(0, self._check_certificates)
+            self._tasks.start_soon(
+                recurring.CLIENT_SESSIONS.repeat,
+                PERIOD_S,
+                Confirmations(self.member, self._channels.values()).round,
+            )
+            self._tasks.start_soon(recurring.CLIENT_SESSIONS.repeat, 0, self.member.changes.round)
+            await recurring.CLIENT_SESSIONS.repeat(0, self._check_certificates)
 
     # --- admission ---
 

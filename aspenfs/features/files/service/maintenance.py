@@ -16,7 +16,8 @@ from aspenfs import errors
 from aspenfs.features.files.core.orphans import BATCH
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
-from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
+from aspenfs.host import recurring
+from aspenfs.host.periodic import TRANSIENT_ERRORS
 from aspenfs.host.shared_timer import poll
 
 log = logging.getLogger(__name__)
@@ -76,18 +77,20 @@ async def _begin_session(resources: Resources, tree: FilesTree) -> None:
 async def run(resources: Resources, tree: FilesTree) -> None:
     """Runs the periodic maintenance tasks until cancelled."""
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(repeat, ROUND_S, tree.orphans.round)
-        nursery.start_soon(repeat, ROUND_S, tree.volume.delegations.round)
-        nursery.start_soon(repeat, ROUND_S, tree.locks.round)
-        nursery.start_soon(repeat, REAP_S, partial(_reap, tree))
-        nursery.start_soon(repeat, ATIMES_S, tree.stats.flush_atimes)
-        nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
+        nursery.start_soon(recurring.FILES.repeat, ROUND_S, tree.orphans.round)
+        nursery.start_soon(recurring.FILES.repeat, ROUND_S, tree.volume.delegations.round)
+        nursery.start_soon(recurring.FILES.repeat, ROUND_S, tree.locks.round)
+        nursery.start_soon(recurring.FILES.repeat, REAP_S, partial(_reap, tree))
+        nursery.start_soon(recurring.FILES.repeat, ATIMES_S, tree.stats.flush_atimes)
+        nursery.start_soon(recurring.FILES.repeat, TIDY_S, tree.locks.tidy)
         for work in (tree.trash.expire, tree.quotas.maintain):
-            nursery.start_soon(repeat, CARE_S, partial(_on_maintenance_node, tree, work))
+            nursery.start_soon(recurring.FILES.repeat, CARE_S, partial(_on_maintenance_node, tree, work))
         period_s = PUBLISH_S if resources.has_network else ROUND_S
-        nursery.start_soon(repeat, period_s, partial(poll, period_s, tree.gate.update_ledger))
+        nursery.start_soon(recurring.FILES.repeat, period_s, partial(poll, period_s, tree.gate.update_ledger))
         if resources.has_network:
-            nursery.start_soon(repeat, PUBLISH_S, tree.locks.publish, tree.locks.tables.must_move_to_rows)
+            nursery.start_soon(
+                recurring.FILES.repeat, PUBLISH_S, tree.locks.publish, tree.locks.tables.must_move_to_rows
+            )
 
 
 async def _reap(tree: FilesTree) -> float | None:

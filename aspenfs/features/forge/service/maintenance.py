@@ -5,6 +5,7 @@ own mirrors.
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -25,6 +26,7 @@ from aspenfs.features.forge.service.garbage_collection import (
 )
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.repack import PACKS_MAX, count_small_packs, is_merge_due, merge
+from aspenfs.host import recurring
 from aspenfs.host.shared_timer import poll
 
 log = logging.getLogger(__name__)
@@ -39,11 +41,15 @@ async def run(service: ForgeService) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_run_mirrors, service)
         nursery.start_soon(_follow_pushes, service)
-        while True:
-            await trio.sleep(INTERVAL_S)
-            if service.resources.chunks.replicas.removes_rows:
-                with _logged("repositories"):
-                    await maintain_repositories(service.forge, service.host)
+        await recurring.FORGE.repeat(INTERVAL_S, partial(_take_turn, service))
+
+
+async def _take_turn(service: ForgeService) -> None:
+    if service.resources.chunks.replicas.removes_rows:
+        with _logged("repositories"):
+            await maintain_repositories(service.forge, service.host)
+    else:
+        recurring.FORGE.keep_only()
 
 
 async def maintain_repositories(forge: Forge, host: GitHost) -> None:
@@ -52,9 +58,10 @@ async def maintain_repositories(forge: Forge, host: GitHost) -> None:
     """
     with _logged("deleted repositories"):
         await forge.sweep_deleted()
-    for name in await forge.all_names():
+    recurring.FORGE.keep_only(names := await forge.all_names())
+    for name in names:
         await trio.lowlevel.checkpoint()
-        with _logged(name):
+        with _logged(name, name):
             async with host.packing:
                 await _maintain(forge, host, forge.find(name))
 
@@ -74,9 +81,9 @@ async def maintain_busy_repositories(forge: Forge, host: GitHost) -> None:
     pushed, forge.with_new_packs = forge.with_new_packs, set()
     for identity in pushed:
         async with host.packing:
-            with _logged("a repository"), suppress(errors.Stale):  # it was deleted
+            with _logged("a repository", "after a push"), suppress(errors.Stale):  # it was deleted
                 if count_small_packs(repository := forge.by_id(identity)) > BUSY_PACKS_MAX:
-                    with _logged(repository.settings.name):
+                    with _logged(repository.settings.name, repository.settings.name):
                         await _maintain(forge, host, forge.find(repository.settings.name))
 
 
@@ -94,6 +101,7 @@ async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None
         turn = await repository.collection.begin(now_ns)
         await merge(repository, turn, host.directory, forge.clock)
         await turn.end()
+    recurring.FORGE.succeeded(repository.settings.name)
 
 
 async def _run_mirrors(service: ForgeService) -> None:
@@ -103,14 +111,15 @@ async def _run_mirrors(service: ForgeService) -> None:
     forge, running = service.forge, set[bytes]()
 
     async def update(identity: bytes) -> None:
-        with _logged("a mirror"):
+        with _logged("a mirror", mirrors.task_part(identity), recurring.MIRRORS):
             await mirrors.update(forge, service.host, forge.by_id(identity))
         running.remove(identity)
 
     async with trio.open_nursery() as nursery:
         while True:
             await trio.sleep(mirrors.EVERY_S_MIN)
-            with _logged("mirrors"):
+            with _logged("mirrors", "the schedule", recurring.MIRRORS):
+                recurring.MIRRORS.keep_only([*map(mirrors.task_part, mirrors.all_mirrors(forge))])
                 for identity in mirrors.due_mirrors(forge):
                     if identity not in running and len(running) < mirrors.AT_ONCE_MAX:
                         running.add(identity)
@@ -118,12 +127,14 @@ async def _run_mirrors(service: ForgeService) -> None:
 
 
 @contextmanager
-def _logged(what: str) -> Iterator[None]:
+def _logged(what: str, part: str = "", task: recurring.RecurringTask = recurring.FORGE) -> Iterator[None]:
     try:
         yield
     except (errors.Conflict, errors.Stale, errors.NotFound, errors.ClusterError) as error:
         log.info("upkeep of %s put off: %s", what, error)
     except errors.AspenError as error:
         log.warning("upkeep of %s failed: %s", what, error)
-    except Exception:
+        task.failed(str(error), part)  # even a transient one: the next attempt may be an hour away
+    except Exception as error:
+        task.failed(error, part)
         log.exception("upkeep of %s failed", what)

@@ -34,6 +34,7 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.lfs_mirror import LfsMirror
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import scratch_in
+from aspenfs.host import recurring
 from aspenfs.limits import MIB
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
 
@@ -72,17 +73,26 @@ def find(repository: Repository) -> Mirror | None:
     return None if record is None else _read(record.value)
 
 
+def all_mirrors(forge: Forge) -> dict[bytes, Mirror]:
+    """Returns the mirrors of all nodes, by the ids of their repositories."""
+    found = forge.store.range(MIRROR, prefix_end(MIRROR))
+    return {key.removeprefix(MIRROR): _read(record.value) for key, record in found}
+
+
+def task_part(identity: bytes) -> str:
+    return f"repository {identity.hex()}"
+
+
 def due_mirrors(forge: Forge) -> list[bytes]:
     """Returns the ids of the repositories whose mirror this node has to update now, the longest waiting
     first.
     """
     now_ns, found = forge.clock.time_ns(), []
-    for key, record in forge.store.range(MIRROR, prefix_end(MIRROR)):
-        mirror = _read(record.value)
+    for identity, mirror in all_mirrors(forge).items():
         if mirror.node == forge.store.node_id and 0 < mirror.every_s * SECOND_NS <= abs(
             now_ns - mirror.tried_ns
         ):
-            found.append((mirror.tried_ns, key.removeprefix(MIRROR)))
+            found.append((mirror.tried_ns, identity))
     return [identity for _, identity in sorted(found)]
 
 
@@ -111,12 +121,14 @@ async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
             if attempt.not_copied:
                 raise errors.NotFound(f"the refs are mirrored, but not {attempt.not_copied}")
             mirror = replace(mirror, succeeded_ns=forge.clock.time_ns(), changed=changed, error="")
-        except errors.AspenError as error:
+            recurring.MIRRORS.succeeded(task_part(repository.id))
+        except (errors.AspenError, OSError) as error:
             cause = " ".join(remotes.without_credentials(str(error)).split())[:ERROR_CHARS_MAX]
             cause = "".join(char if char.isprintable() else "?" for char in cause)  # a remote wrote it
             if cause != mirror.error:
                 log.warning("mirror failed repository=%s: %s", repository.settings.name, cause)
             mirror = replace(mirror, error=cause)
+            recurring.MIRRORS.failed(cause, task_part(repository.id), has_condition=True)
         result = msgpack.packb(
             asdict(replace(mirror, tried_ns=forge.clock.time_ns(), has_copied_lfs=attempt.has_copied_lfs))
         )

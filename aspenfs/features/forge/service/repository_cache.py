@@ -27,6 +27,7 @@ from aspenfs.features.forge.service.pack_cache import (
     disk_errors,
     write_part,
 )
+from aspenfs.host import recurring
 from aspenfs.limits import MIB
 from aspenfs.state_machine.types import prefix_end
 
@@ -96,7 +97,9 @@ class RepositoryCache:
             await trio.sleep(TIDY_S)
             try:
                 await self.cache.tidy()
+                recurring.FORGE.succeeded()
             except (OSError, errors.AspenError) as error:
+                recurring.FORGE.failed(error)
                 log.warning("the cache of packs cannot be tidied: %s", error)
 
     async def _copy(self, stack: AsyncExitStack, repository: Repository, cached: bool) -> Path:

@@ -21,8 +21,7 @@ from aspenfs.features.hooks.service.handlers import HookHandlers
 from aspenfs.features.hooks.service.ownership import HookOwnership
 from aspenfs.features.hooks.service.worker import HookWorker
 from aspenfs.features.resources import Resources
-from aspenfs.host import conditions
-from aspenfs.host.periodic import repeat
+from aspenfs.host import conditions, recurring
 
 log = logging.getLogger(__name__)
 
@@ -48,9 +47,11 @@ class HookScheduler:
     async def run(self) -> None:
         """Runs the hooks' tasks, the heartbeat and the forward receiver, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(repeat, _TICK_S, partial(self._follow, nursery))
-            nursery.start_soon(repeat, _TICK_S, self._beat)
-            nursery.start_soon(repeat, _RECEIVER_S, partial(self.forward_receiver.adjust, nursery))
+            nursery.start_soon(recurring.HOOK_SCHEDULING.repeat, _TICK_S, partial(self._follow, nursery))
+            nursery.start_soon(recurring.HOOK_SCHEDULING.repeat, _TICK_S, self._beat)
+            nursery.start_soon(
+                recurring.HOOK_SCHEDULING.repeat, _RECEIVER_S, partial(self.forward_receiver.adjust, nursery)
+            )
 
     async def hand_over(self) -> None:
         """Releases this node's hooks after `run` has ended, so that other nodes can take them without waiting
@@ -82,7 +83,7 @@ class HookScheduler:
 
     async def _attend(self, name: str) -> None:
         with self._tasks[name]:
-            await repeat(_TICK_S, partial(self._step, name))
+            await recurring.HOOK_SCHEDULING.repeat(_TICK_S, partial(self._step, name))
         del self._tasks[name]
         self._checked.pop(name, None)
         self._refusals.pop(name, None)
@@ -132,12 +133,14 @@ class HookScheduler:
                 prepare = partial(self.handlers.prepare, hook, link)
                 await prepare()
                 log.info("hook=%s runs on this node", name)
+                recurring.HOOK_SCHEDULING.succeeded()  # this step may last for ever
                 recorder = DeliveryRecorder(self.registry, name, token, hook.retry, node)
                 self._workers[name] = HookWorker(name, hook, self.registry.stream, recorder, prepare)
                 await self._workers[name].run()
             finally:
                 self._workers.pop(name, None)
                 del self._working[name]
+                recurring.HOOKS.keep_only(self._workers)
 
     def hook(self, name: str) -> HookDeclaration:
         """Returns a hook's parsed declaration. Raises NotFound, or NotPermitted if only a newer release can

@@ -13,7 +13,7 @@ from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.core.rows import DECLARATION, TICKET
 from aspenfs.features.resources import Resources
 from aspenfs.features.topics.api import TopicsPart
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine.types import prefix_end
 
@@ -51,7 +51,7 @@ class HookService:
                 waiting.cancel()
 
         with trio.CancelScope() as waiting:
-            await repeat(_LOOK_S, load)
+            await recurring.HOOK_SCHEDULING.repeat(_LOOK_S, load)
         await (await self.running()).run()
 
     async def end(self) -> None:

@@ -15,6 +15,7 @@ from aspenfs.events.core.envelope import GAP
 from aspenfs.events.core.stream import EventStream
 from aspenfs.features.hooks.core.declaration import HookDeclaration
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, DeliveryRecorder, HookDelivery, one_line
+from aspenfs.host import recurring
 from aspenfs.host.periodic import TRANSIENT_ERRORS
 
 log = logging.getLogger(__name__)
@@ -76,6 +77,10 @@ class HookWorker:
                 outcome = await deliver(delivery)
             except (OSError, errors.AspenError) as error:
                 outcome = DeliveryOutcome(str(error) or type(error).__name__)
+            if outcome.error:
+                recurring.HOOKS.failed(one_line(outcome.error), self._name, has_condition=True)
+            else:
+                recurring.HOOKS.succeeded(self._name)
             if await self._record(delivery, outcome, round((trio.current_time() - began_s) * 1000)):
                 break
             if outcome.pauses:

@@ -17,8 +17,7 @@ from aspenfs.access.core.tokens import personal_tokens
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.service.renewer import CertificateRenewer
-from aspenfs.host import conditions
-from aspenfs.host.periodic import repeat
+from aspenfs.host import conditions, recurring
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.validity import NOTICE_S_MAX, ValidityPeriod
 
@@ -44,7 +43,7 @@ class ExpiryMonitor:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._renewer.run)
-            await repeat(LOOK_S, self.look)
+            await recurring.EARLY_WARNINGS.repeat(LOOK_S, self.look)
 
     async def look(self) -> None:
         now_s = self._core.clock.time_ns() / 1e9

@@ -27,8 +27,7 @@ from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.owned import ROWS, OwnedName
 from aspenfs.features.secrets.core.pki.renewal import Renewal
 from aspenfs.features.warnings import first_few
-from aspenfs.host import conditions
-from aspenfs.host.periodic import repeat
+from aspenfs.host import conditions, recurring
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine.types import Event
 
@@ -89,12 +88,13 @@ class CertificateRenewer:
         return self._core.clock.time_ns() / 1e9
 
     async def run(self) -> None:
-        await repeat(PAUSE_S, self._renew_and_wait)
+        await recurring.RENEWALS.repeat(PAUSE_S, self._renew_and_wait)
 
     async def _renew_and_wait(self) -> None:
         self._changed, next_s = trio.Event(), math.inf
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
             next_s = await self.renew_due()
+            recurring.RENEWALS.succeeded()  # the wait may last for ever
         with trio.move_on_after(max(0, next_s - self._now_s())):
             await self._changed.wait()
 
@@ -119,6 +119,9 @@ class CertificateRenewer:
                     await step(path, *place)
                 except (errors.Conflict, errors.NotFound, errors.Corrupt):
                     self._outdated.add(path)
+        recurring.RENEWALS.keep_only(
+            {path for path, one in self._outlooks.items() if one.attempt_s == math.inf}
+        )
         return min((one.attempt_s for one in self._outlooks.values()), default=math.inf)
 
     async def _review(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
@@ -174,6 +177,7 @@ class CertificateRenewer:
                 await renewal.run()
         except (errors.AccessDenied, errors.InvalidArgument) as error:
             log.info("the certificate %r was not renewed: %s", path, error)
+            recurring.RENEWALS.failed(error, path, has_condition=True)
             self._outlooks[path] = outlook._replace(attempt_s=math.inf)
         self._outdated.add(path)
         await self._review(path, mount_path, mount, name)

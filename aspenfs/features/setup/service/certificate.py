@@ -20,8 +20,7 @@ from aspenfs.access.core.mounts import HTTPS_CA
 from aspenfs.access.core.router import AccessCore
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root
-from aspenfs.host import conditions, identity, interfaces
-from aspenfs.host.periodic import repeat
+from aspenfs.host import conditions, identity, interfaces, recurring
 from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
@@ -62,7 +61,7 @@ class HostCertificate:
     async def run(self) -> None:
         # `aspen setup` replaces the daemon when it turns HTTPS on.
         if await trio.Path(self._directory, choices.FILE_NAME).exists():
-            await repeat(LOOK_S, self.renew_if_due)
+            await recurring.RENEWALS.repeat(LOOK_S, self.renew_if_due)
 
     async def renew_if_due(self) -> float | None:
         """Returns the seconds until the next attempt, if that has to wait longer than usual."""
@@ -72,6 +71,7 @@ class HostCertificate:
             raise
         except (errors.AspenError, OSError) as error:
             self._failure = str(error) or type(error).__name__
+            recurring.RENEWALS.failed(error, has_condition=True)
             return None if isinstance(error, errors.Sealed | errors.ClusterError) else _AFTER_REFUSAL_S
         self._failure = ""
         return None

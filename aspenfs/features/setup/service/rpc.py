@@ -21,7 +21,7 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.setup.service import choices, grants, openers
 from aspenfs.features.setup.service.certificate import LOOK_S, HostCertificate, create_authority
 from aspenfs.features.setup.service.requests import as_root, change_row
-from aspenfs.host.periodic import repeat
+from aspenfs.host import recurring
 
 SHARED_ROW: Final = "setup/shared"
 _ANSWER_S: Final = 20.0  # for the three commits of `grants.redeem`
@@ -43,7 +43,7 @@ class SetupMethods:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.certificate.run)
-            nursery.start_soon(repeat, LOOK_S, revoke, lambda: self._core.seal.is_open)
+            nursery.start_soon(recurring.SECRETS.repeat, LOOK_S, revoke, lambda: self._core.seal.is_open)
 
     def commands(self) -> Mapping[str, Command]:
         return {

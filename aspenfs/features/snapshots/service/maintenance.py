@@ -1,7 +1,6 @@
 """Runs the schedule, finishes interrupted deletions, and reports on both for `aspen status`."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
@@ -14,9 +13,8 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
-from aspenfs.host import conditions
+from aspenfs.host import conditions, recurring
 from aspenfs.host.disk import is_nearly_full
-from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.snapshots import KEYSPACE
@@ -41,8 +39,8 @@ class SnapshotsMonitor:
     async def run(self) -> None:
         self._resources.store.observe(self._note_garbage, (KEYSPACE,))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(repeat, SCHEDULE_S, self._run_schedule)
-            nursery.start_soon(repeat, DROP_S, self._drop)
+            nursery.start_soon(recurring.SNAPSHOTS.repeat, SCHEDULE_S, self._run_schedule)
+            nursery.start_soon(recurring.SNAPSHOTS.repeat, DROP_S, self._drop)
 
     def _note_garbage(self, revision: int, events: Sequence[Event], origin: object) -> None:
         digests = (digest_of(key) for key, row, _ in events if not count_in(row))
@@ -50,8 +48,10 @@ class SnapshotsMonitor:
 
     async def _run_schedule(self) -> None:
         if schedule.read(self._catalog.store).keep and files.runs_maintenance(self._resources):
-            with suppress(errors.OutOfRange):  # the status says that there are too many
+            try:
                 await schedule.run(self._catalog)
+            except errors.OutOfRange as error:  # there are too many
+                recurring.SNAPSHOTS.failed(error, has_condition=True)
 
     async def _drop(self) -> float | None:
         return (

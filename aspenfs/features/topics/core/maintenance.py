@@ -24,11 +24,16 @@ class TopicMaintenance:
         """Starts observing the rows of topics. `failed` is called with the error of a request, which is
         retried in the next round.
         """
-        self._topics, self._store, self._failed = topics, topics.store, failed
+        self._topics, self._store, self._report = topics, topics.store, failed
+        self._has_failed = False
         self._due_ms: dict[str, int] | None = None  # by topic; None while this node does not lead
         self._names: dict[bytes, str] = {}  # of topics, by the prefix of their groups' keys
         self._first_row = topics.host.event()
         self._store.observe(self._note, (rows.KEYSPACE,))
+
+    def _failed(self, error: errors.AspenError) -> None:
+        self._has_failed = True
+        self._report(error)
 
     def _note(self, revision: int, events: Sequence[Event], origin: object) -> None:
         self._first_row.set()
@@ -40,15 +45,19 @@ class TopicMaintenance:
             elif name := self._names.get(key[: len(rows.GROUP) + 8]):
                 self._due_ms[name] = 0
 
-    async def run(self) -> None:
+    async def run(self, succeeded: Callable[[], object] = tuple) -> None:
+        """Runs until cancelled, and calls `succeeded` after each round without a failure."""
         host = self._topics.host
         while True:
+            self._has_failed = False
             try:
                 if self._store.get(rows.CLOCK) is None:
                     self._first_row = host.event()
                     await host.wait(self._first_row, _IDLE_S)
                 elif await self.turn():
                     continue
+                if not self._has_failed:
+                    succeeded()
             except errors.AspenError as error:
                 self._failed(error)
             await host.wait(host.event(), _TURN_S)

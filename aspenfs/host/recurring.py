@@ -1,0 +1,168 @@
+"""Declares a daemon's recurring tasks, and keeps the last success and the failures of each for the status.
+
+A task may have several *parts* that fail independently. Each trio task is one, unless the caller names the
+part. The outcomes belong to the running trio loop, so no part needs a reference to the status.
+`tests/host/test_recurring.py` fails for an endless loop that neither reports here nor is exempted.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.host import conditions, periodic
+from aspenfs.host.display import utc
+from aspenfs.host.shared_timer import Check
+
+PATIENCE_S: Final = 30.0  # a transient error must recur for so long to become a condition
+_WITH_CONDITIONS: Final = (errors.ClusterError, errors.Sealed)  # all tasks would repeat those
+_CAUSE_CHARS_MAX: Final = 300
+
+
+class _Failure(NamedTuple):
+    cause: str
+    since_s: float
+    is_condition: bool
+
+
+@dataclass(slots=True)
+class _Outcomes:
+    succeeded_ns: int = 0
+    failures: dict[object, _Failure] = field(default_factory=dict)  # by part
+
+
+_of_loop: Final = trio.lowlevel.RunVar[defaultdict[str, _Outcomes]]("outcomes of tasks")
+
+
+def _outcomes() -> defaultdict[str, _Outcomes]:
+    try:
+        return _of_loop.get()
+    except LookupError:
+        _of_loop.set(defaultdict(_Outcomes))
+        return _of_loop.get()
+
+
+class RecurringTask(NamedTuple):
+    name: str
+    summary: str
+
+    def succeeded(self, part: str = "", *, at_ns: int = 0) -> None:
+        own = _outcomes()[self.name]
+        own.succeeded_ns = at_ns or time.time_ns()
+        own.failures.pop(part or trio.lowlevel.current_task(), None)
+
+    def failed(self, error: Exception | str, part: str = "", *, has_condition: bool = False) -> None:
+        """Records a failure until the part succeeds. It raises `task_failing` unless it `has_condition`."""
+        failures, key = _outcomes()[self.name].failures, part or trio.lowlevel.current_task()
+        now_s = trio.current_time()
+        since_s = failures[key].since_s if key in failures else now_s
+        may_pass = isinstance(error, periodic.TRANSIENT_ERRORS) and now_s - since_s < PATIENCE_S
+        is_condition = not (has_condition or may_pass or isinstance(error, _WITH_CONDITIONS))
+        # The message of a bug may quote a stored value.
+        text = str(error) if isinstance(error, str | OSError | errors.AspenError) else ""
+        cause = (part and f"{part}: ") + (text or type(error).__name__)
+        failures[key] = _Failure(cause[:_CAUSE_CHARS_MAX], since_s, is_condition)
+
+    def keep_only(self, parts: Collection[str] = ()) -> None:
+        """Forgets the failures of all other named parts, since this node will not try them again."""
+        failures = _outcomes()[self.name].failures
+        for gone in [key for key in failures if isinstance(key, str) and key not in parts]:
+            del failures[gone]
+
+    async def repeat(
+        self, period_s: float, work: Callable[[], Awaitable[float | None]], when: Check | None = None
+    ) -> None:
+        """Runs `periodic.repeat`, and records each outcome. `work` may call `failed` in place of raising."""
+        own, part = _outcomes()[self.name], trio.lowlevel.current_task()
+
+        async def attempt() -> float | None:
+            earlier = own.failures.get(part)
+            try:
+                pause_s = await work()
+            except Exception as error:
+                self.failed(error)
+                raise
+            if own.failures.get(part) is earlier:
+                own.failures.pop(part, None)
+            if not own.failures:
+                own.succeeded_ns = time.time_ns()
+            return pause_s
+
+        try:
+            await periodic.repeat(period_s, attempt, when and (lambda: when() or part in own.failures))
+        finally:
+            own.failures.pop(part, None)
+
+
+def last_success(time_ns: int) -> str:
+    return f"last success: {utc(time_ns)[:19]}Z" if time_ns else "no success yet"
+
+
+def warnings() -> list[conditions.Finding]:
+    return [
+        conditions.TASK_FAILING(
+            f"the task {name} fails ({last_success(own.succeeded_ns)}): {causes[0]}",
+            "fix that cause, of which daemon.log may have more; the task is tried again by itself",
+            subject=conditions.HOST,
+        )
+        for name, own in _outcomes().items()
+        if own.failures and (causes := [one.cause for one in own.failures.values() if one.is_condition])
+    ]
+
+
+def for_status() -> list[dict[str, Any]]:
+    """Returns the status field `tasks`: those that have run in this daemon."""
+    return [
+        {
+            "name": name,
+            "last_success": utc(own.succeeded_ns) if own.succeeded_ns else None,
+            "failure": next((one.cause for one in own.failures.values()), None),
+        }
+        for name, own in sorted(_outcomes().items())
+        if own.succeeded_ns or own.failures
+    ]
+
+
+def series() -> Mapping[str, int]:
+    found = {}
+    for name, own in sorted(_outcomes().items()):
+        if own.succeeded_ns or own.failures:
+            found[f'task_last_success_timestamp_seconds{{task="{name}"}}'] = own.succeeded_ns // 10**9
+            found[f'task_failing{{task="{name}"}}'] = int(bool(own.failures))
+    return found
+
+
+AUDIT_HEADS = RecurringTask("audit_heads", "tells the cluster how far the audit trail is")
+BACKUPS = RecurringTask("backups", "takes this host's scheduled backups")
+BACKUP_REPORTS = RecurringTask(
+    "backup_reports", "looks for the files of backups, and tells the other members"
+)
+CA = RecurringTask("ca", "follows the cluster's CA, and renews the member's certificate")
+CERTIFICATE_FILES = RecurringTask("certificate_files", "loads changed certificate files")
+CHUNK_COLLECTION = RecurringTask("chunk_collection", "frees the disk space of unused chunks")
+CHUNK_REPAIR = RecurringTask("chunk_repair", "fetches the chunks that this member lacks")
+CLIENT_SESSIONS = RecurringTask("client_sessions", "maintains the sessions of client mounts")
+EARLY_WARNINGS = RecurringTask(
+    "early_warnings", "looks for what expires soon, or would fail at the next start"
+)
+FILES = RecurringTask("files", "maintains locks, deleted files, the trash and quotas")
+FORGE = RecurringTask("forge", "repacks repositories, and collects their garbage")
+HISTORY = RecurringTask("history", "expires leases, and compacts the history of keys")
+HOOKS = RecurringTask("hooks", "delivers events to hooks")
+HOOK_SCHEDULING = RecurringTask("hook_scheduling", "decides which member runs a hook")
+JOURNAL = RecurringTask("journal", "logs and trims events")
+MIRRORS = RecurringTask("mirrors", "updates this member's mirrors")
+MOUNT = RecurringTask("mount", "maintains the mount and the kernel's caches")
+OBJECTS = RecurringTask("objects", "maintains the object store and its cache")
+RENEWALS = RecurringTask("renewals", "renews certificates")
+SCRUBBING = RecurringTask("scrubbing", "verifies the state database")
+SECRETS = RecurringTask("secrets", "expires tokens, and re-encrypts secrets")
+SNAPSHOTS = RecurringTask("snapshots", "takes scheduled snapshots, and frees deleted ones")
+START_RESERVE = RecurringTask("start_reserve", "keeps space for a start on a full disk")
+STATE_COMPARISON = RecurringTask("state_comparison", "compares the states of the members")
+TOPICS = RecurringTask("topics", "applies the retention of topics")
+UPLOADS = RecurringTask("uploads", "uploads chunks to the object store")

@@ -1,0 +1,60 @@
+"""The list of conditions with older members, failing checks and changing leaders."""
+
+from unittest.mock import Mock
+
+import msgpack
+import trio
+
+from aspenfs.cluster.members.reports import MemberReport
+from aspenfs.daemon.status.condition_list import ConditionList, status_fields
+from aspenfs.daemon.status.health_checks import PacedCheck
+from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
+from aspenfs.events.core.condition_events import SETTLE_NS, ConditionLog
+from aspenfs.host import conditions
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.state_machine import journal
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import put
+from tests.support.forge.hosted import in_trio
+
+
+def test_a_problem_of_an_older_member_stays_a_problem_and_keeps_its_start():
+    known = ConditionList(1, "n{}".format, tuple, Mock(side_effect=range(9)))
+    reports = {2: MemberReport((ClusterProblem("it is full", "free it"),), 0)}
+    assert known.update([], reports) == known.update([], reports)
+    assert status_fields(known.latest, 1)["problems"] == [
+        {"cause": "n2: it is full", "advice": "on n2: free it"}
+    ]
+
+
+def test_a_check_that_fails_is_a_condition_and_is_logged_once(caplog):
+    check = PacedCheck(Mock(side_effect=KeyError), conditions.OTHER_PROBLEM)
+    check.run(0)
+    check.run(9)
+    assert ([one.kind.name for one in check.found], len(caplog.records)) == (["task_failing"], 1)
+    caplog.clear()
+
+
+@in_trio
+async def test_a_condition_has_two_events_whoever_leads_and_does_not_end_with_its_members_link():
+    store = MemoryStore(SystemClock(), SystemEntropy(), trio.Event)
+    await store.txn([], [put(journal.HEAD, journal.HEAD_FIELDS.pack(0, 0))])
+    failing = [conditions.Condition("mirror_failing", "n2", "warning", 0, "payroll", "", "forge/payroll")]
+
+    async def lead(found, for_ns=SETTLE_NS, is_up=True):
+        log, before = ConditionLog(store), store.revision
+        for now_ns in 0, for_ns:
+            await log.log_changes(
+                found, ObservedCluster(1, 1, {2: ObservedMember("n2", "voter", is_up)}), now_ns
+            )
+        if store.revision == before:
+            return None
+        notice = store.get(journal.NOTICE + b"\0").value
+        assert b"payroll" not in notice
+        return msgpack.unpackb(notice)[0]
+
+    assert await lead(failing, for_ns=SETTLE_NS - 1) is None
+    assert [await lead(failing), await lead(failing)] == ["condition.raise", None]
+    assert await lead([], is_up=False) is None
+    assert [await lead([]), await lead([])] == ["condition.clear", None]

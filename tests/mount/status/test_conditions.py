@@ -1,0 +1,238 @@
+"""Each condition is caused on one member, seen from another, and ended by its printed remedy."""
+
+import json
+import re
+import shutil
+import subprocess
+from contextlib import closing, contextmanager
+from types import SimpleNamespace
+from urllib.parse import urlencode
+
+import pytest
+
+from aspenfs.crypto.age.x25519 import X25519Identity
+from aspenfs.limits import MIB
+from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.smart_http import Server
+from tests.support.mount.storing import assert_reads, wait_moved, write
+from tests.support.object_store.servers import Rclone
+from tests.support.waiting import wait_for
+
+SMALL_LOG = True
+pytestmark = pytest.mark.needs("mounts")
+ALLOWED = '[[exec]]\nprogram = "/usr/bin/test"\nany_arguments = true\nuser = "root"'
+PRIVATE = "payroll"  # in the name of each subject
+
+
+@pytest.fixture(scope="module")
+def site():
+    """The faults happen on `there`, and are observed from `here`."""
+    with Rclone() as store, Cluster(2, network=ProxyNetwork(2)) as cluster:
+        here, there = cluster
+        web, their_web = Server(here), Server(there)
+        for node, server in (here, web), (there, their_web):
+            node.extra.update(store.environment)
+            (hooks := node.base / "hooks.toml").write_text(ALLOWED)
+            hooks.chmod(0o600)
+            node.options = f"allow_other,hooks={hooks},cache_bytes=16M,{server.options}"
+        here.init("--chunks", "s3://chunks/demo")
+        there.join(cluster.ticket())
+        cluster.wait_healthy()
+        key = web.init_secrets().encode()
+        there.catch_up()
+        there.aspen("secrets", "unseal", stdin=key)
+        here.call("topic.create", topic="alarms")
+        here.call("hook.put", name="alarms", text='events = ["condition.*"]\ntopic.name = "alarms"')
+        reader = web.token("ann", 'path "*" { capabilities = ["read"] }')
+        stranger = web.token("bob", 'path "other" { capabilities = ["read"] }')
+        yield SimpleNamespace(**locals())
+
+
+def listed(node, name):
+    return [one for one in node.call("status")["conditions"] if one["name"] == name]
+
+
+def page(server, path, token=""):
+    with closing(server.connect()) as connection:
+        headers = {}
+        if token:
+            form = {"Content-Type": "application/x-www-form-urlencoded", "Sec-Fetch-Site": "same-origin"}
+            connection.request("POST", "/sign-in", urlencode({"token": token}), form)
+            (answer := connection.getresponse()).read()
+            headers["Cookie"] = answer.headers["Set-Cookie"].partition(";")[0]
+        connection.request("GET", path, headers=headers)
+        return connection.getresponse().read().decode()
+
+
+def events(site, name):
+    lines = site.here.aspen("topic", "consume", "alarms").splitlines()
+    return [one for one in map(json.loads, lines) if one["subject"] == f"cluster/conditions/{name}"]
+
+
+def schedule(site, directory):
+    key = str(X25519Identity(bytes(range(32))).recipient)
+    return site.there.aspen("backup", "schedule", str(directory), "--no-timer", "--encrypt-to", key)
+
+
+@contextmanager
+def mounted(directory, *arguments):
+    directory.mkdir()
+    subprocess.run(["mount", *arguments, "none", directory], check=True)
+    try:
+        yield directory
+    finally:
+        subprocess.run(["umount", "-l", directory], check=True)
+
+
+@pytest.fixture
+def volume(tmp_path):
+    """A directory that is in no container's layer, wherever the tests run."""
+    with mounted(tmp_path / PRIVATE, "-t", "tmpfs") as directory:
+        yield directory
+
+
+# Each case causes its condition and yields. It gets the commands of the advice, applies it, and yields again.
+
+
+def sealed(site, volume):
+    assert "is sealed" not in page(site.their_web, "/sign-in")
+    site.there.aspen("secrets", "seal")
+    commands = yield
+    assert "is sealed" in page(site.their_web, "/sign-in")
+    assert wait_for(lambda: events(site, "secrets_sealed"), WAIT_S)
+    shown = listed(site.here, "secrets_sealed")
+    site.there.aspen(*commands[0], stdin=site.key)
+    yield
+    assert wait_for(lambda: events(site, "secrets_sealed")[-1]["type"] == "condition.clear", WAIT_S)
+    raised, cleared = events(site, "secrets_sealed")[-2:]
+    assert (raised["type"], raised["data"]["member"]) == ("condition.raise", "n2")
+    assert (cleared["data"], cleared["data"]["cause"]) == (raised["data"], shown[0]["cause"])
+
+
+def mirror_is_gone(site, volume):
+    site.there.run("git", "init", "--bare", f"{volume}/copy")
+    site.there.aspen("forge", "mirror", PRIVATE, f"{volume}/copy", "--yes")
+    (volume / "copy").rename(volume / "gone")
+    site.there.refused("forge", "mirror", PRIVATE)
+    commands = yield
+    (volume / "gone").rename(volume / "copy")
+    site.there.aspen(*commands[0])
+    yield
+
+
+def receiver_refuses(site, volume):
+    retry = 'retry = { attempts = 100, delay = "1s", max_delay = "2s" }'
+    handler = f'exec.command = ["/usr/bin/test", "-e", "{volume}/fixed"]'
+    site.there.call("hook.put", name=PRIVATE, text=f'events = ["kv.*"]\n{handler}\n{retry}')
+    site.there.sh("echo 1 >kv/a")
+    commands = yield
+    assert b"exit" in site.there.aspen(*commands[0])
+    (volume / "fixed").touch()
+    yield
+
+
+def backup_is_deleted(site, volume, remedy=0):
+    schedule(site, volume)
+    assert site.here.figure("backup_last_timestamp_seconds")
+    next(volume.iterdir()).unlink()
+    site.there.aspen("backup", "schedule")  # the daemon would look within 30 s
+    commands = yield
+    assert wait_for(lambda: not site.here.figure("backup_last_timestamp_seconds"), WAIT_S)
+    site.there.aspen(*commands[remedy])
+    yield
+    assert len([*volume.iterdir()]) == 1 - remedy
+    assert wait_for(lambda: site.here.figure("backup_last_timestamp_seconds"), WAIT_S)
+    site.there.aspen("backup", "schedule", "--off")
+
+
+def backup_is_moved(site, volume):
+    return backup_is_deleted(site, volume, remedy=1)
+
+
+def backup_in_a_layer(site, volume):
+    layers = {name: volume / name for name in ("lowerdir", "upperdir", "workdir")}
+    for layer in layers.values():
+        layer.mkdir()
+    options = ",".join(f"{name}={layer}" for name, layer in layers.items())
+    with mounted(volume / "root", "-t", "overlay", "-o", options) as root:
+        assert b"container" in schedule(site, root / "backups")
+        commands = yield
+        site.there.aspen(*(word.replace("DIR", str(volume)) for word in commands[0]))
+        yield
+    site.there.aspen("backup", "schedule", "--off")
+
+
+def certificate_is_garbled(site, volume):
+    file = site.there.base / "tls.crt"
+    good = file.read_bytes()
+    file.write_text("garbled")
+    yield
+    assert re.search(rb"certificate_files .* cannot be read", site.there.aspen("status", "--verbose"))
+    file.write_bytes(good)
+    yield
+
+
+def objects_are_deleted(site, volume):
+    write(site.there, "large", 40 * MIB)
+    wait_moved(site.there)
+    objects = [one for one in (site.store.directory / "data").rglob("*") if one.stat().st_size > MIB // 2]
+    site.store.stop()
+    for one in objects:
+        shutil.move(one, volume)
+    site.store.start()
+    assert "Input/output" in site.there.sh(
+        "LC_ALL=C dd if=files/large of=/dev/null iflag=direct bs=1M 2>&1 || :"
+    )
+    site.there.aspen("restart")  # which must not forget it
+    commands = yield
+    assert b"/large" in site.there.aspen(*commands[0], "--quick", check=False)
+    site.store.stop()
+    for one in objects:
+        shutil.move(volume / one.name, one)
+    site.store.start()
+    yield
+    assert_reads(site.there, "large", 40 * MIB)
+
+
+@pytest.mark.parametrize(
+    ("case", "name", "member", "severity", "detail"),
+    [
+        (sealed, "secrets_sealed", "n2", "warning", None),
+        (mirror_is_gone, "mirror_failing", "n2", "warning", f"mirror of {PRIVATE}"),
+        (receiver_refuses, "hook_failing", None, "warning", f"fail: {PRIVATE}"),
+        (backup_is_deleted, "backup_missing", "n2", "warning", f"/{PRIVATE}"),
+        (backup_is_moved, "backup_missing", "n2", "warning", f"/{PRIVATE}"),
+        (backup_in_a_layer, "backup_in_container", "n2", "warning", f"/{PRIVATE}"),
+        (certificate_is_garbled, "task_failing", "n2", "warning", "tls.crt"),
+        (objects_are_deleted, "objects_lost", "n2", "problem", None),
+    ],
+)
+def test_another_member_reports_a_condition_until_its_remedy(
+    site, volume, case, name, member, severity, detail
+):
+    site.cluster.extend()
+    here = site.here
+    assert wait_for(lambda: not listed(here, name), WAIT_S)
+    with closing(case(site, volume)) as steps:
+        next(steps)
+        assert wait_for(lambda: listed(here, name), WAIT_S), site.there.call("status")["conditions"]
+        (found,) = listed(here, name)
+        assert (found["member"], found["severity"]) == (member, severity)
+        assert wait_for(lambda: listed(here, name) == listed(site.there, name), WAIT_S)
+
+        text = here.aspen("status", check=False).decode()
+        assert re.match(r"healthy\n  \d+ warning" if severity == "warning" else "not healthy\n", text), text
+        assert found["advice"] in text
+        assert f"({name} on {member or 'the cluster'}, since 20" in text
+        files = here.sh("setpriv --reuid=65534 --regid=65534 --clear-groups cat cluster/*")
+        assert re.search(rf"^{name} +{member or '-'} +{severity} ", files, re.MULTILINE)
+        assert f'aspen_condition{{name="{name}",member="{member or ""}",severity="{severity}"}} 1' in files
+        assert name in (for_stranger := page(site.web, "/cluster", site.stranger))
+        if detail:
+            assert detail in page(site.web, "/cluster", site.reader)
+            assert detail not in files + for_stranger
+
+        steps.send([command.split() for command in re.findall("`aspen (.*?)`", found["advice"])])
+        assert wait_for(lambda: not listed(here, name), WAIT_S)
+        next(steps, None)
