@@ -93,6 +93,7 @@ class KvSecretsView(EngineView, WrittenView):
     ) -> int:
         """Writes a new version and returns its stamp. Raises Conflict unless `seen` is None or the newest."""
         fields = value.fields().only_at(seen, source, self._fence(f"{self._mount}/{secret}"))
+        fields.may_read = partial(self.may_read, who, secret)
         options = {"options": {"cas": await self._number(secret)}} if sends_cas and seen is not None else {}
         data = {"data": fields, **options} if self._is_versioned else fields
         try:

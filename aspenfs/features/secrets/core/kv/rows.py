@@ -4,6 +4,7 @@
     m/<path>                   the `SecretMetadata` with the list of versions, as JSON
     d/<path>/<number>          the value of a version: one byte for its kind, then the content of its file
     x/<time>/<number>/<path>   an empty row for each version that expires, ordered by time
+    b/<path>                   when a rename has set the newest version aside, and its expiry (`saves.py`)
     o/…, r/…                   the directories of mkdir(2) (`directories.py`)
 
 A secret with the single field `value` is stored as raw bytes, so that programs can read it as a file. Any
@@ -26,6 +27,7 @@ CONFIG: Final = "config"
 METADATA: Final = "m/"
 VALUES: Final = "d/"
 EXPIRIES: Final = "x/"
+SET_ASIDE: Final = "b/"
 VERSIONS_DEFAULT: Final = 10
 RAW, FIELDS = 0, 1
 Source = tuple[str, int]  # of a rename: its name and its stamp
@@ -44,13 +46,14 @@ class StoredFields(dict[str, Any]):
     the written version in `new_stamp`.
 
     `fence` returns the compares that fail a write under a lock that was lost, or raises LockLost. A key gets
-    the `lock_number` of its source, unless that is 0.
+    the `lock_number` of its source, unless that is 0. `may_read` returns whether the writer may read the secret.
     """
 
     value: "SecretValue"
     stamp: int | None = None
     source: Source | None = None
     fence: Fence = tuple
+    may_read: Callable[[], bool] = bool
     new_stamp = lock_number = 0
 
     def only_at(self, stamp: int | None, source: Source | None = None, fence: Fence = tuple) -> Self:
@@ -228,6 +231,12 @@ class SecretMetadata:
 
     def stamp_of(self, number: int) -> int:
         return (self.created_ns + number) % 2**63 if number else 0
+
+    def advance_stamp(self) -> None:
+        """Changes the stamp without a version, in a way that older releases see too. Open files must notice
+        every save: otherwise `exec 9>f; flock 9; echo same >f` would end empty.
+        """
+        self.created_ns += 1
 
     def copy(self) -> Self:
         """Returns one that shares nothing which can be modified."""

@@ -18,6 +18,7 @@ from aspenfs.features.secrets.core.kv.rows import (
     CONFIG,
     EXPIRIES,
     METADATA,
+    SET_ASIDE,
     Fence,
     KvSettings,
     SecretMetadata,
@@ -30,6 +31,7 @@ from aspenfs.features.secrets.core.kv.rows import (
     split_expiry,
     value_row,
 )
+from aspenfs.features.secrets.core.kv.saves import Predecessor, Saves, set_aside
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 from aspenfs.state_machine import slots
@@ -61,6 +63,7 @@ class VersionStore:
     def __init__(self, storage: EngineStorage, clock: Clock, defaults: KvSettings | None = None) -> None:
         self.storage, self.clock, self._defaults = storage, clock, defaults or KvSettings()
         self.directories = StoredDirectories(storage)
+        self._saves = Saves(storage)
         # By path, with the revision of the row.
         self._known: Lru[str, tuple[int, SecretMetadata]] = Lru.of_bytes(limits.SECRET_METADATA_BYTES_KEPT)
         self._settings: tuple[int, KvSettings] = 0, KvSettings()
@@ -161,8 +164,10 @@ class VersionStore:
         if not isinstance(data, StoredFields):
             return await self.write(path, make, cas)
         also = partial(self._without_source, data.source, path, keeps_history) if data.source else None
-        number, metadata = await self.write(path, make, cas, data.stamp, also, data.fence)
+        before = await self._saves.predecessor(path, await self.metadata(path), data.value, data.may_read)
+        number, metadata = await self.write(path, make, cas, data.stamp, also, data.fence, before)
         data.new_stamp = metadata.stamp
+        self._saves.note(path, data.new_stamp, data.value)
         return number, metadata
 
     async def _without_source(self, source: Source, target: str, keeps_history: bool) -> GuardedChanges:
@@ -180,7 +185,10 @@ class VersionStore:
                 is_backup = path in copy_names.originals(target)
                 if not keeps_history or not (is_backup or self._has_more_than_newest(path, metadata)):
                     return self._without_secret(path, metadata), {row: entry.revision}
-                moved = {} if is_backup else without_value(path, metadata.current, newest)
+                if is_backup:
+                    moved = set_aside(path, newest, now_ns)
+                else:
+                    moved = without_value(path, metadata.current, newest)
                 newest.deletion_ns = metadata.updated_ns = now_ns
                 newest.destroyed = not is_backup
                 return {row: metadata.packed(), **moved}, {row: entry.revision}
@@ -199,9 +207,10 @@ class VersionStore:
         stamp: int | None = None,
         also: Plan | None = None,
         fence: Fence = tuple,
+        before: Predecessor | None = None,
     ) -> tuple[int, SecretMetadata]:
         """Adds a version with the value that `make` returns, and prunes old ones. Returns its number and the
-        new metadata.
+        new metadata. A save through the mount has `before`, and may add none (`saves.py`).
 
         Raises InvalidArgument if `cas` is given and is not the newest version's number (0 for none), or is
         required and missing. Likewise if `stamp` is given and is not the secret's.
@@ -217,11 +226,19 @@ class VersionStore:
             if stamp not in (None, metadata.stamp):
                 raise errors.InvalidArgument(CAS_MISMATCH)
             now_ns = self.clock.time_ns()
+            changes: Changes = {}
+            if before is not None and (newest := metadata.versions.get(metadata.current)) == before.version:
+                if newest.deletion_ns != before.deletion_ns:
+                    newest.deletion_ns = before.deletion_ns
+                    changes[SET_ASIDE + path] = None
+                if before.has_same_content and not holds.delete_after_s:
+                    metadata.advance_stamp()
+                    return changes
             number = metadata.current = metadata.current + 1
             ends_ns = now_ns + holds.delete_after_s * 1_000_000_000 if holds.delete_after_s else 0
             metadata.versions[number] = VersionMetadata(now_ns, ends_ns)
             value = make()
-            changes: Changes = {value_row(path, number): bytes([value.kind]) + value.content}
+            changes[value_row(path, number)] = bytes([value.kind]) + value.content
             if ends_ns:
                 changes[expiry_row(path, number, ends_ns)] = b""
             for old in [old for old in metadata.versions if old <= number - holds.max_versions]:
@@ -386,7 +403,7 @@ class VersionStore:
         changes: Changes = {METADATA + path: None, **self.directories.without_history(path)}
         for number, version in metadata.versions.items():
             changes |= without_value(path, number, version)
-        return changes
+        return changes | {SET_ASIDE + path: None}
 
 
 def without_value(path: str, number: int, version: VersionMetadata) -> Changes:

@@ -1,0 +1,75 @@
+"""What a save through the mount does with the version before it.
+
+An editor may rename a secret to its backup, which deletes the newest version, and then write the name anew.
+That version is *set aside*, and the save undeletes it. A save of the same content keeps the version, and adds
+none. Older releases ignore the row of a version that is set aside, so it names the deletion that it is about.
+"""
+
+import json
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.rows import (
+    SET_ASIDE,
+    SecretMetadata,
+    SecretValue,
+    VersionMetadata,
+    value_row,
+)
+from aspenfs.lru import Lru
+
+_HASHES_KEPT: Final = 4096
+
+
+class Predecessor(NamedTuple):
+    """The newest version as a save has found it, and the `deletion_ns` that it is to have afterwards."""
+
+    version: VersionMetadata
+    deletion_ns: int
+    has_same_content: bool
+
+
+def set_aside(path: str, version: VersionMetadata, now_ns: int) -> dict[str, bytes | None]:
+    """Returns the changes that go with deleting `version` at `now_ns` by a rename to its backup."""
+    return {SET_ASIDE + path: json.dumps([now_ns, version.deletion_ns]).encode()}
+
+
+class Saves:
+    """Examines the newest version before each save."""
+
+    def __init__(self, storage: EngineStorage) -> None:
+        self._storage = storage
+        # The stamp and the hash of this node's last saves, so that a changed value needs no decryption.
+        self._hashes: Lru[str, tuple[int, int]] = Lru(_HASHES_KEPT)
+
+    def note(self, path: str, stamp: int, value: SecretValue) -> None:
+        self._hashes.keep(path, (stamp, hash(value.content)))
+
+    async def predecessor(
+        self, path: str, metadata: SecretMetadata | None, value: SecretValue, may_read: Callable[[], bool]
+    ) -> Predecessor | None:
+        """Returns None if there is no version. A writer who may not read must not learn that a guess was
+        right, so its content never counts as the same.
+        """
+        if metadata is None or (newest := metadata.versions.get(metadata.current)) is None:
+            return None
+        deletion_ns = newest.deletion_ns
+        if deletion_ns and (row := await self._storage.get(SET_ASIDE + path)):
+            renamed_ns, expiry_ns = json.loads(row.value)
+            if renamed_ns == deletion_ns:
+                deletion_ns = expiry_ns
+        is_same = not deletion_ns and await self._has(path, metadata, value, may_read)
+        return Predecessor(newest, deletion_ns, is_same)
+
+    async def _has(
+        self, path: str, metadata: SecretMetadata, value: SecretValue, may_read: Callable[[], bool]
+    ) -> bool:
+        known = self._hashes.get(path)
+        if (known and known[0] == metadata.stamp and known[1] != hash(value.content)) or not may_read():
+            return False
+        row = value_row(path, metadata.current)
+        if (stat := self._storage.stat(row)) is None or stat.size != 1 + len(value.content):
+            return False
+        entry = await self._storage.get(row)
+        return entry is not None and entry.value[1:] == value.content
