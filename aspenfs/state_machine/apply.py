@@ -34,7 +34,7 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
         if kind == TXN:
             compares, then, else_ = body
             if request_id is None:
-                return txn.run(state, index, compares, then, else_)
+                return txn.run(state, index, compares, then, else_, time_ns)
             return _run_once(state, index, command, *request_id)
         if kind == commands.GROUP:
             return writers.run_group(state, index, *body)
@@ -72,9 +72,10 @@ def _run_once(state: State, index: int, command: Command, client: bytes, sequenc
     earlier = dedup.first_result(state, index, client, sequence)
     if earlier is not None:
         return nothing_changed(earlier)
-    outcome = txn.run(state, index, *command.body)
+    compares, then, else_ = command.body
+    outcome = txn.run(state, index, compares, then, else_, command.time_ns)
     assert isinstance(outcome.result, TxnResult)
-    ran = command.body[1 if outcome.result.succeeded else 2]
+    ran = then if outcome.result.succeeded else else_
     remembered = dedup.remembered(state, index, client, sequence, outcome.result, command.time_ns, ran)
     return Outcome(outcome.result, [*outcome.effects, *remembered], outcome.events)
 

@@ -28,10 +28,12 @@ from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import commands, history, journal, keys, leases, levels, ranges, snapshots, spared
 from aspenfs.state_machine.apply import evaluate
 from aspenfs.state_machine.commands import TXN, Command
+from aspenfs.state_machine.endings import Ending, departure
 from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX, HistorySize, row_bytes
 from aspenfs.state_machine.leases import Lease
 from aspenfs.state_machine.log_clock import LogClock
 from aspenfs.state_machine.overlay import Overlay, PackedEffects
+from aspenfs.state_machine.past_values import PastValue, last_values, past_values
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.state import Effect, Listable, Outcome, first
@@ -491,7 +493,13 @@ class Engine:
         return iter(()) if end and start >= end else self.visible.items(start, end)
 
     def last_values(self, key: bytes) -> list[spared.KeyValue]:
-        return spared.last_values(self.overlay, key)
+        return last_values(self.overlay, key)
+
+    def past_values(self, key: bytes) -> list[PastValue]:
+        return past_values(self.overlay, key)
+
+    def departure(self, key: bytes, revision: int) -> tuple[Record, Ending] | None:
+        return departure(self.overlay, key, revision)
 
     def first_with_history(self, start: bytes, end: bytes) -> bytes | None:
         return spared.first_with_history(self.overlay, start, end)

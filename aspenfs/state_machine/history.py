@@ -44,12 +44,15 @@ class ChangedKey(NamedTuple):
     deleted: bool
 
 
-def recorded(index: int, events: Sequence[Event], state: State | None = None) -> list[Effect]:
+def recorded(
+    index: int, events: Sequence[Event], state: State | None = None, time_ns: int = 0
+) -> list[Effect]:
     """Returns the effects that add the `events` of entry `index` to the history, for keyspaces that
-    have one. Values are shared if the feature level of `state` allows it.
+    have one. If the feature level of `state` allows it, values are shared, and tombstones get `time_ns`.
     """
     effects: list[Effect] = []
     changes: list[tuple[bytes, int, bool]] = []  # the fields of `ChangedKey`
+    tombstone = None
     for key, record, previous in events:
         if key[:2] not in keys.HISTORY_KEYSPACES:
             continue
@@ -60,7 +63,8 @@ def recorded(index: int, events: Sequence[Event], state: State | None = None) ->
                 previous = previous._replace(value=b"", attributes={_SHARED: 1, **previous.attributes})
             effects.append((keys.version_key(key, replaced), previous))
         if record is None:
-            effects.append((keys.version_key(key, index), Record(b"", 0, index, 0, 0, 0, NO_ATTRIBUTES)))
+            tombstone = tombstone or _tombstone(index, state, time_ns)
+            effects.append((keys.version_key(key, index), tombstone))
         changes.append((key, replaced, record is None))
     if len(changes) > _PART_CHANGES and state is not None and levels.in_force(state) >= levels.LARGE_TXNS:
         for first_change in range(_PART_CHANGES, len(changes), _PART_CHANGES):
@@ -71,6 +75,11 @@ def recorded(index: int, events: Sequence[Event], state: State | None = None) ->
         pack = _packer.pack if len(changes) < _MANY else msgpack.packb
         effects.append((keys.changed_key(index), internal(index, pack(changes))))
     return effects
+
+
+def _tombstone(index: int, state: State | None, time_ns: int) -> Record:
+    has_time = time_ns and state is not None and levels.in_force(state) >= levels.VALUE_ENDINGS
+    return Record(b"", 0, index, 0, 0, 0, {"mtime": time_ns} if has_time else NO_ATTRIBUTES)
 
 
 def is_part(row_key: bytes) -> bool:
@@ -91,16 +100,23 @@ def has_own_value(version: Record) -> bool:
     return version.version != 0 and _SHARED not in version.attributes
 
 
+def value_of(state: State, key: bytes, version: Record) -> bytes | None:
+    """Returns the value of a stored version of `key`, or None if a repair has dropped it."""
+    if _SHARED not in version.attributes:
+        return version.value
+    later = state.items(keys.version_key(key, version.mod_revision), prefix_end(keys.versions_prefix(key)))
+    holder = next((one for _, one in later if _SHARED not in one.attributes), None) or state.get(key)
+    return holder.value if holder is not None and holder.version else None
+
+
 def _whole(state: State, key: bytes, version: Record) -> Record:
     """Returns a stored version of `key` as it was, with its value."""
     if _SHARED not in version.attributes:
         return version
-    later = state.items(keys.version_key(key, version.mod_revision), prefix_end(keys.versions_prefix(key)))
-    holder = next((one for _, one in later if _SHARED not in one.attributes), None) or state.get(key)
-    if holder is None or not holder.version:
+    if (shared := value_of(state, key, version)) is None:
         raise errors.Corrupt("state", 0, f"an old version of {key!r} has no value", "run `aspen check`")
     attributes = {name: value for name, value in version.attributes.items() if name != _SHARED}
-    return version._replace(value=holder.value, attributes=attributes)
+    return version._replace(value=shared, attributes=attributes)
 
 
 def compacted(state: State) -> int:

@@ -65,6 +65,7 @@ class MemoryStore:
         self.get = self.engine.get
         self.range, self.page = self.engine.range, self.engine.page
         self.last_values, self.first_with_history = self.engine.last_values, self.engine.first_with_history
+        self.past_values, self.departure = self.engine.past_values, self.engine.departure
 
     @property
     def revision(self) -> int:

@@ -2,7 +2,8 @@
 
 A spared value is copied out of the history (`history.py`), so reads at a revision and watches never meet it.
 Versions in a row with equal bytes, as after chmod(2), are one value, which has the record of the last one.
-A value has *ended* at the revision that replaced or deleted it.
+A value has *ended* at the revision that replaced or deleted it. From feature level 7 on, the steps of an open
+file are not spared, and an attribute keeps the ending (`endings.py`). `past_values.py` lists the values.
 
     00 's' queue ended time key    a spared value; `time` is when it was spared, in seconds
     00 'o' key                     the entries (`_ENTRY`) of the key's spared values, the oldest first
@@ -17,7 +18,7 @@ effects).
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, starmap, takewhile
+from itertools import starmap, takewhile
 from typing import Final, NamedTuple
 
 import msgpack
@@ -26,8 +27,9 @@ from blake3 import blake3
 from aspenfs import errors
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, MIB
 from aspenfs.state_machine import deletions, history, keys, levels, records
+from aspenfs.state_machine.endings import Ending, Endings, is_backup, is_step, version_at, written_ns
 from aspenfs.state_machine.state import Effect, Listable, State, internal
-from aspenfs.state_machine.types import Record, prefix_end
+from aspenfs.state_machine.types import Record
 
 VALUES_MAX: Final = 10  # earlier values of a key
 ROWS_MAX: Final = VALUES_MAX + 1  # of a key, since the newest may equal its current value
@@ -36,6 +38,8 @@ SMALL_BYTES_MAX: Final = 16 * 1024  # of a value in the first queue
 _QUEUES: Final = (0, 1)
 _PLACE: Final = struct.Struct(">BQQ")  # queue, ended, time
 _ENTRY: Final = struct.Struct(f">{_PLACE.size}sI16s")  # place, bytes taken, digest of the value
+_ENDING: Final = "ending"  # the attribute: `_NOTE`, and then the key to which the value has moved
+_NOTE: Final = struct.Struct(">q?")  # the time in ns, and whether it was a deletion
 _ROW_OVERHEAD_BYTES: Final = 128  # its entry, checksums and the share of a page, about
 _STEP_BYTES: Final = 4 * MIB  # that one command reads, about: some 10 ms
 _ROW_WORK_BYTES: Final = 8 * 1024  # of a value, which take as long as handling one row
@@ -92,6 +96,7 @@ class _Changes:
         self._entries: dict[bytes, list[_Entry]] = {}
         self._added_bytes = [0 for _ in _QUEUES]
         self._work_bytes = 0
+        self._endings = Endings(state) if levels.in_force(state) >= levels.VALUE_ENDINGS else None
 
     @property
     def is_full(self) -> bool:
@@ -106,7 +111,17 @@ class _Changes:
         self._work_bytes += _ROW_WORK_BYTES + len(version.value)
         if not is_value(version, is_deleted=is_deleted):
             return
-        entries, digest = self._of(key), blake3(version.value).digest(16)
+        identity = version.value
+        if self._endings is not None and (successor := version_at(self._state, key, ended)):
+            is_same = successor.value == version.value and history.has_own_value(successor)
+            if is_same or is_step(version, successor):
+                return
+            _, time_ns, _, moved_to = self._endings.of(key, version, successor)
+            if moved_to and not is_backup(key, moved_to):
+                identity += moved_to  # so that the same bytes, written again, do not erase the rename
+            note = _NOTE.pack(min(time_ns, 2**63 - 1), is_deleted) + (moved_to or b"")
+            version = Record(*version[:6], {**version.attributes, _ENDING: note})
+        entries, digest = self._of(key), blake3(identity).digest(16)
         if entries and entries[-1][2] == digest:
             self._drop(key, *entries.pop()[:2])
         elif len(entries) == ROWS_MAX:
@@ -239,31 +254,18 @@ def erasure(state: State, index: int, start: bytes, end: bytes) -> Step:
     return 0, changes.effects()
 
 
-def last_values(state: State, key: bytes) -> list[KeyValue]:
-    """Implements `Store.last_values`."""
-    live = state.get(key)
-    found = [KeyValue(live, 0)] if live else []
-    most = len(found) + VALUES_MAX
-    for value in chain(_in_history(state, key, live), _spared(state, key)):
-        if not found or found[-1].record.value != value.record.value:
-            found.append(value)
-            if len(found) == most:
-                break
-    return found
-
-
-def _in_history(state: State, key: bytes, successor: Record | None) -> Iterator[KeyValue]:
-    prefix = keys.versions_prefix(key)
-    for _, version in state.items(prefix, prefix_end(prefix), reverse=True):
-        if successor is not None and is_value(version, is_deleted=not successor.version):
-            yield KeyValue(version, successor.mod_revision)
-        successor = version
-
-
-def _spared(state: State, key: bytes) -> Iterator[KeyValue]:
+def values_of(state: State, key: bytes, successor: Record | None) -> Iterator[tuple[Record, Ending]]:
+    """Yields the spared values of a key, the newest first. `successor` is its oldest other version."""
     for place, _, _ in reversed(_entries(state, key)):
         if record := state.get(keys.SPARED + place + key):
-            yield KeyValue(record, _PLACE.unpack(place)[1])
+            attributes, ended = dict(record.attributes), _PLACE.unpack(place)[1]
+            if isinstance(note := attributes.pop(_ENDING, None), bytes):
+                ending = Ending._make((ended, *_NOTE.unpack_from(note), note[_NOTE.size :]))
+            elif successor is not None and successor.create_revision == record.create_revision:
+                ending = Ending(ended, written_ns(successor), False, b"")
+            else:
+                ending = Ending(ended, 0, True, None)
+            yield (successor := record._replace(attributes=attributes)), ending
 
 
 def first_with_history(state: Listable, start: bytes, end: bytes) -> bytes | None:

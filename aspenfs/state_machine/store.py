@@ -13,8 +13,10 @@ Every implementation passes `tests/support/state_machine/conformance.py`.
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Protocol
 
+from aspenfs.state_machine.endings import Ending
 from aspenfs.state_machine.engine import Dedup as Dedup
 from aspenfs.state_machine.engine import Observer as Observer
+from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.spared import KeyValue
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
@@ -180,6 +182,14 @@ class Store(Protocol):
 
     def last_values(self, key: bytes) -> list[KeyValue]:
         """Returns the current value of a user's key and up to ten earlier ones, the newest first."""
+
+    def past_values(self, key: bytes) -> list[PastValue]:
+        """Like `last_values`, with the times and the ending of each value."""
+
+    def departure(self, key: bytes, revision: int) -> tuple[Record, Ending] | None:
+        """Returns the last version of the key that existed at a readable revision, and its deletion or
+        rename. Returns None if that key is still there, or was absent.
+        """
 
     def first_with_history(self, start: bytes, end: bytes) -> bytes | None:
         """Returns the first of the users' keys in [start, end) that may have earlier values."""

@@ -41,6 +41,7 @@ def run(
     compares: Sequence[Compare],
     then: Sequence[Operation],
     else_: Sequence[Operation],
+    time_ns: int = 0,
 ) -> Outcome:
     """Evaluates a transaction as entry `index`. Raises LeaseNotFound, TooLarge, OutOfRange or TxnTooLarge.
 
@@ -105,10 +106,12 @@ def run(
     result = _new(TxnResult, (index, succeeded, responses))
     if not after:
         return _new(Outcome, (result, (), ()))
-    return _outcome(state, index, result, before, after)
+    return _outcome(state, index, result, before, after, time_ns)
 
 
-def _outcome(state: State, index: int, result: TxnResult, before: Known, after: Known) -> Outcome:
+def _outcome(
+    state: State, index: int, result: TxnResult, before: Known, after: Known, time_ns: int = 0
+) -> Outcome:
     """Builds the outcome of the changes in `after`, with the history rows and lease attachments
     they entail.
     """
@@ -133,7 +136,7 @@ def _outcome(state: State, index: int, result: TxnResult, before: Known, after: 
             old, new = previous.lease if previous else 0, record.lease if record else 0
             effects += leases.moved(index, key, old, new)
     if historic:
-        effects += history.recorded(index, events, state)
+        effects += history.recorded(index, events, state, time_ns)
     return _new(Outcome, (result, effects, events))
 
 

@@ -9,6 +9,7 @@ from aspenfs.cluster.store.history_compaction import BusyKeys
 from aspenfs.limits import MIB
 from aspenfs.state_machine import commands, history, keys, levels, spared
 from aspenfs.state_machine.commands import COMPACT, ERASE, SPARE
+from aspenfs.state_machine.past_values import last_values, past_values
 from aspenfs.state_machine.types import delete, delete_range, merge, put, set_attributes
 from tests.support.sizes import sized
 from tests.support.state_machine.entries import Log
@@ -17,10 +18,10 @@ S = 10**9
 OWN_ROWS = keys.SPARED, keys.SPARED_OF, keys.SPARED_BYTES
 
 
-@pytest.fixture
-def log():
+@pytest.fixture(params=[levels.SPARED_VALUES, levels.VALUE_ENDINGS])
+def log(request):
     log = Log()
-    log.run(commands.LEVEL, levels.SPARED_VALUES)
+    log.run(commands.LEVEL, request.param)
     log.run(commands.LEASE_GRANT, 7, 1000)
     return log
 
@@ -38,7 +39,7 @@ def spare_all(log, bytes_max=64 * MIB, time_s=0):
 
 
 def values(log, key):
-    return [one.record.value for one in spared.last_values(log.state, key)]
+    return [one.record.value for one in last_values(log.state, key)]
 
 
 @pytest.mark.parametrize("seed", range(sized(6, long=60)))
@@ -64,7 +65,7 @@ def test_compaction_changes_no_list_of_values_and_no_read_at_a_revision(log, see
             if (live := log.state.get(key)) and written[key][:1] != [live.value]:
                 written[key].insert(0, live.value)
         assert values(log, key) == written[key][: 10 + bool(log.state.get(key))]
-        assert spared.last_values(log.state, key) == spared.last_values(plain.state, key)
+        assert last_values(log.state, key) == last_values(plain.state, key)
         at = draw.randint(history.compacted(log.state), log.index)
         then, wanted = (list(history.items_at(one.state, b"k/", b"k0", at)) for one in (log, plain))
         assert then == wanted
@@ -82,6 +83,36 @@ def test_the_empty_content_of_a_new_key_is_a_value_only_if_the_key_gets_no_other
     for _ in range(2):
         assert (values(log, b"k/a"), values(log, b"k/flag")) == ([b"2", b"", b"1"], [b""])
         spare_all(log)
+
+
+def test_only_level_7_spares_endings_and_an_unknown_one_may_be_a_rename(log):
+    log.txn(put(b"k/deleted", b"1"), put(b"k/moved", b"2" * 5_000))
+    log.run(
+        commands.TXN,
+        (),
+        [delete(b"k/deleted"), delete(b"k/moved"), put(b"k/new", b"2" * 5_000)],
+        (),
+        time_ns=5,
+    )
+    log.txn(merge(b"k/new", set_attributes({"mode": 0o600})))  # so the moved value is shared
+    spare_all(log)
+    found = [past_values(log.state, key)[0] for key in (b"k/deleted", b"k/moved")]
+    assert [(one.ending.time_ns, one.ending.moved_to, one.has_left) for one in found] == {
+        levels.SPARED_VALUES: [(0, None, True), (0, None, True)],
+        levels.VALUE_ENDINGS: [(5, b"", False), (5, b"k/new", True)],
+    }[levels.in_force(log.state)]
+
+
+def test_the_steps_of_an_open_file_do_not_make_a_key_busy(log):
+    log.txn(put(b"k/a", b"good"))
+    log.txn(put(b"k/a", b"step"))
+    busy, revision = BusyKeys(), log.index + 1
+    for number in range(20):
+        busy.observe(
+            log.index + 1, log.txn(put(b"k/a", b"%d" % number, 0, {"continues": log.index})).events, None
+        )
+    repeat(log, SPARE, revision, 64 * MIB, 100, 0, busy.since(revision))
+    assert values(log, b"k/a") == [b"19", b"good"]
 
 
 def test_large_and_leased_values_push_out_only_each_other(log):

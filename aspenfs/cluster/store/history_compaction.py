@@ -14,9 +14,10 @@ from aspenfs.cluster.store.disk_space import DiskSpace
 from aspenfs.cluster.store.writer import CommandWriter
 from aspenfs.limits import HISTORY_REVISIONS, MIB
 from aspenfs.state_machine import history, keys, spared
+from aspenfs.state_machine.endings import CONTINUES, is_step
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX
-from aspenfs.state_machine.levels import SPARED_VALUES
+from aspenfs.state_machine.levels import SPARED_VALUES, VALUE_ENDINGS
 from aspenfs.state_machine.types import Event
 
 HISTORY_BYTES_MIN: Final = 1 * MIB  # kept even on a full disk, so that watchers of small keys go on
@@ -37,6 +38,8 @@ class BusyKeys:
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         for key, record, previous in events:
             if record and previous and previous[0] and previous[0] != record[0] and key[:2] == keys.KEYS:
+                if CONTINUES in record.attributes and is_step(previous, record):
+                    continue
                 revisions = self._replaced.setdefault(key, [])
                 revisions.append(revision)
                 del revisions[: -spared.ROWS_MAX]
@@ -69,8 +72,8 @@ class HistoryCompaction:
             return
         # The newest revision cannot be forgotten, but this entry makes a newer one for the next turn.
         revision = max(min(revision or 0, engine.revision), history.compacted(engine.overlay))
-        if is_alone and engine.level < SPARED_VALUES:
-            await self._writer.execute(engine.level_command(SPARED_VALUES))
+        if is_alone and engine.level < VALUE_ENDINGS:
+            await self._writer.execute(engine.level_command(VALUE_ENDINGS))
         await (self._writer.compact if engine.level < SPARED_VALUES else self._spare)(revision)
 
     async def erase(self, start: bytes, end: bytes) -> None:

@@ -38,9 +38,11 @@ from aspenfs.host.state_swap import WAL_DIRECTORY
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, START_CHECK_S, TICK_MS, WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Disk, Entropy
 from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.endings import Ending
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.keys import USER_START
-from aspenfs.state_machine.levels import SPARED_VALUES, was_in_force
+from aspenfs.state_machine.levels import SPARED_VALUES, VALUE_ENDINGS, was_in_force
+from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.schema import PLAIN_ROWS, RowSchema
 from aspenfs.state_machine.spared import KeyValue
@@ -350,12 +352,20 @@ class NodeStore:
         self.health.check_sound()
         return self.engine.last_values(key)
 
+    def past_values(self, key: bytes) -> list[PastValue]:
+        self.health.check_sound()
+        return self.engine.past_values(key)
+
+    def departure(self, key: bytes, revision: int) -> tuple[Record, Ending] | None:
+        self.health.check_sound()
+        return self.engine.departure(key, revision)
+
     def first_with_history(self, start: bytes, end: bytes) -> bytes | None:
         self.health.check_sound()
         return self.engine.first_with_history(start, end)
 
     async def erase_history(self, start: bytes, end: bytes) -> None:
-        await self.require_level(SPARED_VALUES)
+        await self.require_level(VALUE_ENDINGS if self.is_only_member else SPARED_VALUES)
         await self.maintenance.compaction.erase(start, end)
 
     async def committed(self, revision: int | None = None) -> int:

@@ -27,7 +27,7 @@ from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import AspenError
-from aspenfs.features.snapshots.core.times import parse_time_ns
+from aspenfs.host.times import parse_time_ns
 from aspenfs.stored.actions import ADDED, DIFFERS, LEASED, MODIFIED, REMOVED, RENAMED, SKIPPED
 from aspenfs.text import json_bytes
 

@@ -12,7 +12,7 @@ from typing import Final
 import msgpack
 
 from aspenfs import errors
-from aspenfs.features.snapshots.core.times import parse_time_ns
+from aspenfs.host.times import parse_time_ns
 from aspenfs.seams import Clock
 from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.keys import pack_u64

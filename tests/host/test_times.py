@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from aspenfs.features.snapshots.core.times import parse_time_ns
+from aspenfs.host.times import parse_time_ns
 
 ZONE = ZoneInfo("Europe/Berlin")
 NOW = datetime(2026, 10, 26, 16, 45, 10, tzinfo=ZONE)  # the Monday after the end of summer time

@@ -1,4 +1,4 @@
-"""Parses the times of `@TIME`. They mean what they mean to date(1) with `-d`."""
+"""Parses the times of `@TIME` and of a rollback. They mean what they mean to date(1) with `-d`."""
 
 import re
 from datetime import UTC, datetime, time, timedelta, tzinfo

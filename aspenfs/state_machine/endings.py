@@ -1,0 +1,110 @@
+"""Finds in the history when and how a version of a user's key has ended.
+
+The log has no rename. A key has *moved* if one transaction deletes it, and writes its value to another key.
+Two attributes tell what the rows cannot. Each holds the mod revision of the version that its record replaces,
+so it means nothing in later versions that inherit it, or if another writer came in between:
+
+    continues    that version was only a step: the same open file has written on
+    displaces    that version has moved by an exchange of two names
+
+SPARE stores these findings (`spared.py`), so from feature level 7 on they are part of the log's format.
+"""
+
+import re
+from typing import Final, NamedTuple
+
+import msgpack
+
+from aspenfs.state_machine import history, keys
+from aspenfs.state_machine.state import State
+from aspenfs.state_machine.types import Record, prefix_end
+
+CONTINUES: Final = "continues"
+DISPLACES: Final = "displaces"
+_RENAME_CHANGES_MAX: Final = 128  # a revision with more is no rename
+_BACKUP_ENDING: Final = re.compile(rb"~|\.~\d+~|\.(bak|backup|old|orig|save)")
+
+
+class Ending(NamedTuple):
+    """The end of a version. `time_ns` is by its writer's clock, or 0 if that is unknown. `moved_to` is the
+    store's key that has got the value: empty if there is none, and None if that is unknown.
+    """
+
+    revision: int
+    time_ns: int
+    is_deletion: bool
+    moved_to: bytes | None
+
+
+def is_step(version: Record, successor: Record) -> bool:
+    return successor.attributes.get(CONTINUES) == version.mod_revision
+
+
+def is_backup(key: bytes, target: bytes) -> bool:
+    """Whether `target` is a name to which editors rename `key` before they write it anew."""
+    return target.startswith(key) and _BACKUP_ENDING.fullmatch(target, len(key)) is not None
+
+
+def _time_ns(record: Record, name: str) -> int:
+    return found if isinstance(found := record.attributes.get(name), int) else 0
+
+
+def written_ns(record: Record) -> int:
+    """Returns a time at which a record had its bytes, also if `cp -a` or chmod(2) has set other times."""
+    mtime_ns, ctime_ns = _time_ns(record, "mtime"), _time_ns(record, "ctime")
+    return min(max(_time_ns(record, "origin"), mtime_ns), ctime_ns) if ctime_ns else mtime_ns
+
+
+def version_at(state: State, key: bytes, revision: int) -> Record | None:
+    """Returns the version or tombstone that `revision` has made, as it is stored."""
+    found = state.get(keys.version_key(key, revision)) or state.get(key)
+    return found if found is not None and found.mod_revision == revision else None
+
+
+class Endings:
+    """Reads endings from a state that does not change meanwhile."""
+
+    def __init__(self, state: State) -> None:
+        self._state, self._revision = state, 0
+        self._written: list[tuple[bytes, bytes | None]] = []  # the keys and values of that revision
+
+    def of(self, key: bytes, version: Record, successor: Record) -> Ending:
+        revision, moved_to = successor.mod_revision, b""
+        if _has_left(version, successor):
+            value = history.value_of(self._state, key, version)
+            targets = [one for one, got in self._written_by(revision) if got == value and one != key]
+            name = key[key.rfind(b"/") :]  # keys of a renamed directory may have equal values
+            moved_to = max(targets, key=lambda target: target.endswith(name), default=b"")
+        time_ns = _time_ns(successor, "ctime") or _time_ns(successor, "mtime")
+        return Ending(revision, time_ns, not successor.version, moved_to)
+
+    def _written_by(self, revision: int) -> list[tuple[bytes, bytes | None]]:
+        if revision != self._revision:
+            state, self._revision = self._state, revision
+            row = state.get(keys.changed_key(revision))
+            changes = msgpack.unpackb(row.value) if row else []
+            self._written = [
+                (key, history.value_of(state, key, version))
+                for key, _, is_deleted in (changes if len(changes) <= _RENAME_CHANGES_MAX else ())
+                if not is_deleted
+                and key.startswith(keys.KEYS)
+                and (version := version_at(state, key, revision))
+            ]
+        return self._written
+
+
+def _has_left(version: Record, successor: Record) -> bool:
+    return not successor.version or successor.attributes.get(DISPLACES) == version.mod_revision
+
+
+def departure(state: State, key: bytes, revision: int) -> tuple[Record, Ending] | None:
+    """Implements `Store.departure`."""
+    version, prefix = history.get_at(state, key, revision), keys.versions_prefix(key)
+    if version is None:
+        return None
+    for _, successor in state.items(keys.version_key(key, revision + 1), prefix_end(prefix)):
+        if _has_left(version, successor):
+            return version, Endings(state).of(key, version, successor)
+        version = successor
+    live = state.get(key)
+    return (version, Endings(state).of(key, version, live)) if live and _has_left(version, live) else None

@@ -1,0 +1,94 @@
+"""Lists what a person calls the values of a key, from its history and from its spared values.
+
+Versions in a row with equal bytes are one value, which has the record of the last one. Of the steps of one
+open file, only the last is a value (`endings.py`). Nothing here is part of the log's format.
+"""
+
+from collections.abc import Iterator
+from functools import cache, partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from aspenfs.state_machine import history, keys, spared
+from aspenfs.state_machine.endings import Ending, Endings, is_backup, is_step, written_ns
+from aspenfs.state_machine.state import State
+from aspenfs.state_machine.types import Record, prefix_end
+
+_BACKUP_VERSIONS_MAX: Final = 100  # that are searched for a further rename
+_PERMISSIONS: Final = ("mode", "uid", "gid")
+
+
+class PastValue(NamedTuple):
+    """A value of a key. The current one has no `ending`. The key has had it since `since_ns` at the latest.
+
+    `is_first` means that the key is known to have been created with it. `has_left` means that its file has,
+    or may have, got another name since, other than an editor's backup.
+    """
+
+    record: Record
+    ending: Ending | None
+    since_ns: int
+    is_first: bool
+    has_left: bool
+
+    @property
+    def ended(self) -> int:
+        """The revision that has replaced or deleted it, or 0."""
+        return self.ending.revision if self.ending else 0
+
+
+def past_values(state: State, key: bytes) -> list[PastValue]:
+    """Implements `Store.past_values`."""
+    live, has_left = state.get(key), False
+    found = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
+    most, closed_in = len(found) + spared.VALUES_MAX, cache(partial(_closed_in_backup, state, key))
+    for record, ending in _versions(state, key, live):
+        if ending is not None and (ending.is_deletion or ending.moved_to):
+            if (target := ending.moved_to) and found and is_backup(key, target):
+                has_left |= record.value in closed_in(target) or _has_other_rights(state.get(target), record)
+            else:
+                has_left = target != b""
+        if found and found[-1].record.value == record.value:
+            found[-1] = found[-1]._replace(since_ns=written_ns(record), is_first=record.version == 1)
+        elif ending is not None:
+            if len(found) == most:
+                break
+            found.append(PastValue(record, ending, written_ns(record), record.version == 1, has_left))
+        elif found and record.version == 1:
+            found[-1] = found[-1]._replace(is_first=True)
+    return found
+
+
+def _has_other_rights(backup: Record | None, record: Record) -> bool:
+    if backup is None or backup.value != record.value:
+        return False
+    return any(backup.attributes.get(name) != record.attributes.get(name) for name in _PERMISSIONS)
+
+
+def _closed_in_backup(state: State, key: bytes, backup: bytes) -> set[bytes]:
+    """Returns the values that have moved on from a key's backup to a third name."""
+    versions = islice(_versions(state, backup, state.get(backup)), _BACKUP_VERSIONS_MAX)
+    return {record.value for record, ending in versions if ending and ending.moved_to not in (b"", key)}
+
+
+def _versions(state: State, key: bytes, successor: Record | None) -> Iterator[tuple[Record, Ending | None]]:
+    """Yields the old versions of a key, the newest first. Those that count as values have an ending."""
+    prefix, endings = keys.versions_prefix(key), Endings(state)
+    for _, stored in state.items(prefix, prefix_end(prefix), reverse=True):
+        version = stored
+        if successor is not None and stored.version:
+            if not history.has_own_value(stored):
+                version = stored._replace(value=successor.value)
+            is_same = successor.version != 0 and successor.value == version.value
+            counts = spared.is_value(stored, is_deleted=not successor.version) and not is_same
+            yield (
+                version,
+                endings.of(key, stored, successor) if counts and not is_step(stored, successor) else None,
+            )
+        successor = version
+    yield from spared.values_of(state, key, successor)
+
+
+def last_values(state: State, key: bytes) -> list[spared.KeyValue]:
+    """Implements `Store.last_values`."""
+    return [spared.KeyValue(value.record, value.ended) for value in past_values(state, key)]
