@@ -1,1 +1,1 @@
-"""What snapshots and backups need of a feature in order to read a stored state. Start with `reader.py`."""
+"""What snapshots, backups and rollbacks need of a feature to read its past. Start with `reader.py`."""

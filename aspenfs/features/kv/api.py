@@ -27,7 +27,7 @@ def _snapshots(resources: Resources) -> TreeSupport:
         rows = snapshot.reader(store, pauses=True)
         return OldKeys(rows, space, snapshot.time_ns, resources.chunks.yield_to_loop)
 
-    return TreeSupport(part, restore.diff, lambda job: restore.KeysRestore(job, store).run())
+    return TreeSupport(part, restore.diff, lambda job: restore.KeysRestore(job, store, space.clock).run())
 
 
 def _backup(state: BackupState) -> Entry:

@@ -41,7 +41,7 @@ def _make(resources: Resources) -> KVTree:
 def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:
     from aspenfs.control.command import Command
     from aspenfs.features.kv.service.guard import guard
-    from aspenfs.features.kv.service.history import history_commands
+    from aspenfs.features.kv.service.history import history_commands, rollback_command
     from aspenfs.features.kv.service.rpc import kv_commands
     from aspenfs.features.kv.service.user_rpc import with_users
 
@@ -49,7 +49,7 @@ def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:
     commands["kv.guard"] = Command(partial(guard, tree.space))
     if tree.rights is not None:
         commands = with_users(commands, tree.rights)
-    return commands | history_commands(resources.store, tree.rights)
+    return commands | history_commands(resources.store, tree.rights) | {"kv.rollback": rollback_command(tree)}
 
 
 def _events(resources: Resources, tree: KVTree) -> EventDecoder:

@@ -95,6 +95,9 @@ class ValueFile(OpenFile):
 class KeyFile(ValueFile):
     """An open key. Its `write` is an edit in place, and the mount keeps its drafts (`key_draft.py`)."""
 
+    def identify(self, writer: int) -> None:
+        """Gives a client's file a number of 31 bits that it has at every member, for the key's history."""
+
     async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
         """Stores a whole value as one revision. With `unless_since_ns`, an earlier mtime of the key, it does
         nothing if the key has been replaced since.

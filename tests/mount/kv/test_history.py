@@ -1,9 +1,11 @@
-"""Earlier values of keys: `aspen kv history` and `.kv-history/`, for root and for other users."""
+"""Earlier values of keys: `aspen kv history`, `aspen kv rollback` and `.kv-history/`, for all users."""
 
 import errno
 import json
 import os
 import subprocess
+import sys
+import time
 from contextlib import closing, contextmanager, suppress
 
 import pytest
@@ -29,7 +31,7 @@ OWNER, MEMBER, NOBODY, GROUP = 4001, 4002, 65534, 4100
 @pytest.fixture(scope="module")
 def shared():
     with Cluster(2, network=Loopback(2)) as cluster:
-        cluster.start().wait_for(lambda: cluster[2].call("status")["feature_level"] >= 6)
+        cluster.start().wait_for(lambda: cluster[2].call("status")["feature_level"] >= 7)
         yield cluster
 
 
@@ -116,6 +118,9 @@ def test_a_key_that_is_a_directory_or_a_revision_has_its_own_values(pair):
     assert not (node.mountpoint / ".kv-history/absent").exists()
 
 
+EXCHANGE = (
+    f"""{sys.executable} -c 'import ctypes; ctypes.CDLL(None).renameat2(-100, b"k", -100, b"new", 2)'"""
+)
 # What root does in a directory of its own, and the values of its key k that a member of GROUP may read.
 CASES = {
     "public": ("echo 1 > k; echo 2 > k; rm k", "21"),
@@ -129,6 +134,14 @@ CASES = {
     "directory opened later": ("chmod 700 .; echo 1 > k; echo 2 > k; chmod 755 .", "2"),
     "directory closed later": ("echo 1 > k; echo 2 > k; chmod 700 .", ""),
     "private directory removed": ('chmod 700 .; echo 1 > k; rm -r "$PWD"', ""),
+    "renamed": ("echo 1 > k; echo 2 > k; mv k new", ""),
+    "renamed and back in use": ("echo 1 > k; echo 2 > k; mv k new; echo 2 > k; echo 3 > k", "32"),
+    "deleted and later renamed": ("echo 1 > k; rm k; echo 2 > k; mv k new; echo 3 > k", "31"),
+    "directory renamed": ('echo 1 > k; mv "$PWD" "$PWD.2"; mkdir "$PWD"; echo 2 > "$PWD/k"', "2"),
+    "exchanged": (f"echo 1 > k; echo 2 > new; {EXCHANGE}", "2"),
+    "saved by editors": ("echo 1 > k; mv k k~; echo 2 > k; rm k~; sed -i.bak s/2/3/ k", "321"),
+    "backup closed": ("echo 1 > k; mv k k.old; chmod 600 k.old; echo 2 > k", "2"),
+    "backup renamed": ("echo 1 > k; mv k k.old; mv k.old new; echo 2 > k", "2"),
     "own directory removed": ("mkdir -m 700 k; echo 1 > k/%value; rm -r k; echo 2 > k", "2"),
 }
 
@@ -162,19 +175,146 @@ def test_a_held_directory_keeps_no_right_and_a_range_hides_temporary_names(pair)
     finally:
         os.close(held)
     assert by_command(node, NOBODY, b"held/", prefix_end(b"held/")) == []
-    assert b"2\n" in by_command(node, OWNER, b"held/", prefix_end(b"held/"))
+    assert by_command(node, OWNER, b"held/", prefix_end(b"held/")) == []
+    node.sh("echo 3 > kv/held/gone; cp kv/held/gone kv/held/.k.swp; rm kv/held/gone kv/held/.k.swp")
+    assert [by_command(node, uid, b"held/", b"held0") for uid in (NOBODY, OWNER)] == [[], [b"3\n"]]
     assert "no key with this prefix" in node.refused("kv", "history", "--erase", "--prefix", "kv/held/")
     node.aspen("kv", "history", "--erase", "--prefix", "held/")
     assert by_command(pair[2], 0, b"held/", prefix_end(b"held/")) == []
 
 
-@long_only
-def test_a_client_has_no_history(pair):
+@pytest.mark.parametrize(
+    ("name", "script"),
+    [("k", "mv k new"), ("k", f"echo 2 > new; {EXCHANGE}"), ("new~", "cp new~ new; rm new~")],
+    ids=["renamed", "exchanged", "copy"],
+)
+def test_a_read_or_watch_at_a_revision_follows_a_value_to_its_present_key(pair, request, name, script):
+    node, folder = pair[1], f"at-{request.node.callspec.id}"
+    key = f"{folder}/{name}".encode()
+    revision = json.loads(node.aspen("kv", "put", "--json", key.decode(), "pin"))["revision"]
+    node.sh(f"cd kv/{folder}; {script}")
+    for mode, is_shown in ("644", True), ("600", False):
+        node.sh(f"chmod {mode} kv/{folder}/new")
+        with connect(node, NOBODY) as client:
+            assert (client.get(key, revision=revision) is not None) == is_shown
+            items = client.stream("kv.watch", start=key, end=key + b"\0", from_revision=revision)
+            assert (next(one for one in items if one["events"])["revision"] == revision) == is_shown
+
+
+def test_the_steps_of_an_open_file_are_one_value_through_a_restart_and_compaction(pair):
+    node, path = pair[1], pair[1].mountpoint / "kv/steps"
+    path.write_bytes(b"good")
+    with open(path, "r+b", buffering=0) as file:
+        for part in (b"g", b"a"):  # the first changes nothing
+            file.write(part)
+        file.truncate()
+    with open(path, "ab", buffering=0) as file:
+        for number in range(15):
+            file.write(b".")
+            if event := {0: node.restart, 3: lambda: pair[2].sh("chmod 664 kv/steps"), 6: node.crash}.get(
+                number
+            ):
+                event()
+        pair[2].aspen("kv", "put", "steps", "put")
+        file.write(b"!")
+    for _ in range(2):
+        assert by_command(pair[2], NOBODY, b"steps") == [b"put!", b"put", b"ga" + b"." * 15, b"ga", b"good"]
+        spare_all(node)
+
+
+def rolled_back(node, uid, key, **params):
+    with connect(node, uid) as client:
+        items = filter(None, client.stream("kv.rollback", key=key.encode(), **params))
+        return {one["name"].decode().rpartition("/")[2]: one["action"] for one in items}
+
+
+LISTING = "cd kv/{}; find . -printf '%p %M %U %G %l\\n' | sort; grep -r '' . | sort"
+
+
+def test_a_removed_folder_returns_as_it_was_on_another_host(pair):
+    writer, reader = pair
+    writer.sh(
+        f"install -d -m 750 -g {GROUP} kv/tree; cd kv/tree; echo old > old; rm old; mkdir -m 700 sub;"
+        f"echo 1 > sub/k; chown {OWNER} sub/k; ln -s sub/k link; : > empty; echo 1 > k; sed -i.bak s/1/2/ k"
+    )
+    before = writer.sh(LISTING.format("tree"))
+    writer.sh("rm -r kv/tree")
+    spare_all(writer)
+    assert b"would restore tree/sub/k from revision" in reader.aspen("kv", "rollback", "-n", "tree")
+    assert not (reader.mountpoint / "kv/tree").exists()
+    assert b"skipped tree/old: it was deleted before" in reader.aspen("kv", "rollback", "tree")
+    assert writer.sh(LISTING.format("tree")) == before
+    assert "not empty" in reader.refused("kv", "rollback", "tree")
+    writer.sh("rm -r kv/tree")
+    reader.restart()
+    assert b"mode of tree/ are no longer known" in reader.aspen("kv", "rollback", "tree/")
+    assert writer.sh("stat -c %a kv/tree kv/tree/k") == "700\n644\n"
+
+
+def check_going_back(node, event):
+    node.sh("mkdir kv/at; cd kv/at; echo 1 | tee same edited copied busy removed early; rm early")
+    then = node.sh("date -Ins").strip()
+    node.sh(
+        "cd kv/at; chmod 664 same; sed -i s/1/2/ edited; echo 3 >> edited; cp -a /etc/passwd copied;"
+        "rm removed; echo 2 > new; for n in $(seq 2 14); do echo $n > busy; done"
+    )
+    event(node)
+    lines = node.aspen("kv", "rollback", "at/", "--json", "--to", then, check=False).splitlines()
+    assert {one["name"][3:]: one["action"] for one in map(json.loads, lines)} == {
+        **dict.fromkeys(("edited", "copied", "removed"), "restored"),
+        "same": "unchanged",
+        "busy": "not kept",
+        "new": "skipped",
+    }
+    assert node.sh("cd kv/at; cat edited copied removed busy").split() == ["1", "1", "1", "14"]
+    assert "1 of 6 cannot be rolled back" in node.refused("kv", "rollback", "at/", "--to", then)
+
+
+def test_a_folder_goes_back_to_a_time_after_compaction(pair):
+    check_going_back(pair[1], spare_all)
+
+
+def test_a_folder_goes_back_to_a_time_on_a_new_single_node():
+    with Cluster(1, network=Loopback(1)) as cluster:
+        check_going_back(cluster.start()[1], lambda node: None)
+        assert cluster[1].call("status")["feature_level"] < 7
+
+
+def test_a_rollback_needs_the_rights_of_its_user_and_gives_no_value_new_readers(pair):
+    node, began_ns = pair[1], time.time_ns()
+    node.sh(
+        f"install -d -o {OWNER} kv/own; cd kv/own; mkdir -m 700 sub; echo 1 | tee k sub/k; echo 2 > k;"
+        f"chown -R {OWNER} .; rm -r sub; (umask 77; echo pin > opened); echo 2 > opened; chmod 666 opened;"
+        "echo pin > moved; mv moved closed; chmod 600 closed"
+    )
+    assert rolled_back(node, NOBODY, "own/k") == {"k": "failed"}
+    assert rolled_back(node, OWNER, "own/opened") == {"opened": "failed"}
+    assert "closed" not in rolled_back(node, OWNER, "own/", to_ns=began_ns)
+    for uid, key in (NOBODY, "own/sub/"), (OWNER, "own/moved"):
+        with pytest.raises(errors.NotFound):
+            rolled_back(node, uid, key)
+    for uid, key in (OWNER, "k"), (OWNER, "sub"), (0, "opened"), (0, "moved"):
+        assert [*rolled_back(node, uid, f"own/{key}").values()] == ["restored"]
+    assert pair[2].sh("cd kv/own; cat k; stat -c %a:%u sub sub/k opened moved").split() == (
+        ["1", f"700:{OWNER}", f"644:{OWNER}", "622:0", "600:0"]
+    )
+
+
+def test_a_client_has_no_history_and_its_steps_count_once_at_any_member(pair):
     open_secrets(pair)
     with closing(ClientHost(1, pair[1].network)) as host:
         host.attach(make_export(pair[1], "keys", "kv"))
         assert "No such file" in host.sh("ls .kv-history 2>&1", check=False)
         assert "run this command on a member" in host.sh("aspen kv history k 2>&1", check=False)
+        assert "run this command on a member" in host.sh("aspen kv rollback k 2>&1", check=False)
+        host.sh("echo good > kv/remote; echo more >> kv/remote")
+        with open(host.mountpoint / "kv/remote", "ab", buffering=0) as file:
+            for event in (pair[1].restart, pair[2].restart, host.restart, host.catch_up):
+                file.write(b".")
+                os.fsync(file)
+                event()
+        pair[2].aspen("kv", "rollback", "remote")
+        assert host.sh("cat kv/remote") == "good\nmore\n"
 
 
 @long_only

@@ -8,6 +8,7 @@ daemon's successor inherits. What a client has cached belongs to a connection (`
 import hashlib
 import logging
 import os
+import zlib
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -44,6 +45,7 @@ from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.lock_table import Table
 from aspenfs.vfs.scopes import Scope
 from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.values.files import KeyFile
 
 log = logging.getLogger(__name__)
 
@@ -315,6 +317,8 @@ class Session:
 
     def _keep(self, handle: int, opened: Opened) -> None:
         self.handles[handle] = opened
+        if opened.flags & os.O_ACCMODE and isinstance(opened.target, KeyFile):
+            opened.target.identify(zlib.crc32(b"%b %d" % (self.key, handle)) >> 1)
         self.writes_files |= opened.path.tree == FILES and bool(opened.flags & os.O_ACCMODE)
         self.open_counts[opened.number] += 1
 

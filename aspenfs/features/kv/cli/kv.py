@@ -1,7 +1,7 @@
 """`aspen kv`: the commands get, put, delete, cas, ls and compact, and the arguments that all of `aspen kv`
 shares.
 
-The other commands are in `txn.py`, `watch.py`, `history.py` and `lease.py`.
+The other commands are in `txn.py`, `watch.py`, `history.py`, `rollback.py` and `lease.py`.
 """
 
 import binascii
@@ -72,6 +72,7 @@ COMMANDS = {
     "cas": (_HERE, "cas", "Set a value only if it is still what you think."),
     "ls": (_HERE, "ls", "List keys."),
     "history": ("aspenfs.features.kv.cli.history", "history", "List or erase the earlier values of a key."),
+    "rollback": ("aspenfs.features.kv.cli.rollback", "rollback", "Undo a write or a removal."),
     "compact": (_HERE, "compact", "Forget replaced and deleted values now."),
     "txn": ("aspenfs.features.kv.cli.txn", "txn", "Several compares and changes as one, from a small text."),
     "watch": ("aspenfs.features.kv.cli.watch", "watch", "Print changes as they happen."),

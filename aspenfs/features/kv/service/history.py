@@ -1,4 +1,4 @@
-"""The methods `kv.history` and `kv.erase`, which list and erase the earlier values of keys."""
+"""The methods `kv.history`, `kv.rollback` and `kv.erase`, which list, restore and erase earlier values."""
 
 from functools import partial
 from typing import Any, Final
@@ -6,13 +6,14 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
 from aspenfs.control.command import Call, Command
+from aspenfs.control.keepalive import with_keepalive
 from aspenfs.features.kv.service import rpc
+from aspenfs.features.kv.service.rollback import KeyRollback
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
+from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.limits import CONTROL_PAGE_BYTES, KEY_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.spared import KeyValue
 from aspenfs.state_machine.store import REVISION, Store
 
 _ITEM_BYTES: Final = 256  # beside its key and its value, about
@@ -25,6 +26,11 @@ def history_commands(store: Store, rights: KeyRights | None) -> dict[str, Comman
         "kv.history": Command(partial(_history, store, None), for_users=for_users),
         "kv.erase": Command(partial(_erase, store)),
     }
+
+
+def rollback_command(tree: KVTree) -> Command:
+    for_root, for_users = (with_keepalive(partial(_rollback, tree, is_of_user=one)) for one in (False, True))
+    return Command(for_root, for_users=for_users if tree.rights else None)
 
 
 def _range(call: Call) -> tuple[bytes, bytes]:
@@ -47,15 +53,15 @@ async def _history(store: Store, rights: KeyRights | None, call: Call) -> Any:
     key = start if is_one_key else store.first_with_history(start, end)
     while key is not None:
         await call.wait_room()
-        values = store.last_values(key)
+        values = store.past_values(key)
         if rights is not None:
             judge = UserAccess(rights, call.user, named)
-            values = _readable(judge, key[len(KEYS) :], values, is_named=is_one_key)
+            values = judge.readable(key[len(KEYS) :], values, is_named=is_one_key)
         if values and (is_one_key or values[-1].ended):
             size = sum(len(key) + len(value.record.value) + _ITEM_BYTES for value in values)
             with call.holding(size):
-                for record, ended in values:
-                    await call.item({"record": next(rpc.pages([(key, record)]))[0], "ended": ended})
+                for one in values:
+                    await call.item({"record": next(rpc.pages([(key, one.record)]))[0], "ended": one.ended})
             if (sent_bytes := sent_bytes + size) >= CONTROL_PAGE_BYTES and not is_one_key:
                 return {"next": key[len(KEYS) :] + b"\0"}  # only after a key that was shown
         await trio.lowlevel.checkpoint()
@@ -63,20 +69,18 @@ async def _history(store: Store, rights: KeyRights | None, call: Call) -> Any:
     return {"next": b""}
 
 
-def _readable(judge: UserAccess, key: bytes, values: list[KeyValue], *, is_named: bool) -> list[KeyValue]:
-    """Returns the values that a user may read. The last value of a deleted key stands for the key as it is
-    now. Only a user who could restore such a key finds it in a range, because programs that save by a rename
-    leave a value under a random name, which no later chmod(2) reaches.
-    """
-    shown = [
-        one
-        for one in values
-        if (judge.read_until if one.ended else judge.reads)(key, one.record.attributes, one.ended)
-    ]
-    if not shown or shown[0] is not values[0]:
-        return []
-    is_found = is_named or not shown[0].ended or judge.decide(key, SecretsOperation.UPDATE).is_allowed
-    return shown if is_found else []
+async def _rollback(tree: KVTree, call: Call, *, is_of_user: bool) -> Any:
+    """Sends the fields of each `Outcome` as an item."""
+    params = call.params
+    rollback = KeyRollback(
+        tree,
+        rpc.param(params, "key", bytes),
+        call.user if is_of_user else None,
+        to_ns=rpc.int_param(params, "to_ns") if "to_ns" in params else None,
+        is_dry_run=rpc.param(params, "dry_run", bool, False),
+    )
+    await rollback.run(lambda outcome: call.item(outcome._asdict()))
+    return {}
 
 
 async def _erase(store: Store, call: Call) -> Any:

@@ -84,7 +84,8 @@ def shows_event(rights: KeyRights, user: LocalUser, prefix: str, event: StreamEv
     if not is_allowed or not judge.finds(key, revision):
         return False
     record = rights.space.store.get(KEYS + key, revision=revision)
-    return record is not None and judge.reads(key, record.attributes, revision)
+    reads = judge.reads_at if event.type == "kv.write" else judge.reads
+    return record is not None and reads(key, record.attributes, revision)
 
 
 async def check_event_start(rights: KeyRights, user: LocalUser, prefix: str, first: int) -> None:
@@ -148,7 +149,7 @@ class _UserKeys:
         async def send(item: Any) -> None:
             judge, revision = access(), item["revision"]
             self._check_past(judge, revision)
-            shown = [one for one in item["records"] if judge.reads(one[0], one[7], max(revision, one[4]))]
+            shown = [one for one in item["records"] if judge.reads_at(one[0], one[7], max(revision, one[4]))]
             page = shown[: limit - result["count"]] if limit else shown
             result.update(revision=revision, count=result["count"] + len(page))
             if page:

@@ -8,10 +8,11 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.kv.stored.reader import KIND
-from aspenfs.features.kv.tree.attributes import ATIME, CTIME, LOCK, MTIME, OPENED
+from aspenfs.features.kv.tree.attributes import ATIME, CTIME, LOCK, MTIME, OPENED, ORIGIN
 from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.mode_age import MODE_ID, MODE_SINCE, new_mode, record_removal
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
@@ -53,7 +54,7 @@ def _path(key: bytes) -> bytes:
 def _is_same(key: bytes, one: Record, other: Record) -> bool:
     """Whether two rows are equal but for the times that no user has set, as in files/."""
     ignored = dict.fromkeys((ATIME, CTIME, OPENED) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
-    ignored |= {MODE_ID: 0, MODE_SINCE: 0, LOCK: 0}
+    ignored |= {MODE_ID: 0, MODE_SINCE: 0, LOCK: 0, ORIGIN: 0}
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
 
 
@@ -90,7 +91,8 @@ class KeysRestore:
     protects them from the start.
     """
 
-    def __init__(self, job: Restore, store: Store) -> None:
+    def __init__(self, job: Restore, store: Store, clock: Clock | None = None) -> None:
+        self._clock = clock
         self._job, self._report, self._store = job, job.report, store
         self._batch: list[_Change] = []
         self._batch_bytes = 0
@@ -156,6 +158,8 @@ class KeysRestore:
             attributes = {**source.attributes, **(new_mode(revision) if key.startswith(MARKERS) else {})}
             attributes.pop(MODE_SINCE, None)
             attributes.pop(LOCK, None)
+            if self._clock is not None and key.startswith(KEYS):  # a rollback to a time goes by these
+                attributes[CTIME] = attributes[ORIGIN] = self._clock.time_ns()
             if target is not None and LOCK in target.attributes:  # it keeps its locks
                 attributes[LOCK] = target.attributes[LOCK]
             change = _Change(

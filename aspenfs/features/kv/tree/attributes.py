@@ -10,6 +10,7 @@ time, it sends `stamp(now)` along with the value.
     origin            the mtime of the last replacement; valid only with a ctime, which a replacement removes
     opened            when a provisional file was opened, in ns; with the key it gives the inode number
     lock              its number for the lock manager, if it was renamed while locked; see `locks.py`
+    continues         for the history, like `displaces` and `writer`: `state_machine/endings.py`, `steps.py`
     maker             the user of a client mount who has made it, if that is not the owner
     mode_*            of a directory; see `mode_age.py`
     type              "symlink": the value is the target

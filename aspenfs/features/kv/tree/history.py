@@ -5,7 +5,8 @@
 Directories list the names of `kv/`; deleted keys and directories are found by name. The kernel checks all
 rights, by three kinds of modes. A directory has its mode in `kv/`. A key's directory admits those who can
 read the key now, or its last value. A value's file has the mode that the key had with it, unless the
-directories above may have been narrower then: such a file is the daemon's user's alone.
+directories above may have been narrower then, or it has left by a rename or is an editor's copy: such a file
+is the daemon's user's alone.
 
 An inode stands for all the modes on its path, and is stale once any of them changes. So a descriptor or a
 working directory keeps no right.
@@ -21,10 +22,10 @@ from aspenfs.features.kv.tree.attributes import directory_ownership, file_owners
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.features.kv.tree.listing import list_names
-from aspenfs.features.kv.tree.rights import KeyRights, directories_of
+from aspenfs.features.kv.tree.rights import KeyRights, directories_of, is_for_root
 from aspenfs.host.local_user import Ownership
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.spared import KeyValue
+from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import NO_ATTRIBUTES, prefix_end
 from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.mount import Mount
@@ -73,7 +74,7 @@ class HistoryTree(Tree):
             found[each] = directory_ownership(attributes, space.uid, space.gid)
         return found
 
-    def _was_open(self, key: bytes, value: KeyValue) -> bool:
+    def _was_open(self, key: bytes, value: PastValue) -> bool:
         """Whether all who can pass a key's directories now could pass them before `value` has ended."""
         if not value.ended:
             return True
@@ -83,22 +84,22 @@ class HistoryTree(Tree):
             one.mode & _SEARCHABLE == _SEARCHABLE or one == now.get(prefix) for prefix, one in then.items()
         )
 
-    def _owner_of(self, key: bytes, value: KeyValue) -> Ownership:
+    def _owner_of(self, key: bytes, value: PastValue) -> Ownership:
         space = self._space
         mode, uid, gid = file_ownership(value.record.attributes, space.uid, space.gid)
-        if not self._was_open(key, value):
+        if is_for_root(key, value) or not self._was_open(key, value):
             mode, uid, gid = 0o600, space.uid, space.gid
         return Ownership(stat.S_IFREG | (0o644 if stat.S_ISLNK(mode) else stat.S_IMODE(mode)), uid, gid)
 
-    def _newest(self, key: bytes) -> KeyValue | None:
+    def _newest(self, key: bytes) -> PastValue | None:
         if (record := self._space.head(KEYS + key)) is not None:
-            return KeyValue(record, 0)
-        return next(iter(self._store.last_values(KEYS + key)), None)
+            return PastValue(record, None, 0, False, False)
+        return next(iter(self._store.past_values(KEYS + key)), None)
 
     def _directory(self, prefix: bytes) -> _Node:
         return _Node(_DIRECTORY, prefix, tuple(self._owners(prefix).values()))
 
-    def _key(self, key: bytes, newest: KeyValue) -> _Node:
+    def _key(self, key: bytes, newest: PastValue) -> _Node:
         mode, uid, gid = self._owner_of(key, newest)
         own = Ownership(stat.S_IFDIR | mode & 0o444 | (mode & 0o444) >> 2, uid, gid)
         return _Node(_KEY, key, (*self._owners(key + b"/").values(), own))
@@ -106,7 +107,7 @@ class HistoryTree(Tree):
     def _values(self, above: _Node) -> dict[bytes, tuple[_Node, bytes]]:
         """Returns the files in a key's directory by name, each with its content."""
         key, found = above.path, {}
-        for value in reversed(self._store.last_values(KEYS + key)):
+        for value in reversed(self._store.past_values(KEYS + key)):
             record, owners = value.record, (*above.owners, self._owner_of(key, value))
             node = _Node(_VALUE, key, owners, record.mod_revision, len(record.value), times(record)[1])
             found[b"%d" % node.revision] = node, record.value

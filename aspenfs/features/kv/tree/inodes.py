@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from aspenfs.features.kv.tree.attributes import OPENED, file_ownership, is_symlink
+from aspenfs.features.kv.tree.steps import Steps
 from aspenfs.host.local_user import LocalUser, Ownership
 from aspenfs.state_machine.types import Attributes, Record
 from aspenfs.vfs.values.paths import name_bytes_min
@@ -51,7 +52,7 @@ class Plan(NamedTuple):
 class FileInode:
     """A file of kv/: one key from its creation to its deletion, and after that its last content."""
 
-    __slots__ = ("created", "ino", "key", "locked_as", "orphan", "plan", "target")
+    __slots__ = ("created", "ino", "key", "locked_as", "orphan", "plan", "steps", "target")
 
     def __init__(self, number: int, key: bytes | None, created: int, target: bytes | None) -> None:
         self.ino = number
@@ -61,6 +62,7 @@ class FileInode:
         self.orphan: Record | None = None  # content of an unlinked file that may still be open
         self.plan: Plan | None = None  # of a provisional file, whose attributes are in `orphan`
         self.locked_as = 0  # the number that identifies it to the lock manager, see `locks.py`
+        self.steps: Steps | None = None  # of its newest open writer, since ftruncate(2) comes without a file
 
     @property
     def symlink(self) -> bool:

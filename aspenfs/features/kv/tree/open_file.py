@@ -23,6 +23,7 @@ from aspenfs.features.kv.tree.attributes import (
 )
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart
+from aspenfs.features.kv.tree.steps import Steps
 from aspenfs.limits import KIB, VALUE_BYTES_MAX
 from aspenfs.state_machine import slots
 from aspenfs.state_machine.keys import KEYS
@@ -47,6 +48,7 @@ from aspenfs.vfs.permissions import check_setattr
 from aspenfs.vfs.tree import Caller, SetAttr, is_write_back, must_append_whole
 from aspenfs.vfs.values.files import O_DRAFT, KeyChange, KeyFile, Value
 
+_WRITER_SHIFT: Final = 32  # a description has `Steps.writer` above its flags, where older releases ignore it
 _SHARED_BYTES_MIN: Final = 64 * KIB  # of a value for whose sake a single node raises its feature level
 
 
@@ -59,13 +61,14 @@ async def edit(
     appends: bool = False,
     unless_since_ns: int | None = None,
     origin: int | None = None,
+    steps: Steps | None = None,
 ) -> int:
     """Applies edits, and then changes of attributes, to a file's key, or to its content in memory if it was
     unlinked. Returns the revision, or 0 for an unlinked file. Edits create the key of a provisional file.
 
     `changes` have the time of the call. `request` is the kernel's number for it, or 0: what the previous
     daemon has applied for that request is not applied again. `unless_since_ns` is that of `KeyChange`.
-    `origin` is given for a new value.
+    `origin` is given for a new value, and `steps` for a change by an open file.
     """
     if request in space.edits.inherited and (revision := await space.edits.applied_at(request)):
         return revision
@@ -87,6 +90,8 @@ async def edit(
                 space.edits.note(request, inode.plan.key, changes)
                 if not (revision := await provisional.create(space, inode.plan, edited)):
                     continue
+                if steps is not None:
+                    steps.note(origin_of(edited))
                 if space.record(inode) is not None:
                     return revision
                 provisional.abandon(space, inode)  # others have removed it since
@@ -98,13 +103,18 @@ async def edit(
         if is_fenced:
             fences = [*fences, compare_mod_revision(key, EQUAL, record.mod_revision)]
         space.edits.note(request, key, changes)
+        marked, made = edits, origin or origin_of(record)
+        if steps and (marks := steps.marks(record, edits, made, space.clock.time_ns(), appends=appends)):
+            marked = (*edits[:-1], set_attributes({**changes, **marks}))
         result = await space.commit(
             TxnPart(
                 [compare_create_revision(key, EQUAL, inode.created), *fences],
-                [merge(key, *edits)],
+                [merge(key, *marked)],
             )
         )
         if result is not None:
+            if steps is not None:
+                steps.note(made, record.value if marked is edits else None)
             return result.revision
 
 
@@ -135,8 +145,15 @@ class KVFile(KeyFile):
     kernel assumed.
     """
 
+    _steps: Steps | None = None
+
     def __init__(self, space: KeySpace, inode: FileInode, flags: int, mount: Mount) -> None:
-        self.space, self.inode, self.flags, self.mount = space, inode, flags & ~O_DRAFT, mount
+        self.space, self.inode, self.flags, self.mount = (
+            space,
+            inode,
+            flags & ~O_DRAFT & ~(-1 << _WRITER_SHIFT),
+            mount,
+        )
         self._opened_at = space.store.revision, space.changes
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, space.store.alone)
@@ -144,6 +161,7 @@ class KVFile(KeyFile):
         self.waits = bool(flags & os.O_DSYNC)  # O_SYNC contains it
         if flags & os.O_ACCMODE:
             space.inodes.writers[inode] += 1
+            self._steps = inode.steps = Steps(space.clock.time_ns(), flags >> _WRITER_SHIFT)
         if inode.key is None:
             space.record_orphan(inode)
 
@@ -153,7 +171,16 @@ class KVFile(KeyFile):
         return repr(key.removeprefix(KEYS))[2:-1]
 
     def describe(self) -> tuple[int, int]:
-        return self.flags, self.times_lost
+        return self.flags | (self._steps.writer << _WRITER_SHIFT if self._steps else 0), self.times_lost
+
+    def identify(self, writer: int) -> None:
+        if self._steps is not None:
+            self._steps.writer = writer
+
+    def note_created(self) -> None:
+        """Makes the empty value that its open has stored its first step."""
+        if self._steps is not None and (record := self.space.content(self.inode)).version == 1:
+            self._steps.note(origin_of(record))
 
     async def read(self, offset: int, size: int) -> bytes:
         return self.space.content(self.inode).value[offset : offset + size]
@@ -186,7 +213,14 @@ class KVFile(KeyFile):
         origin = now_ns if change.is_replacement else None
         since_ns = change.unless_since_ns
         revision = await edit(
-            space, inode, self.request, changes | asked, *edits, unless_since_ns=since_ns, origin=origin
+            space,
+            inode,
+            self.request,
+            changes | asked,
+            *edits,
+            unless_since_ns=since_ns,
+            origin=origin,
+            steps=self._steps,
         )
         if asked and since_ns is not None and not revision:  # the value has yielded to a later one
             revision = await edit(space, inode, self.request, asked)
@@ -215,7 +249,13 @@ class KVFile(KeyFile):
         written = append(data) if appends else patch(offset, data)
         slots.set_result(len(data))
         revision = await edit(
-            space, inode, self.request, edit_stamp(space.clock.time_ns()), written, appends=appends
+            space,
+            inode,
+            self.request,
+            edit_stamp(space.clock.time_ns()),
+            written,
+            appends=appends,
+            steps=self._steps,
         )
         if appends and not space.store.alone:
             record = space.record(inode)
@@ -236,6 +276,8 @@ class KVFile(KeyFile):
 
     async def release(self) -> None:
         if self.flags & os.O_ACCMODE:
+            if self.inode.steps is self._steps:
+                self.inode.steps = None
             writers = self.space.inodes.writers
             writers[self.inode] -= 1
             if not writers[self.inode]:

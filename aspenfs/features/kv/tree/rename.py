@@ -26,6 +26,7 @@ from aspenfs.features.kv.tree.locks import lock_number
 from aspenfs.features.kv.tree.mode_age import new_mode, record_removal, was_always_public
 from aspenfs.features.kv.tree.namespace import Resolved, removing, resolve
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
+from aspenfs.state_machine.endings import DISPLACES
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.retry import Retry
@@ -252,17 +253,20 @@ def _moves(
     targets overlap.
     """
     puts, filled = [], set()
+    gone = {key: record for source in sources for key, record in source.items}
     for source in sources:
         for key, record in source.items:
             target = moved(key, source)
             if len(target) > KEY_BYTES_MAX + len(KEYS):
                 raise errors.NameTooLong(target)
             attributes = dict(record.attributes)
-            for name in (OPENED, LOCK):  # a replaced key keeps its inode number and its locks
+            for name in (OPENED, LOCK, DISPLACES):  # a replaced key keeps its inode number, locks and past
                 attributes.pop(name, None)
                 if isinstance(replaced, tuple) and name in replaced[1].attributes:
                     attributes[name] = replaced[1].attributes[name]
             if key.startswith(KEYS):
+                if target in gone:
+                    attributes[DISPLACES] = gone[target].mod_revision
                 if moves_locks:
                     attributes[LOCK] = lock_number(record)
                 attributes[MTIME] = times(record)[1]  # or a time that came from the revision would change
@@ -274,10 +278,10 @@ def _moves(
             filled.add(target)
         if not all(was_always_public(record) for key, record in source.items if key.startswith(MARKERS)):
             puts.append(record_removal(source.old))
-    gone = [key for source in sources for key, _ in source.items]
+    emptied = list(gone)
     if isinstance(replaced, DirectoryInode):
-        gone.append(MARKERS + replaced.prefix)
-    return [*(delete(key) for key in gone if key not in filled), *puts]
+        emptied.append(MARKERS + replaced.prefix)
+    return [*(delete(key) for key in emptied if key not in filled), *puts]
 
 
 def moved(key: bytes, source: RenameSource) -> bytes:

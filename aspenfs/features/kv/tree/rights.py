@@ -9,6 +9,9 @@ version of a key is shown if its path was open then, and is open now. Before the
 directory is judged by its oldest known mode if the rows prove that it had that mode (`mode_age.py`).
 Otherwise the answer is `Compacted`. That answer is the same for each part of such a directory, or a search by
 halving would find its keys' names.
+
+No later chmod(2) reaches a value that has left by a rename, or an editor's copy. Among a key's last values
+they are root's alone. A watch must not lose the events of renamed keys, so it follows them (`reads_at`).
 """
 
 import os
@@ -21,18 +24,24 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core.decision import Decision, Listed, Subject, SubjectOfUser, decide, unrestricted
+from aspenfs.access.core.policies import copy_names
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.mode_age import mode_since, removed_at
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
+from aspenfs.lru import Lru
+from aspenfs.state_machine.endings import DISPLACES, Ending
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.levels import MODE_AGES
+from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, prefix_end
 from aspenfs.vfs.values.paths import levels, place_of
 
 CHANGES_MAX: Final = 10_000  # of directories' modes and owners, remembered to judge older versions of keys
 _WITNESSES_MAX: Final = 16  # keys that are read to prove the age of a directory
+_RENAMES_MAX: Final = 64  # through which a version is followed; each save by Vim makes two
+_DEPARTURES_KEPT: Final = 256
 _READ: Final = SecretsOperation.READ
 _MOUNT_ROOT: Final = Ownership(stat.S_IFDIR | 0o755, 0, 0)
 
@@ -50,6 +59,7 @@ class KeyRights:
         self._order = deque[tuple[int, bytes]]()  # revision and prefix of each change
         self._listeners: set[Callable[[], None]] = set()
         self._known_from = space.store.revision
+        self._departures: Lru[bytes, tuple[int, Attributes, Ending]] = Lru(_DEPARTURES_KEPT)
         space.store.observe(self._observe, (MARKERS,))
 
     def forget(self) -> None:
@@ -156,6 +166,24 @@ class KeyRights:
             return None
         return {prefix: self.ownership(self.marker_at(prefix, revision)) for prefix in path}
 
+    def departure(self, key: bytes, revision: int) -> tuple[Attributes, Ending] | None:
+        """Caches `Store.departure`, which reads all later versions, for a watch that asks about each."""
+        known = self._departures.get(key)
+        if known is None or not known[0] <= revision < known[2].revision:
+            if (found := self.space.store.departure(KEYS + key, revision)) is None:
+                return None
+            known = self._departures.keep(key, (revision, found[0].attributes, found[1]))
+        return known[1:]
+
+
+def _originals(key: bytes) -> list[bytes]:
+    return [one.encode("latin-1") for one in copy_names.originals(key.decode("latin-1"))]
+
+
+def is_for_root(key: bytes, value: PastValue) -> bool:
+    """Whether one of a key's last values is closed to users, whatever its mode."""
+    return value.has_left or bool(value.ended and _originals(key))
+
 
 def directories_of(prefix: bytes) -> list[bytes]:
     """Returns the prefixes of a directory and of those above it, from the top."""
@@ -239,11 +267,48 @@ class UserAccess:
             self._view.allows(self._user, self._wanted(prefix), one) for prefix, one in then.items()
         )
 
+    def reads_at(self, key: bytes, attributes: Attributes, revision: int) -> bool:
+        """Like `reads`, for the value itself: the user must also be able to read it where it has gone."""
+        return self.reads(key, attributes, revision) and self._follows(key, revision)
+
+    def _follows(self, key: bytes, revision: int) -> bool:
+        """Follows a key through its renames, and a deleted copy to its original. Judges the last place."""
+        for count in range(_RENAMES_MAX):
+            now = self._space.store.get(KEYS + key)
+            has_stayed = now is not None and now.create_revision <= revision
+            may_have_left = now is None or not has_stayed or DISPLACES in now.attributes
+            if not may_have_left or (left := self._rights.departure(key, revision)) is None:
+                return not count or (now is not None and has_stayed and self.reads(key, now.attributes, 0))
+            attributes, (revision, _, _, moved_to) = left
+            if moved_to:
+                key = moved_to[len(KEYS) :]
+            elif originals := _originals(key):
+                key = max(originals, key=lambda one: self._space.head(KEYS + one) is not None)
+            else:
+                return not count or self.read_until(key, attributes, revision)
+        return False
+
+    def readable(self, key: bytes, values: list[PastValue], *, is_named: bool) -> list[PastValue]:
+        """Returns those of a key's last values that the user may read. The last value of a deleted key stands
+        for the key as it is now. Only a user who could restore such a key finds it in a range, because
+        programs leave copies under random names, which no later chmod(2) reaches.
+        """
+        shown = [
+            one
+            for one in values
+            if not is_for_root(key, one)
+            and (self.read_until if one.ended else self.reads)(key, one.record.attributes, one.ended)
+        ]
+        if not shown or shown[0] is not values[0]:
+            return []
+        is_found = is_named or not shown[0].ended or self.decide(key, SecretsOperation.UPDATE).is_allowed
+        return shown if is_found else []
+
     def sees(self, event: Event, revision: int) -> bool:
         """Whether a watch may show an event: the version that it has made, or else the one it has deleted."""
         key, record, previous = event
         if record is not None:
-            return self.reads(key[len(KEYS) :], record.attributes, revision)
+            return self.reads_at(key[len(KEYS) :], record.attributes, revision)
         return previous is not None and self.reads(key[len(KEYS) :], previous.attributes, revision - 1)
 
     def saw(self, event: Event, revision: int) -> bool:

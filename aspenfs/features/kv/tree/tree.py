@@ -16,6 +16,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.kv.tree import attributes, namespace, provisional, takeover
+from aspenfs.features.kv.tree.deletion_times import DeletionTimes
 from aspenfs.features.kv.tree.gate import KeyGate
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode
 from aspenfs.features.kv.tree.inotify import KeyChanges
@@ -98,7 +99,9 @@ class KVTree(Tree):
         self.space = KeySpace(store, clock, uid, gid, key_locks, mount)
         self.inotify = KeyChanges(self.space)
         self.read_gate = self.gate = KeyGate(self.space)
-        self.rights = None if view is None else KeyRights(self.space, view, subjects)
+        self.directories = KeyRights(self.space, view or MountView(), subjects)
+        self.rights = None if view is None else self.directories
+        self.deletion_times = DeletionTimes(store, clock)
 
     @property
     def origin(self) -> object:
@@ -173,7 +176,7 @@ class KVTree(Tree):
         opening = partial(KVFile, space, inode, flags, self.mount)
         return QuickReader(opening, description, record.value, origin, attr)
 
-    async def _open(self, inode: FileInode, flags: int, caller: Caller) -> OpenFile:
+    async def _open(self, inode: FileInode, flags: int, caller: Caller) -> KVFile:
         if inode.symlink:
             raise errors.LoopDetected(inode.key)
         self.space.content(inode)  # raises Stale if the key is gone and its last content is unknown
@@ -223,7 +226,7 @@ class KVTree(Tree):
             elif size > VALUE_BYTES_MAX:
                 raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
             else:
-                await edit(space, found, request_of(caller), changes, cut(size))
+                await edit(space, found, request_of(caller), changes, cut(size), steps=found.steps)
             return space.file_attr(found, space.content(found))
         directory = space.directory(ino)
         if wanted.size is not None:
@@ -272,6 +275,8 @@ class KVTree(Tree):
                 check_create_race(found, flags, caller, owners_shown=self.mount.owners_shown)
             # A new file needs no O_TRUNC; it would be a second revision.
             target = await self._open(inode, flags & ~os.O_TRUNC if made else flags, caller)
+            if made:
+                target.note_created()
         finally:
             self._opening.remove(inode.ino)
         return space.file_attr(inode, space.content(inode)), target
@@ -498,8 +503,7 @@ class KVTree(Tree):
     def replaced(self) -> None:
         self.space.changes += 1
         self.space.find_new_directories(self.space.facts.get("markers"))
-        if self.rights is not None:
-            self.rights.forget()
+        self.directories.forget()
 
     def changes_permissions(self, event: Event) -> bool:
         key, record, previous = event

@@ -1,0 +1,63 @@
+"""What the rollbacks of keys and of secrets share: their outcomes, and which names one removal has taken."""
+
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+
+NOT_KEPT, FAILED = "not kept", "failed"  # beside RESTORED, UNCHANGED and SKIPPED of `actions.py`
+NO_FORMER: Final = "it has no earlier value"
+TOO_OLD: Final = "its oldest known value is newer than that time"
+CREATED_LATER: Final = "it did not exist at that time, and stays"
+DELETED_EARLIER: Final = "it was deleted before the others; name it to restore it"
+CHANGED_MEANWHILE: Final = "it was changed meanwhile"
+_PAUSE_NS_MAX: Final = 2 * 10**9  # between two deletions of one removal
+_SCRATCH: Final = re.compile(rb".+~|\..+\.(sw[a-z]+|kate-swp)|#.+#|\.#.+", re.DOTALL)
+
+
+class Outcome(NamedTuple):
+    """What a rollback has done with one name, or would do. `source` is the revision or version whose value it
+    has taken, which dates from `source_ns`. `written` is the new one. Each is 0 if there is none.
+    """
+
+    name: bytes
+    action: str
+    note: str = ""
+    source: int = 0
+    source_ns: int = 0
+    written: int = 0
+
+
+class Deleted(NamedTuple):
+    """A deleted name. `deleted` and `written` are both revisions or both times. `time_ns` may be 0."""
+
+    deleted: int
+    written: int
+    time_ns: int
+    name: bytes
+
+
+def last_removal(deleted: Sequence[Deleted]) -> set[bytes]:
+    """Returns the names of a folder's last removal. `rm -r` deletes them one by one, so these are the last
+    deletions with neither a write nor a pause between them.
+    """
+    last_write = max((one.written for one in deleted), default=0)
+    names, next_ns = set[bytes](), 0
+    for one in sorted(deleted, reverse=True):
+        if names and (one.deleted <= last_write or one.time_ns < next_ns - _PAUSE_NS_MAX):
+            break
+        names.add(one.name)
+        next_ns = one.time_ns
+    return names
+
+
+def is_scratch(name: bytes) -> bool:
+    """Whether a name is that of an editor's swap file or backup, which does not return with its folder."""
+    return _SCRATCH.fullmatch(name.rpartition(b"/")[2]) is not None
+
+
+def not_removed(folder: str) -> errors.InvalidArgument:
+    return errors.InvalidArgument(
+        f"{folder} is a folder that is not empty: name one of its files, or a time to go back to"
+    )
