@@ -44,6 +44,7 @@ COMMANDS: Final = {
     "undelete": (_KV, "undelete", "Bring deleted versions back."),
     "destroy": (_KV, "destroy", "Remove versions permanently."),
     "history": (_KV, "history", "List the versions of a secret."),
+    "rollback": ("aspenfs.features.secrets.cli.rollback", "rollback", "Undo a write or a removal."),
     "import": (
         "aspenfs.features.secrets.cli.vault_import.command",
         "import_",

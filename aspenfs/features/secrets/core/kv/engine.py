@@ -1,7 +1,7 @@
 """The paths of KV version 2, as in Vault: data, metadata, delete, undelete, destroy, subkeys and config.
 
 One path is specific to aspenfs: import/PATH copies a secret from another system with its version numbers and
-times.
+times. So is the option `like_version` of a write, by which a rollback keeps the layout of a JSON file.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,6 +27,7 @@ from aspenfs.features.secrets.core.kv.rows import (
     VersionMetadata,
 )
 from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
+from aspenfs.host import exact_json
 from aspenfs.seams import Clock
 
 CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata,
@@ -35,11 +36,12 @@ CUSTOM_VALUE_MAX: Final = 512  # and of a value
 DEPTH_MAX: Final = 100
 _SETTINGS: Final = Fields("max_versions cas_required delete_version_after")
 METADATA_FIELDS: Final = _SETTINGS | Fields("custom_metadata", exclude_deleted=False)
-_WRITE: Final = Fields("data", options=Fields("cas"), version=0)
+_PATCH: Final = Fields("data", options=Fields("cas"), version=0)
+_WRITE: Final = Fields("data", options=Fields("cas like_version"), version=0)
 _LIST: Final = Fields("after limit", exclude_deleted=False)
 ROUTES: Final = RouteTable(
     ApiRoute("config", read=NONE, update=_SETTINGS),
-    ApiRoute("data/{path*}", read=Fields("version"), create=_WRITE, update=_WRITE, patch=_WRITE, delete=NONE),
+    ApiRoute("data/{path*}", read=Fields("version"), create=_WRITE, update=_WRITE, patch=_PATCH, delete=NONE),
     ApiRoute("metadata", list=_LIST),
     ApiRoute(
         "metadata/{path*}",
@@ -87,7 +89,10 @@ class KvEngine:
             case "data", SecretsOperation.READ:
                 return await self._read(path, fields.integer(data, "version"))
             case "data", SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                return _written(*await self.versions.write_fields(path, _object(data, "data"), _cas(data)))
+                secret, cas = _object(data, "data"), _cas(data)
+                if "like_version" in (options := data.get("options") or {}):
+                    return await self._write_like(path, secret, cas, fields.integer(options, "like_version"))
+                return _written(*await self.versions.write_fields(path, secret, cas))
             case "data", SecretsOperation.PATCH:
                 return await self._patch(path, _object(data, "data"), _cas(data))
             case "data", SecretsOperation.DELETE:
@@ -144,6 +149,13 @@ class KvEngine:
             return SecretsResponse(data={"data": None, "metadata": _show_found(found)}, status=404)
         shown = {"data": found.value.fields(), "metadata": _show_found(found)}
         return SecretsResponse(data=shown, version=found.number)
+
+    async def _write_like(self, path: str, data: JSON, cas: int | None, number: int) -> SecretsResponse:
+        """Stores the bytes of version `number` if they have these fields. The answer does not tell which."""
+        value, found = SecretValue.of_fields(data), await self.versions.read(path, number)
+        if found is not None and found.value is not None and exact_json.is_same(found.value.fields(), data):
+            value = found.value
+        return _written(*await self.versions.write(path, lambda: value, cas))
 
     async def _patch(self, path: str, patch: JSON, cas: int | None) -> SecretsResponse:
         def merge(found: SecretVersion) -> SecretValue:

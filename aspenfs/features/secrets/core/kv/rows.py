@@ -46,7 +46,7 @@ class StoredFields(dict[str, Any]):
     the written version in `new_stamp`.
 
     `fence` returns the compares that fail a write under a lock that was lost, or raises LockLost. A key gets
-    the `lock_number` of its source, unless that is 0. `may_read` returns whether the writer may read the secret.
+    the `lock_number` of its source, unless that is 0. `may_read` returns the writer's right to read.
     """
 
     value: "SecretValue"

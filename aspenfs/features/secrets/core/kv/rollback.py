@@ -1,0 +1,172 @@
+"""Rolls a secret or a folder back by requests of Vault's API, so policies and the audit trail apply to each.
+
+It reads the metadata and the former version, undeletes that if it was removed, and writes it with a
+check-and-set. A version that was deleted after it had been replaced was withdrawn, and stays deleted.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.features.secrets.core.kv.imports import read_versions
+from aspenfs.features.secrets.core.kv.rows import SecretMetadata
+from aspenfs.features.secrets.core.kv.versions import CAS_MISMATCH
+from aspenfs.host import exact_json
+from aspenfs.stored import rollback
+from aspenfs.stored.actions import RESTORED, SKIPPED, UNCHANGED
+from aspenfs.stored.rollback import FAILED, NOT_KEPT, Deleted, Outcome
+
+# Sends a request with the caller's rights, and returns the `data` of its answer. Raises an AspenError.
+Request = Callable[[SecretsOperation, str, JSON], Awaitable[Any]]
+Report = Callable[[Outcome], Awaitable[None]]
+
+
+class SecretRollback:
+    """One rollback of the secret or folder `name` in a mount of KV version 2, to the former value or to the
+    time `to_ns`. A name that ends with a slash is a folder.
+    """
+
+    def __init__(
+        self, request: Request, mount: str, name: str, *, to_ns: int | None = None, is_dry_run: bool = False
+    ) -> None:
+        self._request, self._mount, self._name = request, mount, name
+        self._to_ns, self._is_dry_run = to_ns, is_dry_run
+
+    async def run(self, report: Report) -> None:
+        """Reports each secret when it is done. Raises NotFound, AccessDenied, InvalidArgument, or an error of
+        the cluster; what was reported until then stays.
+        """
+        name, folder = self._name, f"{self._name.strip('/')}/".lstrip("/")
+        refusal: errors.AspenError | None = None
+        if folder not in ("", name):
+            try:
+                metadata = await self._metadata(name)
+            except errors.NotFound:
+                pass
+            except errors.AccessDenied as error:  # the rights to a folder do not cover its own name
+                refusal = error
+            else:
+                outcome = await self._roll_back(name, metadata)
+                return await report(outcome or self._outcome(name, SKIPPED, "it did not exist at that time"))
+        try:
+            secrets = await self._below(folder, report)
+        except errors.NotFound:
+            raise refusal or errors.NotFound(
+                f"{self._mount}/{name}: no such secret or folder is kept"
+            ) from None
+        except errors.AccessDenied as error:
+            raise refusal or error from None
+        await self._roll_back_folder(folder, secrets, report)
+
+    async def _roll_back_folder(
+        self, folder: str, secrets: dict[str, SecretMetadata], report: Report
+    ) -> None:
+        deleted = []
+        for name, metadata in secrets.items():
+            newest = metadata.versions[metadata.current]
+            if not newest.is_readable(_last_change_ns(metadata)):
+                ended_ns = min(newest.deletion_ns or _last_change_ns(metadata), _last_change_ns(metadata))
+                deleted.append(Deleted(ended_ns, newest.created_ns, ended_ns, name.encode()))
+            elif self._to_ns is None:
+                raise rollback.not_removed(f"{self._mount}/{folder}")
+        removed = rollback.last_removal(deleted)
+        scratch = {one.name for one in deleted if rollback.is_scratch(one.name)}
+        for name, metadata in secrets.items():
+            if name.encode() in scratch:
+                continue
+            if self._to_ns is None and name.encode() not in removed:
+                await report(self._outcome(name, SKIPPED, rollback.DELETED_EARLIER))
+            elif outcome := await self._roll_back(name, metadata):
+                await report(outcome)
+
+    async def _below(self, folder: str, report: Report) -> dict[str, SecretMetadata]:
+        """Returns the secrets below a folder, and reports the names that the caller may not examine."""
+        found: dict[str, SecretMetadata] = {}
+        for name in (await self._send(SecretsOperation.LIST, "metadata", folder))["keys"]:
+            try:
+                with suppress(errors.NotFound):
+                    if name.endswith("/"):
+                        found |= await self._below(folder + name, report)
+                    else:
+                        found[folder + name] = await self._metadata(folder + name)
+            except errors.AccessDenied as error:
+                await report(self._outcome(folder + name, FAILED, str(error)))
+        return found
+
+    async def _roll_back(self, name: str, metadata: SecretMetadata) -> Outcome | None:
+        """Returns None for a secret that neither exists nor existed at the time."""
+        numbers, versions = sorted(metadata.versions, reverse=True), metadata.versions
+        if (to_ns := self._to_ns) is not None:
+            numbers = [number for number in numbers if versions[number].created_ns <= to_ns][:1]
+            if not numbers and metadata.oldest > 1:
+                return self._outcome(name, NOT_KEPT, rollback.TOO_OLD)
+            if not numbers or versions[numbers[0]].is_deleted(to_ns):
+                exists = versions[metadata.current].is_readable(_last_change_ns(metadata))
+                return self._outcome(name, SKIPPED, rollback.CREATED_LATER) if exists else None
+        notes: list[str] = []
+        try:
+            outcome = await self._restore(name, metadata, numbers, notes)
+        except (errors.AccessDenied, errors.InvalidArgument, errors.NotFound) as error:
+            is_race = CAS_MISMATCH in str(error) or isinstance(error, errors.NotFound)
+            outcome = self._outcome(name, FAILED, rollback.CHANGED_MEANWHILE if is_race else str(error))
+        return outcome._replace(note="; ".join(filter(None, [outcome.note, *notes])))
+
+    async def _restore(
+        self, name: str, metadata: SecretMetadata, numbers: list[int], notes: list[str]
+    ) -> Outcome:
+        """Writes the first of these versions that differs from the newest. Notes what it undeletes."""
+        now = await self._fields(name, metadata.current)
+        for number in numbers:
+            version, following = metadata.versions[number], metadata.versions.get(number + 1)
+            if version.destroyed:
+                return self._outcome(name, NOT_KEPT, f"version {number} was destroyed, expired or renamed")
+            restored = self._outcome(name, RESTORED)._replace(source=number, source_ns=version.created_ns)
+            then = now if number == metadata.current else await self._fields(name, number)
+            if then is None:
+                if version.deletion_ns > (following.created_ns if following else _last_change_ns(metadata)):
+                    return self._outcome(name, FAILED, f"version {number} is deleted: undelete it first")
+                if self._is_dry_run:
+                    return restored._replace(note="that needs the right to undelete it")
+                await self._send(SecretsOperation.UPDATE, "undelete", name, versions=[number])
+                notes.append(f"version {number} is undeleted")
+                if (then := await self._fields(name, number)) is None:
+                    raise errors.NotFound
+            if exact_json.is_same(then, now):
+                continue
+            if self._is_dry_run:
+                return restored
+            options = {"cas": metadata.current, "like_version": number}
+            written = await self._send(
+                SecretsOperation.UPDATE, "data", name, data=dict(then), options=options
+            )
+            return restored._replace(written=written["version"])
+        if self._to_ns is None:
+            return self._outcome(name, NOT_KEPT, rollback.NO_FORMER)
+        return self._outcome(name, UNCHANGED)
+
+    async def _metadata(self, name: str) -> SecretMetadata:
+        """Raises NotFound unless the secret has a version."""
+        metadata = SecretMetadata(0, 0)
+        read_versions(metadata, await self._send(SecretsOperation.READ, "metadata", name))
+        if metadata.current not in metadata.versions:
+            raise errors.NotFound
+        return metadata
+
+    async def _fields(self, name: str, number: int) -> Any:
+        """Returns the fields of a version, or None if it is deleted."""
+        return (await self._send(SecretsOperation.READ, "data", name, version=number))["data"]
+
+    async def _send(self, operation: SecretsOperation, kind: str, name: str, **body: Any) -> Any:
+        return await self._request(operation, f"{self._mount}/{kind}/{name}", body)
+
+    def _outcome(self, name: str, action: str, note: str = "") -> Outcome:
+        return Outcome(f"{self._mount}/{name}".encode(), action, note)
+
+
+def _last_change_ns(metadata: SecretMetadata) -> int:
+    """Returns a time that follows all deletions and precedes an expiry, without the caller's clock. A
+    deletion is stamped just after the metadata, and a version lasts a second at least.
+    """
+    return metadata.updated_ns + 10**9 // 2

@@ -1,0 +1,97 @@
+"""Rollbacks of secrets that were written and removed as files."""
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.secrets.core.kv.rollback import SecretRollback
+from tests.features.secrets.tree.user import User, as_root
+
+
+async def rolled_back(user: User, name: str, before_write=None, **options) -> dict[str, str]:
+    actions, caller = {}, CallerCredentials(None, user.uid, user.gid, user.pid)
+
+    async def request(operation, path, data):
+        if before_write and "data" in data:
+            await before_write()
+        return (await user.api.core.request(caller, operation, path, data)).data
+
+    async def report(outcome):
+        actions[outcome.name.decode().rpartition("/")[2]] = outcome.action
+
+    await SecretRollback(request, "secret", name, **options).run(report)
+    return actions
+
+
+async def put(root: User, name: str, *values: str) -> int:
+    """Returns the time of the last version."""
+    for value in values:
+        root.api.clock.advance_ms(1000)
+        written = await root.api("update", f"secret/data/{name}", {"data": {"value": value}})
+    return fields.time_ns(written.data, "created_time")
+
+
+@pytest.mark.parametrize("content", [b'{\r\n  "b": 1.10,\r\n  "a": "x"\r\n}', b"\xff\0", b""])
+def test_the_former_bytes_return_and_a_second_rollback_undoes_the_first(content: bytes) -> None:
+    async def main(root: User) -> None:
+        await root.write("secret/db", content)
+        assert await rolled_back(root, "db") == {"db": "not kept"}
+        await put(root, "db", "bad", "bad")
+        for is_dry_run, wanted in (True, b"bad"), (False, content), (False, b"bad"):
+            assert await rolled_back(root, "db", is_dry_run=is_dry_run) == {"db": "restored"}
+            assert await root.read("secret/db") == wanted
+
+    as_root(main)
+
+
+def test_a_removed_folder_returns_for_a_user_who_may_undelete() -> None:
+    async def main(root: User) -> None:
+        for name in ("retired", "db", "db~", "sub/key"):
+            await put(root, f"app/{name}", "1", name)
+        for name, pause_s in ("retired", 1), ("db", 60), ("db~", 0), ("sub/key", 0):
+            root.api.clock.advance_ms(1000 * pause_s)
+            await root.unlink(f"secret/app/{name}")
+        rules = {"secret/data/app/*": "read update", "secret/metadata/app/*": "read list"}
+        for more, action in ({}, "failed"), ({"secret/undelete/app/*": "update"}, "restored"):
+            user = await root.other(rules | more)
+            assert await rolled_back(user, "app") == {"retired": "skipped", "db": action, "key": action}
+        assert await root.read("secret/app/sub/key") == b"sub/key"
+        with pytest.raises(errors.InvalidArgument, match="not empty"):
+            await rolled_back(root, "app/")
+
+    as_root(main)
+
+
+def test_a_folder_goes_back_to_a_time_and_what_cannot_is_named() -> None:
+    async def main(root: User) -> None:
+        for name in ("early", "changed", "replaced", "busy", "destroyed", "withdrawn"):
+            await put(root, f"app/{name}", "1")
+        await root.unlink("secret/app/early")
+        then_ns = await put(root, "app/same", "1")
+        await put(root, "app/busy", *"abcdefghij")
+        await root.unlink("secret/app/replaced")
+        for name in ("destroyed", "withdrawn", "changed", "replaced", "new"):
+            await put(root, f"app/{name}", "2", "3")
+        await root.api("update", "secret/destroy/app/destroyed", {"versions": [1]})
+        await root.api("update", "secret/delete/app/withdrawn", {"versions": [1]})
+        assert await rolled_back(root, "app", to_ns=then_ns) == {
+            **dict.fromkeys(("changed", "replaced"), "restored"),
+            **dict.fromkeys(("busy", "destroyed"), "not kept"),
+            "withdrawn": "failed",
+            "same": "unchanged",
+            "new": "skipped",
+        }
+        assert await root.read("secret/app/changed") == await root.read("secret/app/replaced") == b"1"
+
+    as_root(main)
+
+
+def test_a_concurrent_change_stays_and_like_version_copies_no_other_fields() -> None:
+    async def main(root: User) -> None:
+        await put(root, "db", "1", "2")
+        theirs = {"data": {"value": "3"}, "options": {"like_version": 1}}
+        actions = await rolled_back(root, "db", lambda: root.api("update", "secret/data/db", theirs))
+        assert (actions, await root.read("secret/db")) == ({"db": "failed"}, b"3")
+
+    as_root(main)
