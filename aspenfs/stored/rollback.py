@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.stored.actions import SKIPPED
 
 NOT_KEPT, FAILED = "not kept", "failed"  # beside RESTORED, UNCHANGED and SKIPPED of `actions.py`
 NO_FORMER: Final = "it has no earlier value"
 TOO_OLD: Final = "its oldest known value is newer than that time"
 CREATED_LATER: Final = "it did not exist at that time, and stays"
-DELETED_EARLIER: Final = "it was deleted before the others; name it to restore it"
 CHANGED_MEANWHILE: Final = "it was changed meanwhile"
 _PAUSE_NS_MAX: Final = 2 * 10**9  # between two deletions of one removal
 _SCRATCH: Final = re.compile(rb".+~|\..+\.(sw[a-z]+|kate-swp)|#.+#|\.#.+", re.DOTALL)
@@ -55,6 +55,12 @@ def last_removal(deleted: Sequence[Deleted]) -> set[bytes]:
 def is_scratch(name: bytes) -> bool:
     """Whether a name is that of an editor's swap file or backup, which does not return with its folder."""
     return _SCRATCH.fullmatch(name.rpartition(b"/")[2]) is not None
+
+
+def deleted_earlier(name: bytes) -> Outcome | None:
+    """Returns the outcome for a name outside the last removal, or None for Vim's test of a directory."""
+    note = "it was deleted before the others; name it to restore it"
+    return None if name.endswith(b"/4913") else Outcome(name, SKIPPED, note)
 
 
 def not_removed(folder: str) -> errors.InvalidArgument:

@@ -309,7 +309,7 @@ def test_a_client_has_no_history_and_its_steps_count_once_at_any_member(pair):
         assert "run this command on a member" in host.sh("aspen kv rollback k 2>&1", check=False)
         host.sh("echo good > kv/remote; echo more >> kv/remote")
         with open(host.mountpoint / "kv/remote", "ab", buffering=0) as file:
-            for event in (pair[1].restart, pair[2].restart, host.restart, host.catch_up):
+            for event in (pair[1].restart, pair[2].restart, host.restart, file.close):
                 file.write(b".")
                 os.fsync(file)
                 event()

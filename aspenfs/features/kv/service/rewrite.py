@@ -128,11 +128,11 @@ class Rewriter:
             is_other = prefix not in self._made and space.is_stored(prefix) and then != self._now(prefix)
             if is_other and (then is None or then.mode & _SEARCHABLE != _SEARCHABLE):
                 limits.append(_PRIVATE)
-        if value.has_left and value.ending and value.ending.moved_to is not None:
+        if value.has_left:
             later = [one.ending for one in space.store.past_values(KEYS + key) if one.ended >= value.ended]
             targets = [one.moved_to for one in reversed(later) if one and one.moved_to]
-            target = min(targets, key=lambda one: is_backup(KEYS + key, one), default=None)
-            limits.append(_PRIVATE if target is None else self._readers_at(target, key))
+            if target := min(targets, key=lambda one: is_backup(KEYS + key, one), default=None):
+                limits.append(self._readers_at(target, key))
         return limits
 
     def _readers_at(self, target: bytes, key: bytes) -> Ownership:

@@ -117,7 +117,7 @@ class KeyRollback:
             )
         if rollback.is_scratch(key):
             return None
-        return await self._roll_back(key) if is_last else Outcome(key, SKIPPED, rollback.DELETED_EARLIER)
+        return await self._roll_back(key) if is_last else rollback.deleted_earlier(key)
 
     async def _roll_back(self, key: bytes) -> Outcome | None:
         """Returns None for a key that neither exists nor existed at the time."""

@@ -77,8 +77,10 @@ class SecretRollback:
             if name.encode() in scratch:
                 continue
             if self._to_ns is None and name.encode() not in removed:
-                await report(self._outcome(name, SKIPPED, rollback.DELETED_EARLIER))
-            elif outcome := await self._roll_back(name, metadata):
+                outcome = rollback.deleted_earlier(f"{self._mount}/{name}".encode())
+            else:
+                outcome = await self._roll_back(name, metadata)
+            if outcome is not None:
                 await report(outcome)
 
     async def _below(self, folder: str, report: Report) -> dict[str, SecretMetadata]:
