@@ -228,6 +228,8 @@ class Scene:
     def judge(self, name, path, values, old, new, is_missing_on_disk):
         self.counts.update(saves=1, revisions=len(values))
         steps = [value for value, _ in itertools.groupby([old, *values])]
+        if path.startswith("secrets/") and steps[-2:] == [new, None]:
+            steps.pop()  # the secret was read afterwards, so this event is a save of the same content
         if steps == [old, new]:
             return
         between = ", then ".join(
