@@ -23,6 +23,7 @@ KEPT = {
     "features.files.core.delegations.recalls", "features.forge.cli.gitea_import.source",
     "features.secrets.cli.secrets", "features.secrets.feature", "features.secrets.tree.engine_view",
     "features.secrets.cli.sops_files", "features.secrets.tree.plain_keys",
+    "features.secrets.cli.run.program",
     "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw", "fuse.tap", "fuse.turns",
     "host.descendants", "limits", "sim.cluster", "sim.disk_image", "sim.faults", "sim.invariants",
     "sim.machine", "sim.network", "sim.process", "sim.releases", "sim.scheduler", "sim.simulation",

@@ -15,7 +15,7 @@ EXIT_TIMEOUT, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 126, 127  # as timeout(
 STOPPING: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _PASSED_ON: Final = (*STOPPING, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _SIGNALLED: Final = 128
-_SI_KERNEL: Final = 0x80
+SI_KERNEL: Final = 0x80
 
 
 class BlockedSignals:
@@ -42,7 +42,7 @@ class BlockedSignals:
 
 def is_from_keyboard(received: signal.struct_siginfo) -> bool:
     """Whether a signal is a terminal's Ctrl-C or Ctrl-\\, which the command has received too."""
-    return received.si_code == _SI_KERNEL and received.si_signo != signal.SIGHUP
+    return received.si_code == SI_KERNEL and received.si_signo != signal.SIGHUP
 
 
 def as_in_a_shell(code: int) -> int:

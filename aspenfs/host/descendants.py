@@ -68,6 +68,17 @@ def find(spared: Collection[int] = ()) -> list[int]:
     return found
 
 
+def includes(pid: int) -> bool:
+    """Whether a process is a descendant that has not been reaped."""
+    with suppress(OSError, IndexError):
+        while pid > 1:
+            with open(f"/proc/{pid}/stat", "rb") as file:
+                pid = int(file.read().rpartition(b")")[2].split()[1])
+            if pid == os.getpid():
+                return True
+    return False
+
+
 def send(pids: Iterable[int], number: int) -> None:
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):

@@ -18,6 +18,7 @@ _SYS_PIDFD_OPEN: Final = 434  # on every architecture but Alpha and MIPS
 _FS_IOC_GETFLAGS: Final = 0x8000_6601 | ctypes.sizeof(ctypes.c_long) << 16
 _FS_IOC_SETFLAGS: Final = 0x4000_6602 | ctypes.sizeof(ctypes.c_long) << 16
 _FS_COMPR_FL, _FS_NOCOMP_FL, _FS_NOCOW_FL = 0x4, 0x400, 0x80_0000
+_SIGSET_BYTES: Final = 128
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -40,6 +41,11 @@ def overwrite_in_place(descriptor: int) -> None:
         fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
         flags[0] = flags[0] & ~(_FS_COMPR_FL | _FS_NOCOMP_FL) | _FS_NOCOW_FL
         fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, flags)
+
+
+def signalfd() -> int:
+    """Returns a descriptor that is readable while any blocked signal is pending (signalfd(2))."""
+    return _checked(_libc.signalfd(-1, b"\xff" * _SIGSET_BYTES, os.O_CLOEXEC))
 
 
 def _checked(result: int) -> int:

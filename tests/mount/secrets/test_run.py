@@ -149,6 +149,16 @@ def test_the_program_replaces_the_command_and_has_the_fields_as_they_are(member,
         ("--env secret/closed true", 125, "no policy"),
         ("--env secret/app/nul true", 125, "'A' of"),
         ("--env secret/app/name true", 125, "this name"),
+        ("--env secret/app/fine --check false true", 125, "--check has failed"),
+        ("--env secret/app/fine --turns {kv}/turns true", 2, "needs --restart"),
+        ("--env secret/app/fine --restart --turns /tmp/turns true", 125, "not on a mount"),
+        ("--env secret/app/fine --restart --turns {kv}/turns true", 125, "cannot be written"),
+        (
+            "--env secret/app/fine --restart --turns {kv}/setting true",
+            125,
+            "other content",
+        ),
+        ("--watch {kv} --turns {kv}/turns true", 125, "is watched"),
         ("--env secret/app/fine /nothing", 127, "cannot run"),
         ("--env secret/app/fine --restart /etc/passwd", 126, "cannot run"),
         ("--env secret/app/fine --restart false", 1, ""),
@@ -158,7 +168,8 @@ def test_each_failure_has_its_exit_code_and_shows_no_value(member, words, code, 
     put(member, "nul", A="hunter2\0")
     put(member, "name", **{"A=B": "hunter2"})
     put(member, "fine", A="hunter2")
-    done = aspen(member, "run", *words.split())
+    member.sh("echo hunter2 > kv/setting; chmod 666 kv/setting")
+    done = aspen(member, "run", *words.format(kv=member.mountpoint / "kv").split())
     assert (done.returncode, text in done.stderr, "hunter2" in done.stderr) == (code, True, False)
 
 
@@ -245,3 +256,58 @@ def test_a_stop_during_a_restart_starts_nothing_and_a_stubborn_program_is_killed
     os.kill(pid, signal.SIGKILL)
     assert stopped.process.wait(DEADLINE_S) == -signal.SIGKILL
     assert not stopped.lines("start two")
+
+
+def test_no_bad_change_reaches_the_program(member, start):
+    put(member, "checked", A="one")
+    put(member, "folder/file", B="one")
+    member.sh("mkdir kv/web; cd kv/web; echo 1 > conf; install -m 600 conf notes; mkdir -m 700 private")
+    web, folder = member.mountpoint / "kv/web", member.mountpoint / "secrets/secret/app/folder"
+    assert aspen(member, "run", "--watch", web, "--watch", web / "notes", "true").returncode == 125
+    options = "--env", "secret/app/checked", "--watch", web, "--watch", folder
+    running = start(member, *options, "--check", "echo checking $A; test $A != wrong")
+    running.wait("start one")
+    put(member, "checked", A="wrong")
+    running.wait("--check has failed")
+    (folder / "file").write_text('{"B": "two",}')
+    running.wait("file has lost all its fields")
+    (web / "conf").chmod(0o600)
+    put(member, "checked", A="two")
+    put(member, "folder/file", B="two")
+    running.wait("conf: Permission denied; the program keeps running")
+    (web / "conf").chmod(0o644)
+    running.wait("start two")
+    assert running.lines("checking") == ["checking one", "checking wrong", "checking two"]
+    assert (len(running.lines("start ")), len(running.lines("skipped"))) == (2, 2)
+
+
+def test_hosts_take_turns_and_a_failure_holds_the_others_until_the_next_change(member, client, start):
+    put(member, "turns", A="one")
+    member.sh(f"install -o {NOBODY} /dev/null kv/app.turns")
+    script = 'echo "start $A $(date +%s.%N)"; test $A != wrong && exec sleep 999'
+
+    def host(node):
+        secret, turns = node.mountpoint / "secrets/secret/app/turns", node.mountpoint / "kv/app.turns"
+        return start(node, "--env", secret, "--restart", "--turns", turns, "--min-uptime=3s", script=script)
+
+    hosts = [host(node) for node in (member, client, member)]
+    for one in hosts:
+        one.wait("start one")
+    put(member, "turns", A="wrong")
+    assert wait_for(lambda: any(one.process.poll() == 1 for one in hosts))
+    others = [one for one in hosts if one.process.poll() is None]
+    put(member, "turns", A="wrong")  # the same values are no change
+    for one in others:
+        one.wait("has failed: store other values")
+    pause(2.5)
+    put(member, "turns", A="two")
+    first_s, second_s = sorted(float(one.wait("start two")) for one in others)
+    assert second_s - first_s > 3
+    assert not any(one.lines("start wrong") for one in others)
+
+
+def test_a_start_that_stays_up_ends_a_failure(member, start):
+    member.sh("echo the turn of a lost host > files/turns; chmod 666 files/turns")
+    file = member.mountpoint / "files/turns"
+    start(member, "--watch", "/etc/passwd", "--turns", file, "--min-uptime=0")
+    assert wait_for(lambda: not file.read_text())

@@ -1,18 +1,24 @@
 """When the inputs of `aspen run` count as changed. Each pause between two polls runs one step of a script."""
 
 import os
+from pathlib import Path
+
+import pytest
 
 from aspenfs.features.secrets.cli.run.inputs import Inputs, Secret
 
 
 def changes(tmp_path, *steps):
-    """Returns the pauses up to the first change. A step maps files to texts, or to None for a removal."""
+    """Returns the pauses up to the first change. A step maps files to texts, links' targets, or None."""
     left, pauses = iter(steps), []
 
     def apply(step):
         for name, text in step.items():
             if text is None:
                 (tmp_path / name).unlink()
+            elif isinstance(text, Path):
+                (tmp_path / name).unlink(missing_ok=True)
+                (tmp_path / name).symlink_to(text)
             else:
                 (tmp_path / name).write_text(text)
                 os.utime(tmp_path / name, (len(pauses), len(pauses)))
@@ -21,7 +27,7 @@ def changes(tmp_path, *steps):
         pauses.append(seconds)
         apply(next(left))
 
-    (tmp_path / "tls").mkdir()
+    (tmp_path / "tls").mkdir(exist_ok=True)
     apply({"secret": '{"A": "1"}', "cert": "1", "tls/key": "1"})
     inputs = Inputs([Secret(f"{tmp_path}/secret")], [f"{tmp_path}/cert", f"{tmp_path}/tls"], sleep)
     inputs.next(inputs.first(waits=False))
@@ -33,7 +39,7 @@ def test_a_certificate_and_its_key_are_one_change(tmp_path):
 
 
 def test_the_same_content_and_an_editors_file_are_no_change(tmp_path):
-    same = {"secret": '{ "A": "1" }', "cert": "1", "tls/.key.swp": "1"}
+    same = {"secret": '{ "A": "1" }', "cert": "1", "tls/.key.swp": "1", "tls/key~": "1", "tls/key.bak": "1"}
     assert len(changes(tmp_path, same, {}, {}, {"tls/new": "1"}, {})) == 5
 
 
@@ -43,6 +49,36 @@ def test_a_file_that_never_rests_still_counts(tmp_path):
 
 def test_changes_wait_for_an_unusable_secret_which_is_polled_ever_less_often(tmp_path, capsys):
     nul = {"secret": '{"A": "\\u0000"}'}
-    pauses = changes(tmp_path, {"secret": None, "cert": "2"}, *[{}] * 20, nul, {}, {"secret": "{}"}, {})
+    pauses = changes(
+        tmp_path, {"secret": None, "cert": "2"}, *[{}] * 20, nul, {}, {"secret": '{"A": "1"}'}, {}
+    )
     assert (len(pauses), pauses[0], pauses[20], pauses[-1]) == (25, 1, 60, 1)
-    assert capsys.readouterr().err.count("the program keeps running") == 2
+    reports = capsys.readouterr().err
+    assert (reports.count("No such file"), reports.count("NUL")) == (13, 1)  # about once a minute
+
+
+@pytest.mark.parametrize("text", ["", "\n", "{}", '{"A": "2",}', '\ufeff{"A": "2"}', "A=2\r\n", "null"])
+def test_a_secret_without_its_fields_is_reported_each_minute_until_it_is_mended(tmp_path, capsys, text):
+    assert changes(tmp_path, {"secret": text}, *[{}] * 70, {"secret": '{"B": "2"}'}, {}) == [1] * 73
+    assert capsys.readouterr().err.count("has lost all its fields") == 2
+
+
+def test_a_switched_link_is_a_change_but_a_broken_one_holds_changes_back(tmp_path):
+    for name in ("tls", "one", "two"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "tls/current").symlink_to("../one")
+    steps = (
+        {"one/log": "1"},
+        {},
+        {"tls/current": Path("../typo")},
+        {},
+        {},
+        {"tls/current": Path("../two")},
+        {},
+    )
+    assert len(changes(tmp_path, *steps)) == len(steps)
+
+
+def test_a_skipped_entry_is_reported_once_and_counts_when_it_can_be_read(tmp_path, capsys):
+    assert len(changes(tmp_path, {"tls/link": Path("../later")}, *[{}] * 6, {"later": "1"}, {})) == 9
+    assert capsys.readouterr().err.count("is skipped") == 1

@@ -4,8 +4,8 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final, NoReturn
 
 import click
@@ -15,12 +15,16 @@ from aspenfs.console.amounts import TIME
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
 from aspenfs.console.user_command import EXIT_TIMEOUT
-from aspenfs.features.secrets.cli.run.inputs import Inputs, InputState, Secret
-from aspenfs.features.secrets.cli.run.program import EXIT_FAILED, Program, Reaction, execute
+from aspenfs.features.secrets.cli.run.inputs import Inputs, Secret
+from aspenfs.features.secrets.cli.run.process import EXIT_FAILED, execute
+from aspenfs.features.secrets.cli.run.program import Program, Reaction
+from aspenfs.features.secrets.cli.run.turns import Turns
+from aspenfs.features.secrets.cli.run.watcher import Precautions, run_check
 from aspenfs.host.mount_table import aspen_mounts
 
 _NAMED: Final = re.compile(r"(?:([^=/]+)=)?(.+)", re.DOTALL)
 _TIMER_S_MAX: Final = 2**31 - 1
+_UPTIME_MS: Final = 10_000
 _ABSOLUTE: Final = "give the secret's file, as in --env /mnt/aspen/secrets/secret/app"
 
 
@@ -41,15 +45,16 @@ Examples:
   aspen run --env secret/app -- ./migrate
   aspen run --env secret/common --env secret/app --restart -- ./server
   aspen run --env PGPASSWORD=secret/app/db.d/password -- psql
-  aspen run --watch /mnt/aspen/kv/web --signal HUP -- nginx -g 'daemon off;'
+  aspen run --watch /mnt/aspen/kv/web --signal HUP --check 'nginx -t' -- nginx -g 'daemon off;'
+  aspen run --env secret/app --restart --turns /mnt/aspen/kv/app.turns -- ./server
 
 With both --restart and --signal, other variables cause a restart, and other files the signal. While a secret
-or file is missing or cannot be read, COMMAND keeps running, and other changes wait.
+or file is missing, unreadable or has lost its fields, COMMAND keeps running, and other changes wait.
 
 \b
 Exit codes: that of COMMAND, or
   124       --timeout has passed; COMMAND did not run
-  125       a secret or file is missing or refused; COMMAND did not run
+  125       a secret or file is missing or refused, or --check has failed; COMMAND did not run
   126, 127  COMMAND cannot be run, was not found
 """,
 )
@@ -74,13 +79,32 @@ Exit codes: that of COMMAND, or
     "--signal", "number", metavar="NAME", callback=_signal, help="Send this signal at a change, such as HUP."
 )
 @click.option(
+    "--check",
+    metavar="COMMAND",
+    help="A shell command that must succeed with the new values, before the start and before each change.",
+)
+@click.option(
+    "--turns",
+    "turns_path",
+    metavar="FILE",
+    help="Apply a change on one host at a time, under a lock on this file of the mount. If COMMAND does not "
+    "stay up, the other hosts keep their values until the next change.",
+)
+@click.option(
+    "--min-uptime",
+    "uptime_ms",
+    type=TIME,
+    metavar="TIME",
+    help=f"How long COMMAND must stay up before the next host's turn.  [default: {_UPTIME_MS // 1000}s]",
+)
+@click.option(
     "--grace",
     "grace_ms",
     type=TIME,
     metavar="TIME",
     default="10s",
     show_default=True,
-    help="How long COMMAND has between SIGTERM and SIGKILL at a restart.",
+    help="How long COMMAND has between SIGTERM and SIGKILL at a restart, and then its other processes.",
 )
 @click.option(
     "--timeout",
@@ -99,26 +123,40 @@ def run(
     number: signal.Signals | None,
     grace_ms: int,
     timeout_ms: int | None,
+    check: str | None = None,
+    turns_path: str | None = None,
+    uptime_ms: int | None = None,
 ) -> NoReturn:
     """Run COMMAND with the fields of secrets as its environment variables.
 
     It reads through the mount with your own rights, on a member or a client, and waits while the secrets are
     sealed. Without --restart, --signal or --watch, COMMAND replaces this process.
     """
-    if not (secrets or watched) or "" in (*secrets, *watched, command[0]):
+    if not (secrets or watched) or "" in (*secrets, *watched, command[0], check, turns_path):
         raise click.UsageError("give --env SECRET or --watch PATH, and a command; none may be empty")
+    follows_changes = restarts or watched or number
+    if turns_path and not follows_changes:
+        raise click.UsageError("--turns needs --restart, --signal or --watch")
+    if uptime_ms is not None and not turns_path:
+        raise click.UsageError("--min-uptime needs --turns")
+    turns, waits = Turns(turns_path) if turns_path else None, timeout_ms != 0
     try:
         with failures():
             inputs = Inputs(_secrets(settings, secrets), watched)
-            state = _first_state(inputs, timeout_ms, settings.timeout_s)
+            with _deadline(inputs, timeout_ms, settings.timeout_s):
+                line = inputs.retry(lambda: turns.verify(watched), waits=waits) if turns else b""
+                state = inputs.first(waits=waits)
+            if check:
+                run_check(check, state)
     except Failure as failure:
         if failure.name == FileNotFoundError.__name__:
             failure.advice = "it does not exist, or is a secret that no policy or export shows to this user"
         failure.exit_code = EXIT_FAILED  # type: ignore[misc]  # as in `Failure`
         raise
-    if not (restarts or watched or number):
+    if not follows_changes:
         execute(command, state.variables)
-    Program(command, inputs, state, Reaction(restarts, number, grace_ms / 1000)).run()
+    precautions = Precautions(check, turns, (_UPTIME_MS if uptime_ms is None else uptime_ms) / 1000, line)
+    Program(command, inputs, state, Reaction(restarts, number, grace_ms / 1000, precautions)).run()
 
 
 def _secrets(settings: GlobalOptions, words: Sequence[str]) -> list[Secret]:
@@ -160,8 +198,9 @@ def _mountpoint(settings: GlobalOptions) -> str:
     return found.popitem()[1]
 
 
-def _first_state(inputs: Inputs, timeout_ms: int | None, answer_s: float) -> InputState:
-    """Waits until the inputs can be read. With a timeout of 0 it makes one attempt, for up to `answer_s`."""
+@contextmanager
+def _deadline(inputs: Inputs, timeout_ms: int | None, answer_s: float) -> Iterator[None]:
+    """Exits if the wait for the inputs takes too long. A timeout of 0 allows one attempt `answer_s`."""
 
     def give_up(*_: object) -> NoReturn:
         Failure(f"the program was not started: {inputs.obstacle or 'the mount does not answer'}").show()
@@ -171,7 +210,7 @@ def _first_state(inputs: Inputs, timeout_ms: int | None, answer_s: float) -> Inp
     if timeout_ms is not None:
         signal.setitimer(signal.ITIMER_REAL, min(timeout_ms / 1000 or answer_s, _TIMER_S_MAX))
     try:
-        return inputs.first(waits=timeout_ms != 0)
+        yield
     except TimeoutError:
         give_up()
     finally:

@@ -5,37 +5,38 @@ found by polling with stat(2), which needs no mount option and leaves no audit r
 only when its attributes have changed.
 """
 
+import codecs
 import errno
-import hashlib
 import os
 import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
-
-import click
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.features.secrets.cli.run.process import say, shown
+from aspenfs.features.secrets.cli.run.readings import (
+    REFUSALS,
+    Reading,
+    Shape,
+    Stamp,
+    WatchedFiles,
+    read_secret,
+    stamp_of,
+)
 from aspenfs.features.secrets.core.kv.environment import VARIABLE_BYTES_MAX, variable_text
 from aspenfs.features.secrets.core.kv.rows import SecretValue
 from aspenfs.host import descendants
 
 POLL_S: Final = 1.0
+REPEAT_S: Final = 60.0  # between two reports of the same obstacle
 _REFUSED_POLL_S_MAX: Final = 60.0  # each look at a secret that the policies hide leaves an audit record
 _UNSETTLED_POLLS_MAX: Final = 10  # after which files count as changed, although they go on changing
-# Waiting mends the other errors, such as those of a sealed node and of an outage.
-_REFUSALS: Final = (
-    errno.ENOENT,
-    errno.EACCES,
-    errno.EPERM,
-    errno.ENOTDIR,
-    errno.EISDIR,
-    errno.EINVAL,
-    errno.ELOOP,
-    errno.ENAMETOOLONG,
-)
+
+_Stamps = tuple[Mapping[str, Stamp], ...]  # of the secrets and of the files
+_Result = TypeVar("_Result")
 
 
 class Secret(NamedTuple):
@@ -45,23 +46,29 @@ class Secret(NamedTuple):
     variable: str = ""
 
 
-class Reading(NamedTuple):
-    """A file's content or digest, and the attributes that it had before it was read."""
-
-    stamp: tuple[int, ...]
-    content: bytes
-
-
 class InputState(NamedTuple):
     """All inputs at one time. `secrets` has contents, and `files` has digests, both by path."""
 
     secrets: Mapping[str, Reading] = {}
     files: Mapping[str, Reading] = {}
     variables: Mapping[bytes, bytes] = {}
+    skipped: Mapping[str, str] = {}  # why entries of watched directories are not among `files`
 
     def has_files_of(self, other: "InputState") -> bool:
         mine, others = ({path: one.content for path, one in state.files.items()} for state in (self, other))
         return mine == others
+
+    def has_values_of(self, other: "InputState") -> bool:
+        return self.variables == other.variables and self.has_files_of(other)
+
+
+class Gate(Protocol):
+    """Holds a change back by raising Failure or OSError, which is reported."""
+
+    def begin_poll(self) -> None: ...
+
+    def admit(self, state: InputState) -> None:
+        """Gets the state of each poll that finds the inputs usable and at rest, changed or not."""
 
 
 class Inputs:
@@ -70,25 +77,41 @@ class Inputs:
     def __init__(
         self, secrets: Sequence[Secret], watched: Sequence[str], sleep: Callable[[float], None] = time.sleep
     ) -> None:
-        self._secrets, self._watched, self._sleep = secrets, watched, sleep
+        self._secrets, self._watched, self._sleep = secrets, WatchedFiles(watched), sleep
         self.obstacle = ""  # why the last attempt to read them has failed
+        self._silent_s = 0.0  # since the obstacle was reported
+        self._cached = InputState()  # the last readings, usable or not
+        self._skipped: Mapping[str, str] = {}  # as reported
 
     def first(self, *, waits: bool) -> InputState:
-        """Returns their state once they can be read. Raises OSError for a refusal, and Failure for a field
-        that cannot be a variable. Unless it `waits`, it raises TimeoutError in place of waiting.
+        """Returns their state once they can be read. Raises as `retry` does, and Failure for a field that
+        cannot be a variable.
+        """
+        self._cached = state = self.retry(lambda: self.read(InputState()), waits=waits)
+        self._report_skipped(state)
+        for path in (one.path for one in self._secrets if not one.variable):
+            reading = state.secrets[path]
+            is_like_json = reading.content.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{")
+            if reading.shape is Shape.EMPTY or (reading.shape is Shape.TEXT and is_like_json):
+                say(f"{shown(path)} is empty or invalid JSON, so the program gets no fields from it")
+        return state
+
+    def retry(self, read: Callable[[], _Result], *, waits: bool) -> _Result:
+        """Calls `read` in a child until the mount serves it. Raises OSError for a refusal. Unless it `waits`,
+        it raises TimeoutError in place of waiting.
         """
         while True:
             try:
-                return _in_child(lambda: self._read(self._stamps(), InputState()))
+                return _in_child(read)
             except OSError as error:
-                if error.errno in _REFUSALS:
+                if error.errno in REFUSALS:
                     raise
                 self._report(error, "waiting" if waits else "")
             if not waits:
                 raise TimeoutError
-            self._sleep(POLL_S)
+            self._pause(POLL_S)
 
-    def next(self, known: InputState) -> InputState:
+    def next(self, known: InputState, gate: Gate | None = None) -> InputState:
         """Returns a state with other variables or files than `known`.
 
         All inputs must be readable and have rested for one poll, so a certificate and its key count as one
@@ -97,19 +120,35 @@ class Inputs:
         pause_s, unsettled, self.obstacle = POLL_S, 0, ""
         before = _stamps_of(known)
         while True:
-            self._sleep(pause_s)
+            self._pause(pause_s)
             try:
-                former, before = before, (stamps := self._stamps())
-                unsettled = (unsettled + 1) % _UNSETTLED_POLLS_MAX if stamps != former else 0
-                state = known if unsettled else self._read(stamps, known)
+                if gate:
+                    gate.begin_poll()
+                former, before = before, (stamps := self._stamps(known))
+                if unsettled := (unsettled + 1) % _UNSETTLED_POLLS_MAX if stamps != former else 0:
+                    pause_s = POLL_S
+                    continue
+                self._report_skipped(state := self._read(stamps, known))
+                if gate:
+                    gate.admit(state)
             except (OSError, Failure) as error:
-                self._report(error, "the program keeps running")
-                is_refused = isinstance(error, Failure) or error.errno in _REFUSALS
+                self._report(error, "the program keeps running, and changes wait")
+                is_refused = isinstance(error, OSError) and error.errno in REFUSALS
                 pause_s = min(pause_s * 1.5, _REFUSED_POLL_S_MAX) if is_refused else POLL_S
                 continue
-            if state.variables != known.variables or not state.has_files_of(known):
+            if not state.has_values_of(known):
                 return state
+            if self.obstacle:
+                say("the program's values are current again")
             known, pause_s, self.obstacle = state, POLL_S, ""
+
+    def read(self, known: InputState) -> InputState:
+        """Returns their state at once. Raises OSError or Failure if it cannot take the place of `known`."""
+        return self._read(self._stamps(known), known)
+
+    def _pause(self, seconds: float) -> None:
+        self._sleep(seconds)
+        self._silent_s += seconds
 
     def _report(self, error: OSError | Failure, consequence: str) -> None:
         if isinstance(error, Failure):
@@ -117,36 +156,46 @@ class Inputs:
         elif error.errno == errno.ENOKEY:
             obstacle = "the secrets are sealed"
         else:
-            obstacle = f"{escape_bytes(os.fsencode(error.filename or 'a read'))}: {error.strerror}"
-        if consequence and obstacle != self.obstacle:
-            click.echo(f"aspen: {obstacle}; {consequence}", err=True)
+            obstacle = f"{shown(error.filename or 'a read')}: {error.strerror}"
+        if consequence and (obstacle != self.obstacle or self._silent_s >= REPEAT_S):
+            say(f"{obstacle}; {consequence}")
+            self._silent_s = 0
         self.obstacle = obstacle
 
-    def _stamps(self) -> "_Stamps":
-        return (
-            {one.path: _stamp(_value_file(one.path)) for one in self._secrets},
-            {path: _stamp(path) for top in self._watched for path in _files_at(top)},
-        )
+    def _report_skipped(self, state: InputState) -> None:
+        for path in sorted(state.skipped.keys() - self._skipped.keys()):
+            say(f"{shown(path)}: {state.skipped[path]}; it is skipped until it can be read")
+        self._skipped = state.skipped
 
-    def _read(self, stamps: "_Stamps", known: InputState) -> InputState:
+    def _stamps(self, known: InputState) -> _Stamps:
+        secrets = {one.path: stamp_of(_value_file(one.path)) for one in self._secrets}
+        return secrets, self._watched.stamps(known.files)
+
+    def _read(self, stamps: _Stamps, known: InputState) -> InputState:
         secrets = {
-            path: _unchanged(known.secrets, path, stamp) or Reading(stamp, _value_file(path).read_bytes())
+            path: _unchanged(self._cached.secrets, path, stamp) or read_secret(_value_file(path), stamp)
             for path, stamp in stamps[0].items()
         }
         files = {
-            path: _unchanged(known.files, path, stamp) or Reading(stamp, _digest(path))
+            path: reading
             for path, stamp in stamps[1].items()
+            if (reading := _unchanged(self._cached.files, path, stamp) or self._watched.read(path, stamp))
         }
-        if secrets == known.secrets:
-            return known._replace(files=files)
+        self._cached = InputState(secrets, files)
+        _refuse_losses({**known.secrets, **known.files}, secrets | files)
         pairs = (pair for one in self._secrets for pair in _variables(one, secrets[one.path].content))
-        return InputState(secrets, files, dict(pairs))
+        variables = known.variables if secrets == known.secrets else dict(pairs)
+        return InputState(secrets, files, variables, self._watched.skipped())
 
 
-_Stamps = tuple[Mapping[str, tuple[int, ...]], ...]  # of the secrets and of the files
+def _refuse_losses(former: Mapping[str, Reading], readings: Mapping[str, Reading]) -> None:
+    for path, one in readings.items():
+        if path in former and one.shape is not None and one.shape < (former[path].shape or Shape.EMPTY):
+            reason = "empty" if one.shape is Shape.EMPTY else "no valid JSON object"
+            raise Failure(f"{shown(path)} has lost all its fields, because it is {reason} now")
 
 
-def _in_child(read: Callable[[], InputState]) -> InputState:
+def _in_child(read: Callable[[], _Result]) -> _Result:
     """Leaves the calls on the mount to a child, so that this process can always end. A call that waits behind
     another process's lookup cannot even be killed, so the child keeps none of the caller's pipes open.
     """
@@ -170,19 +219,14 @@ def _in_child(read: Callable[[], InputState]) -> InputState:
         os.waitpid(child, 0)
     if isinstance(result := pickle.loads(data) if data else OSError(errno.EINTR, "killed"), Exception):
         raise result
-    return InputState(*result)
+    return cast("_Result", result)
 
 
 def _stamps_of(state: InputState) -> _Stamps:
     return tuple({path: one.stamp for path, one in some.items()} for some in (state.secrets, state.files))
 
 
-def _stamp(path: str | Path) -> tuple[int, ...]:
-    found = os.stat(path)
-    return found.st_size, found.st_mtime_ns, found.st_ctime_ns
-
-
-def _unchanged(readings: Mapping[str, Reading], path: str, stamp: tuple[int, ...]) -> Reading | None:
+def _unchanged(readings: Mapping[str, Reading], path: str, stamp: Stamp) -> Reading | None:
     return readings[path] if path in readings and readings[path].stamp == stamp else None
 
 
@@ -193,21 +237,6 @@ def _value_file(path: str) -> Path:
     if not (value := Path(path, "%value")).exists():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
     return value
-
-
-def _files_at(path: str) -> Iterator[str]:
-    """Yields a file, or the files below a directory. It skips names with a leading dot, such as vim's."""
-    if not os.path.isdir(path):
-        yield path
-        return
-    for entry in list(os.scandir(path)):
-        if not entry.name.startswith(".") and (entry.is_dir(follow_symlinks=False) or entry.is_file()):
-            yield from _files_at(entry.path)
-
-
-def _digest(path: str) -> bytes:
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
 
 
 def _variables(secret: Secret, content: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -228,7 +257,7 @@ def _variables(secret: Secret, content: bytes) -> Iterator[tuple[bytes, bytes]]:
             yield name, value
             continue
         raise Failure(
-            f"'{escape_bytes(name, limit=80)}' of {escape_bytes(os.fsencode(secret.path))}: {reason}",
+            f"'{escape_bytes(name, limit=80)}' of {shown(secret.path)}: {reason}",
             advice="let the program read it as a file, and pass other fields by --env NAME=SECRET.d/FIELD",
         )
 

@@ -1,31 +1,34 @@
-"""Runs the program of `aspen run`: in place of this process, or as a child that is restarted or signalled.
+"""Runs the program of `aspen run` as a child that is restarted or signalled, and stands in for it.
 
 A call on the mount can wait for as long as an outage lasts. So the parent never makes one, and always passes
-signals on. A second child, the *watcher*, polls the inputs, and exits with their new state in a memfd.
+signals on. A second child, the `Watcher`, polls the inputs.
+
+The program stays in the caller's process group, so that it shares the terminal with the rest of a pipeline.
 """
 
 import math
 import os
-import pickle
-import resource
 import signal
-import sys
 import time
-import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
+from multiprocessing import connection
 from typing import Final, NamedTuple, NoReturn
 
-import click
-
-from aspenfs.console.output import Failure
-from aspenfs.console.user_command import STOPPING, BlockedSignals, as_in_a_shell, cannot_run, is_from_keyboard
+from aspenfs.console.user_command import SI_KERNEL, STOPPING
+from aspenfs.features.secrets.cli.run import process
 from aspenfs.features.secrets.cli.run.inputs import Inputs, InputState
+from aspenfs.features.secrets.cli.run.notifications import Notifications
+from aspenfs.features.secrets.cli.run.process import say
+from aspenfs.features.secrets.cli.run.watcher import Precautions, Progress, Watcher
 from aspenfs.host import descendants, linux
 
-EXIT_FAILED: Final = 125  # as env(1)
-_SLEEP_S_MAX: Final = 3_600.0  # sigtimedwait(2) needs a finite time
+_SLEEP_S_MAX: Final = 3_600.0  # poll(2) needs a finite time
+_LOOK_S: Final = 0.1  # only the end of a child raises SIGCHLD, not that of any descendant
+_SIGNALS: Final = signal.valid_signals()
+_SUSPENDING: Final = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+_OF_TERMINALS: Final = (*_SUSPENDING, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
+_OF_HANGUPS: Final = (signal.SIGHUP, signal.SIGCONT)  # to a session's leader alone, or else to a group
 
 
 class Reaction(NamedTuple):
@@ -34,15 +37,7 @@ class Reaction(NamedTuple):
     restarts: bool
     signal: signal.Signals | None
     grace_s: float  # between SIGTERM and SIGKILL
-
-
-def execute(command: Sequence[str], variables: Mapping[bytes, bytes]) -> NoReturn:
-    """Replaces this process by the command. Raises Failure."""
-    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)  # Python ignores it, which exec would pass on
-    try:
-        os.execvpe(command[0], list(command), {**os.environb, **variables})
-    except OSError as error:
-        raise cannot_run(command, error) from None
+    precautions: Precautions = Precautions()
 
 
 class Program:
@@ -50,110 +45,184 @@ class Program:
 
     def __init__(self, command: Sequence[str], inputs: Inputs, state: InputState, reaction: Reaction) -> None:
         self._command, self._inputs, self._state, self._reaction = command, inputs, state, reaction
-        self._signals = BlockedSignals()
+        self._callers_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        self._callers_sigchld = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, codes are lost
+        self._pending = linux.signalfd()
+        self._notifications = Notifications()
         self._inherited = descendants.find()  # a shell may have left children to this process
-        self._pid = 0
-        self._code: int | None = None
-        self._is_stopping = False  # the caller has asked it to end, so no change starts it again
+        self._watcher = 0
+        self._child = 0
+        self._child_code: int | None = None
+        self._code: int | None = None  # of the main process, which is the child unless MAINPID= names another
+        self._passed_on: set[int] = set()
+        self._stop_until_s = 0.0  # until which the program may be ending at the caller's wish
+        self._is_suspending = False
 
     def run(self) -> NoReturn:
         descendants.adopt()
         self._start()
-        while (state := self._next_state()) is not None:
-            former, self._state = self._state, state
-            what = "its files have" if state.variables == former.variables else "its variables have"
-            number = self._reaction.signal
-            if number is None or (self._reaction.restarts and state.variables != former.variables):
-                _say(f"restarting the program, because {what} changed")
-                self._restart()
-            else:
-                _say(f"sending {number.name} to the program, because {what} changed")
-                descendants.send([self._pid], number)
-        while self._code is None:
-            self._wait()
-        _exit_like(self._code)
+        while self._code is None:  # a watcher that fails is replaced
+            self._follow_changes()
+        if -self._code in self._passed_on or not self._passed_on.isdisjoint(STOPPING):
+            # systemd and a container's runtime kill the rest themselves, after a time of the user's choice.
+            has_manager = process.is_started_by_systemd() or os.getpid() == 1
+            number = -self._code if -self._code in STOPPING else signal.SIGTERM
+            self._end_the_rest(number, math.inf if has_manager else self._reaction.grace_s)
+        elif self._code == 0 and self._processes():
+            say("the program has left processes, which get no more changes: keep it in the foreground")
+        process.exit_like(self._code)
+
+    # --- changes ---
+
+    def _follow_changes(self) -> None:
+        """Starts a watcher, and applies its changes until it or the program has ended."""
+        precautions = self._reaction.precautions
+        watcher, parent = connection.Pipe()
+        with parent:
+            self._watcher = process.fork(Watcher(parent, self._inputs, self._state, precautions).run)
+        trial_began_s = time.monotonic() if precautions.turns else math.inf
+        with watcher, suppress(EOFError, ConnectionError):
+            while not self._has_ended():
+                began_s = max(trial_began_s, self._notifications.ready_at_s, self._stop_until_s)
+                if (left_s := began_s + precautions.uptime_s - time.monotonic()) <= 0:
+                    trial_began_s = math.inf
+                    watcher.send(Progress.STAYED_UP)
+                self._wait(left_s, watcher.fileno())
+                if not self._has_ended() and watcher.poll():
+                    state = watcher.recv()
+                    if time.monotonic() < self._stop_until_s:
+                        watcher.send(self._stop_until_s)
+                        continue
+                    self._apply(state)
+                    trial_began_s = time.monotonic() if precautions.turns else math.inf
+                    watcher.send(Progress.APPLIED)
+        with_its_check = set(descendants.find(self._inherited)) - set(self._processes())
+        descendants.send(sorted(with_its_check), signal.SIGKILL)
+        self._inherited += with_its_check  # a call on the mount can delay their end
+
+    def _apply(self, state: InputState) -> None:
+        former, self._state = self._state, state
+        what = "its files have" if state.variables == former.variables else "its variables have"
+        number = self._reaction.signal
+        if number is None or (self._reaction.restarts and state.variables != former.variables):
+            say(f"restarting the program, because {what} changed")
+            self._restart()
+        else:
+            say(f"sending {number.name} to the program, because {what} changed")
+            self._pass_on(number)
+
+    # --- the program's processes ---
 
     def _start(self) -> None:
         def run() -> None:
-            self._signals.unblock()
-            execute(self._command, self._state.variables)
+            self._notifications.hand_over()
+            signal.signal(signal.SIGCHLD, self._callers_sigchld)
+            if callable(signal.getsignal(signal.SIGINT)):
+                signal.signal(signal.SIGINT, signal.SIG_DFL)
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._callers_mask)
+            process.execute(self._command, self._state.variables)
 
-        self._pid, self._code = _fork(run), None
+        self._child = process.fork(run)
+        self._child_code = self._code = None
+        self._passed_on.clear()
 
     def _restart(self) -> None:
         """Ends the program and all that it has started, and only then starts it again."""
-        deadline_s = time.monotonic() + self._reaction.grace_s
-        descendants.send([self._pid], signal.SIGTERM)
-        while self._code is None and (left_s := deadline_s - time.monotonic()) > 0:
-            self._wait(left_s)
-        descendants.end(deadline_s - time.monotonic(), spared=self._inherited)
+        self._stop_until_s = 0
+        self._notifications.begin_restart()
+        for number in (signal.SIGTERM, signal.SIGCONT):
+            descendants.send([self._main()], number)
+        if not self._wait_until(self._has_ended, self._reaction.grace_s):
+            say("killing the program, which has not ended within --grace")
         while self._code is None:
-            self._wait()
-        if not self._is_stopping and signal.sigpending().isdisjoint(STOPPING):
+            descendants.send([self._main()], signal.SIGKILL)
+            self._wait(_LOOK_S)
+        self._end_the_rest(signal.SIGTERM, self._reaction.grace_s)
+        self._wait(0)
+        if not self._stop_until_s:
+            self._notifications.end_restart()
             self._start()
 
-    def _next_state(self) -> InputState | None:
-        """Waits for a change. Returns None as soon as the program has ended, or is asked to."""
-        while self._is_running():  # a watcher that fails is replaced
-            with open(linux.memfd_create("inputs"), "w+b", buffering=0) as result:
-                watcher = _fork(partial(self._watch, result.fileno()))
-                while (code := self._wait().get(watcher)) is None and self._is_running():
-                    pass
-                if code is None:
-                    descendants.send([watcher], signal.SIGKILL)
-                elif code == 0 and self._is_running():
-                    result.seek(0)
-                    state: InputState = pickle.loads(result.read())
-                    return state
-        return None
+    def _end_the_rest(self, number: int, grace_s: float) -> None:
+        left = self._processes()
+        descendants.send(left, number)
+        descendants.send(left, signal.SIGCONT)
+        if not self._wait_until(lambda: not self._processes(), grace_s):
+            say("killing the program's other processes, which have not ended within --grace")
+        descendants.end(living=self._processes)
+        self._wait_until(lambda: not self._processes(), grace_s)  # for their ports and locks
 
-    def _watch(self, result: int) -> None:
-        with open(result, "wb") as file:
-            pickle.dump(self._inputs.next(self._state), file)
+    def _has_ended(self) -> bool:
+        return self._code is not None
 
-    def _is_running(self) -> bool:
-        return self._code is None and not self._is_stopping
+    def _processes(self) -> list[int]:
+        return descendants.find([*self._inherited, self._watcher])
 
-    def _wait(self, seconds: float = math.inf) -> Mapping[int, int]:
-        """Waits for one signal, and passes it on. Returns the exit codes of the children that have ended."""
-        if (received := self._signals.wait(min(seconds, _SLEEP_S_MAX))) is not None:
-            self._is_stopping |= received.si_signo in STOPPING
-            if not is_from_keyboard(received):
-                descendants.send([self._pid], received.si_signo)
+    def _main(self) -> int:
+        named = self._notifications.main_pid
+        return named if descendants.includes(named) else self._child
+
+    # --- events ---
+
+    def _wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        deadline_s = time.monotonic() + seconds
+        while not (holds := condition()) and (left_s := deadline_s - time.monotonic()) > 0:
+            self._wait(min(left_s, _LOOK_S))
+        return holds
+
+    def _wait(self, seconds: float, *descriptors: int) -> None:
+        """Sleeps until something happens, and handles all signals, notifications and ends of children."""
+        notifications = self._notifications
+        sources = [
+            self._pending,
+            *descriptors,
+            *([notifications.socket.fileno()] if notifications.socket else []),
+        ]
+        connection.wait(sources, min(seconds, notifications.feed_watchdog(), _SLEEP_S_MAX))
+        while received := signal.sigtimedwait(_SIGNALS, 0):
+            self._handle(received)
         codes = descendants.reap()
-        self._code = codes.get(self._pid, self._code)
-        return codes
+        notifications.relay(self._child, codes)  # a child may have named its successor before it ended
+        if notifications.is_stopping:
+            self._stop_until_s = math.inf
+        self._child_code = codes.get(self._child, self._child_code)
+        if self._code is None and self._main() == self._child:
+            self._code = codes.get(notifications.main_pid, self._child_code)
+        self._suspend_with_program()
 
+    def _handle(self, received: signal.struct_siginfo) -> None:
+        number = received.si_signo
+        if number in (*_SUSPENDING, signal.SIGCONT):
+            self._is_suspending = number != signal.SIGCONT
+        # A script's `kill 0` has reached the script too, and is not the caller's wish.
+        if number == signal.SIGCHLD or received.si_pid in (self._child, os.getpid()):
+            return
+        if number == signal.SIGTERM:
+            self._stop_until_s = math.inf
+        elif number in STOPPING:  # nginx ends at SIGQUIT, but a JVM prints its threads
+            self._stop_until_s = max(self._stop_until_s, time.monotonic() + self._reaction.grace_s)
+        if not self._has_reached_program(received):
+            self._pass_on(number)
 
-def _say(text: str) -> None:
-    with suppress(OSError):  # the program must outlast the reader of its log
-        click.echo(f"aspen: {text}", err=True)
+    def _has_reached_program(self, received: signal.struct_siginfo) -> bool:
+        to_groups = _OF_TERMINALS if os.getsid(0) == os.getpid() else _OF_TERMINALS + _OF_HANGUPS
+        if received.si_code != SI_KERNEL or received.si_signo not in to_groups:
+            return False
+        with suppress(ProcessLookupError):
+            return os.getpgid(self._main()) == os.getpgrp()
+        return True
 
+    def _pass_on(self, number: int) -> None:
+        self._passed_on.add(number)
+        descendants.send([self._main()] if self._code is None else self._processes(), number)
 
-def _fork(work: Callable[[], None]) -> int:
-    """Runs `work` in a child that dies with this process, and returns its pid."""
-    parent, code = os.getpid(), EXIT_FAILED
-    if pid := os.fork():
-        return pid
-    try:
-        descendants.die_with_parent(parent)
-        work()
-        code = 0
-    except Failure as failure:
-        code = failure.exit_code
-        failure.show()
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        os._exit(code)
-
-
-def _exit_like(code: int) -> NoReturn:
-    """Exits with a code, or dies of the signal that a negative one names: systemd tells SIGTERM from 143."""
-    if code < 0:
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # this process has the secrets, and no fault
-        if -code != signal.SIGKILL:
-            signal.signal(-code, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
-        os.kill(os.getpid(), -code)
-    sys.exit(as_in_a_shell(code))  # a container's first process ignores its own signals
+    def _suspend_with_program(self) -> None:
+        """Lets a shell see that its job has stopped. The sender of a plain SIGSTOP would continue only the
+        program, so that counts only as the program's reaction to Ctrl-Z.
+        """
+        with suppress(ChildProcessError):
+            if stopped := os.waitid(os.P_PID, self._child, os.WSTOPPED | os.WNOHANG | os.WNOWAIT):
+                if stopped.si_status in _SUSPENDING:
+                    process.take_default_action(stopped.si_status)
+                elif self._is_suspending:
+                    process.take_default_action(signal.SIGTSTP)

@@ -1,0 +1,154 @@
+"""Reads one input of `aspen run`, and walks the directories of --watch.
+
+An entry that the program's user has never been able to read cannot matter to the program, so it is skipped.
+Any other error is raised.
+"""
+
+import errno
+import hashlib
+import os
+import stat
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from enum import IntEnum
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+from aspenfs.access.core.policies.copy_names import originals
+from aspenfs.features.secrets.core.kv.rows import FIELDS, SecretValue
+from aspenfs.host.mount_table import aspen_mounts
+
+# Waiting mends the other errors, such as those of a sealed node and of an outage.
+REFUSALS: Final = (
+    errno.ENOENT,
+    errno.EACCES,
+    errno.EPERM,
+    errno.ENOTDIR,
+    errno.EISDIR,
+    errno.EINVAL,
+    errno.ELOOP,
+    errno.ENAMETOOLONG,
+)
+_SKIPPED_POLLS_MAX: Final = 60  # between two attempts at an unchanged entry, since refusals are audited
+
+Stamp = tuple[int, ...]
+_Result = TypeVar("_Result")
+
+
+class Shape(IntEnum):
+    """What a secret holds. A change to a lower shape is taken for an accident."""
+
+    EMPTY = 0
+    TEXT = 1
+    FIELDS = 2
+
+
+class Reading(NamedTuple):
+    """A file's content or digest, and the attributes that it had before it was read."""
+
+    stamp: Stamp
+    content: bytes
+    shape: Shape | None = None  # of a whole secret
+
+
+class _Refusal(NamedTuple):
+    stamp: Stamp  # empty if stat(2) was refused
+    reason: str
+    pause_polls: int
+    next_poll: int
+
+
+def stamp_of(path: str | Path) -> Stamp:
+    found = os.stat(path)
+    return found.st_mode, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+
+
+def place_in_cluster(path: str) -> Path | None:
+    """Returns a file's path from the top of its cluster's tree, or None if it is on another file system."""
+    real, device = Path(os.path.realpath(path)), os.stat(path).st_dev
+    for mount in reversed(aspen_mounts()):
+        if os.makedev(mount.major, mount.minor) == device and real.is_relative_to(mount.mountpoint):
+            return Path(mount.source.partition(":/")[2], mount.root[1:], real.relative_to(mount.mountpoint))
+    return None
+
+
+def read_secret(file: Path, stamp: Stamp) -> Reading:
+    content = file.read_bytes()
+    if file.parent.suffix == ".d" and file.parent.with_suffix("").exists():  # one field may well be empty
+        return Reading(stamp, content)
+    if (value := SecretValue.of_file(content)).kind == FIELDS:
+        return Reading(stamp, content, Shape.FIELDS if value.fields() else Shape.EMPTY)
+    return Reading(stamp, content, Shape.TEXT if content.strip() else Shape.EMPTY)
+
+
+def _read_watched(path: str, stamp: Stamp) -> Reading:
+    if stat.S_ISDIR(stamp[0]):  # a link
+        os.scandir(path).close()
+        return Reading(stamp, os.fsencode(os.path.realpath(path)))
+    if (place := place_in_cluster(path)) and place.is_relative_to("secrets"):
+        secret = read_secret(Path(path), stamp)
+        return secret._replace(content=hashlib.sha256(secret.content).digest())
+    with open(path, "rb") as file:
+        return Reading(stamp, hashlib.file_digest(file, "sha256").digest())
+
+
+class WatchedFiles:
+    """The paths of --watch, and the files below them."""
+
+    def __init__(self, paths: Sequence[str]) -> None:
+        self._paths = paths
+        self._polls = 0
+        self._in_use: Collection[str] = ()
+        self._listed: set[str] = set()
+        self._refusals: dict[str, _Refusal] = {}
+
+    def stamps(self, in_use: Collection[str]) -> dict[str, Stamp]:
+        """Begins a poll. `in_use` has the files that the program could read, which are never skipped."""
+        self._polls += 1
+        self._in_use, self._listed = in_use, set()
+        found = dict(pair for path in self._paths for pair in self._walk(path))
+        self._refusals = {path: one for path, one in self._refusals.items() if path in self._listed}
+        return found
+
+    def read(self, path: str, stamp: Stamp) -> Reading | None:
+        """Returns None for an entry that is skipped."""
+        return self._attempt(path, stamp, partial(_read_watched, stamp=stamp))
+
+    def skipped(self) -> Mapping[str, str]:
+        """Returns the reasons, by path."""
+        return {path: one.reason for path, one in self._refusals.items()}
+
+    def _walk(self, path: str) -> Iterator[tuple[str, Stamp]]:
+        self._listed.add(path)
+        if (stamp := self._attempt(path, (), stamp_of)) is None:
+            return
+        is_named = path in self._paths
+        if not stat.S_ISDIR(stamp[0]):
+            if is_named or stat.S_ISREG(stamp[0]):
+                yield path, stamp
+        elif not is_named and os.path.islink(path):  # not followed: it may lead to logs, or in a circle
+            yield path, (stamp[0], hash(os.path.realpath(path)))
+        else:
+            for name in self._attempt(path, stamp, os.listdir) or ():
+                if not name.startswith(".") and not originals(name):
+                    yield from self._walk(os.path.join(path, name))
+
+    def _attempt(self, path: str, stamp: Stamp, call: Callable[[str], _Result]) -> _Result | None:
+        former, pause_polls = self._refusals.get(path), 1
+        if former and former.stamp == stamp:
+            if self._polls < former.next_poll:
+                return None
+            pause_polls = min(2 * former.pause_polls, _SKIPPED_POLLS_MAX)
+        try:
+            result = call(path)
+        except OSError as error:
+            is_needed = path in self._paths or any(f"{one}/".startswith(f"{path}/") for one in self._in_use)
+            if is_needed or error.errno not in REFUSALS:
+                raise
+            self._refusals[path] = _Refusal(
+                stamp, str(error.strerror), pause_polls, self._polls + pause_polls
+            )
+            return None
+        if former and (stamp or not former.stamp):  # a stat(2) that works says nothing about a refused read
+            del self._refusals[path]
+        return result
