@@ -2,7 +2,10 @@
 
 nginx and a service with a secret's variables are set up by that page's own commands. Traefik's file provider,
 watchdog and chokidar watch beside them, all as www-data. No request may fail, and each change of another
-member must arrive. Needs what `tools/stress boot` needs, and `micromamba` or a static `traefik`.
+member must arrive. Then Redis with Type=notify and a server behind a start script go through a rotation, a
+typo and a stop, and three hosts take turns.
+
+Needs what `tools/stress boot` needs, and `micromamba` or a static `traefik`.
 """
 
 import argparse
@@ -97,6 +100,27 @@ CURL = (
 )
 RESULT = "%{stderr}%header{x-value} status=%{http_code} exit=%{exitcode} seconds=%{time_total}\\n"
 URLS = {"nginx": "https://www.example.com:8443/", "traefik": "http://127.0.0.1:8000/nginx.conf"}
+
+REDIS = """#!/bin/sh
+exec redis-server --supervised systemd --dir /var/lib/db --bind 127.0.0.1 --requirepass "$PASSWORD"
+"""
+SERVER = """import http.server, os, signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), print("saved", os.environ["PASSWORD"]), sys.exit()))
+server = http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), http.server.SimpleHTTPRequestHandler)
+print("serving", os.environ["PASSWORD"], flush=True)
+server.serve_forever()
+"""
+START = "#!/bin/sh\ncd /opt\npython3 server.py $1\n"
+LOGIN = """#!/bin/sh
+redis-cli --no-auth-warning --user app --pass "$PASSWORD" ping | grep -q PONG && /opt/start $1
+"""
+# systemd's own proxy takes its socket from systemd, and feeds the watchdog.
+ACTIVATED = """
+systemd-run --unit=front --uid=www-data --socket-property=ListenStream=127.0.0.1:8009 -p WatchdogSec=15s \\
+    aspen run --env secret/app/db --restart /lib/systemd/systemd-socket-proxyd 127.0.0.1:8010
+curl --silent --fail http://127.0.0.1:8009
+"""
+HOSTS = {"aspen": 8011, "b": 8012, "c": 8013}  # mounts below /mnt, and their servers' ports
 
 
 class Services:
@@ -214,6 +238,119 @@ class Services:
             print(f"{len(times_s)} requests to {name}, none failed; the longest took {max(times_s):.1f} s")
 
 
+class Mishaps:
+    """Rotations, mistakes and stops, beside the nginx of `Services`."""
+
+    def __init__(self, services: Services) -> None:
+        self.services, self.box = services, services.box
+        for name, text in {"redis": REDIS, "server.py": SERVER, "start": START, "login": LOGIN}.items():
+            self.box.write(f"/opt/{name}", text, 0o755)
+
+    def start(self, unit: str, words: str, *settings: str) -> None:
+        settings += (
+            "KillMode=mixed",
+            "Restart=always",
+            "RestartSec=10s",
+            f"StandardOutput=append:/{unit}.log",
+        )
+        options = f"--unit={unit} --uid=www-data -p {' -p '.join(settings)}"
+        self.box.sh(f"touch /{unit}.log; systemd-run {options} aspen run --restart {words}")
+
+    def store(self, name: str, password: str, end: str = "}") -> None:
+        self.box.sh(f"""echo '{{"PASSWORD": "{password}"{end}' > /mnt/b/secrets/secret/app/{name}""")
+
+    def expect(self, unit: str, text: str, count: int = 1) -> None:
+        log = self.services.log
+        assert wait_for(lambda: log(unit).count(text) >= count, 2 * ARRIVAL_S), f"no {text!r} in {log(unit)}"
+
+    def redis(self, password: str, command: str) -> str:
+        return self.box.sh(f"redis-cli --no-auth-warning -a {password} {command}")
+
+    def start_redis(self) -> None:
+        self.start("db", "--env secret/app/db /opt/redis", "Type=notify", "StateDirectory=db")
+
+    def rotation(self) -> None:
+        self.store("db", "one")
+        self.start_redis()
+        self.start("script", "--env secret/app/db /opt/start 8010")
+        self.expect("script", "serving one")
+        self.box.sh(ACTIVATED)
+        self.redis("one", "set first kept")
+        self.store("db", "two")
+        self.expect("script", "saved one\nserving two")
+        self.expect("db", "Ready to accept", 2)
+        assert self.redis("two", "get first") == "kept"
+        for unit in ("db", "script"):
+            assert (self.box.show(unit, "SubState"), self.box.show(unit, "NRestarts")) == ("running", "0"), (
+                unit
+            )
+
+    def typo(self) -> None:
+        self.store("db", "three", ",}")
+        self.box.sh(
+            "cd /mnt/b/kv/web; install -m 600 nginx.conf notes; sed -i.bak s/^events/event/ nginx.conf"
+        )
+        self.box.sh("until journalctl --unit=web | grep -q 'check has failed'; do sleep 1; done")
+        for unit in ("db", "script"):
+            self.expect(unit, "has lost all its fields")
+        self.store("db", "two")
+        self.box.sh("cd /mnt/b/kv/web; mv nginx.conf.bak nginx.conf")
+        self.services.change()
+        self.services.check("typo")
+        for unit in ("db", "script"):
+            assert self.services.log(unit).count("restarting") == 1, self.services.log(unit)
+
+    def stop(self) -> None:
+        self.redis("two", "set second kept")
+        self.box.sh(f"systemctl stop {' '.join(self.services.units[2:])} db script web")
+        assert "saved two" in self.services.log("script"), self.services.log("script")
+        self.box.sh("! journalctl -u web -u db -u script | grep -E 'Failed with|Killing process'")
+        self.start_redis()
+        assert self.redis("two", "get second") == "kept"
+
+    def turns(self) -> None:
+        """Each member's server logs in to Redis, which knows all passwords but the wrong one."""
+        self.redis("two", "acl setuser app on +ping '>first' '>second' '>third'")
+        self.store("login", "first")
+        self.box.sh("install -o www-data -m 644 /dev/null /mnt/aspen/kv/app.turns")
+        for host, port in HOSTS.items():
+            words = f"--env /mnt/{host}/secrets/secret/app/login --turns /mnt/{host}/kv/app.turns"
+            self.start(f"on-{host}", f"{words} /opt/login {port}")
+            self.expect(f"on-{host}", "serving first")
+        self.store("login", "second")
+        self.two_serve_until("restarting", 1)
+        self.box.sh(f"systemctl reload --no-block {UNIT}")
+        self.two_serve_until("serving second", 3)
+        self.store("login", "wrong")
+        self.two_serve_until("has failed: store other values", 2)
+        self.two_serve_until("WRONGPASS", 3)  # systemd starts the failed one again and again
+        assert sum("WRONGPASS" in self.services.log(f"on-{host}") for host in HOSTS) == 1
+        self.store("login", "third")
+        for host in HOSTS:
+            self.expect(f"on-{host}", "serving third")
+
+    def activation(self) -> None:
+        """The proxy has been restarted by the rotation, and has outlived its watchdog's period since."""
+        self.start("script", "--env secret/app/db /opt/start 8010")
+        self.expect("script", "serving two", 2)
+        self.box.sh("curl --silent --fail http://127.0.0.1:8009")
+        journal = self.box.sh("journalctl --unit=front")
+        assert (journal.count("restarting the program"), "Failed with" in journal) == (1, False), journal
+
+    def two_serve_until(self, text: str, count: int) -> None:
+        urls = " ".join(f"http://127.0.0.1:{port}/start" for port in HOSTS.values())
+        end_s = time.monotonic() + 3 * ARRIVAL_S
+        while (logs := "".join(self.services.log(f"on-{host}") for host in HOSTS)).count(text) < count:
+            assert self.box.sh(f"curl --silent {urls}", check=False).count("server.py") >= 2, logs
+            assert time.monotonic() < end_s, f"no {text!r} in {logs}"
+            time.sleep(0.5)
+
+    def run(self) -> None:
+        for step in (self.rotation, self.typo, self.stop, self.turns, self.activation):
+            step()
+            print(f"{step.__name__}: passed")
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--minutes", type=float, default=15.0, help="after the set-up")
     parser.add_argument("--without", choices=("inotify", "outage_reads"), help="to see the run fail")
@@ -222,13 +359,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     traefik = shutil.which("traefik") or installed("traefik", "3.7.1")
-    prepare_root(arguments, f"{PACKAGES},nginx,nodejs,node-chokidar,python3-watchdog")
+    prepare_root(arguments, f"{PACKAGES},nginx,nodejs,node-chokidar,python3-watchdog,redis-server")
+    if not (arguments.root / "usr/bin/redis-server").exists():
+        arguments.parser.error(f"{arguments.root} lacks Redis: remove it, so that it is made again")
 
     def services(box: Container) -> None:
-        Services(box, arguments.without).run(arguments.minutes)
+        running = Services(box, arguments.without)
+        running.run(arguments.minutes)
+        Mishaps(running).run()
 
     with closing(Container()) as box:
         box.install(arguments.root)
         shutil.copy(traefik, box.root / "usr/local/bin")
+        (box.root / "etc/systemd/system/redis-server.service").symlink_to("/dev/null")
         box.boot()
         return 0 if passes("services", services, box) else 1
