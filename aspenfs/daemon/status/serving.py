@@ -1,10 +1,14 @@
 """Measures the figures behind the checks of `host/serving.py`. That is far cheaper than the whole status."""
 
 from collections.abc import Callable
+from typing import Final
 
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host import serving
+from aspenfs.limits import MIB
+
+_FREE_BYTES_MIN: Final = 2 * MIB  # with less, the store may still take keys, but no large chunk of a file
 
 
 class ServingState:
@@ -14,7 +18,7 @@ class ServingState:
 
     def figures(self) -> dict[str, int]:
         store, is_sealed = self._store, self._is_sealed()
-        is_full = store.space.is_full
+        is_full = store.space.is_full or store.state.free_bytes() < _FREE_BYTES_MIN
         voters = store.consensus.configuration.voters
         full = {node: "space" in (report.failing or ()) for node, report in self._reports.latest.items()}
         full[store.node_id] = is_full

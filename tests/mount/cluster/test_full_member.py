@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -101,8 +102,9 @@ def test_probes_and_clients_avoid_a_full_member_only_while_another_takes_writes(
         assert probes() == [200, 200, 200, 200]
         other.aspen("secrets", "seal")
         cluster.wait_for(lambda: "secrets_sealed" in str(full.call("status")["conditions"]))
+        other.run("fallocate", "-l", str(shutil.disk_usage(disk).free - 900_000), str(disk / "filler"))
+        cluster.wait_for(lambda: probes() == [200, 200, 503, 200])  # keys would still fit
         cluster.wait_for(is_full)
-        cluster.wait_for(lambda: probes() == [200, 200, 503, 200])
         cluster.wait_for(lambda: "cannot write through its member n2" in problems(free))
         assert free.figure("connections_total") == 1
 
