@@ -38,6 +38,7 @@ class EntranceRequest:
     began_ns: int = 0
     places: tuple[tuple[int | bytes, bytes], ...] = ()
     size: int | None = None
+    entry: int = 0  # the inode of the mount that the answer gives for the name
 
 
 class Entrances:

@@ -146,6 +146,7 @@ class RequestMonitor:
 
     def _on_answer(self, request: EntranceRequest, result: str, has_failed: bool, duration_ns: int) -> None:
         program, ended_ns = self._program_of(request.requester), time.time_ns()
+        names = tuple((parent, name) for parent, name in request.places if name and isinstance(parent, int))
         self._publish(
             _Answered(
                 request.key,
@@ -155,6 +156,8 @@ class RequestMonitor:
                 duration_ns,
                 ended_ns,
                 request.size,
+                names=names,
+                entry=request.entry if names else 0,
                 places=request.places,
             )
         )
@@ -349,7 +352,7 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
 
 def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
     kind, (group, operation) = request.key[0], _labels(request.key)
-    named = [paths.of(parent, name) for parent, name in (*request.names, *request.places)]
+    named = [paths.of(parent, name) for parent, name in request.places or request.names]
     return {
         "time_ns": request.ended_ns,
         **request.program.fields(),

@@ -227,9 +227,11 @@ def test_a_member_observes_its_client_mounts():
             ("build7", "open", "ok", b"kv/app/key"),
             ("build7", "open", "ok", b"files/app/a"),
             ("build7", "rename", "ok", b"files/app/a", b"files/b"),
+            ("build7", "fsync", "ok", b"files/brief"),
             ("build7", "rmdir", "ENOTEMPTY", b"kv/app"),
         ):
             host.sh("cat secrets/secret/db kv/app/key >> files/app/a; mv files/app/a files/b")
+            host.sh("echo hunter2 | dd of=files/brief conv=fsync; rm files/brief")
             host.sh("ln -s hunter2 files/link; ! rmdir kv/app")
         found = metrics(member)
         assert found['client_request_duration_seconds_count{tree="secrets"}'] >= 1

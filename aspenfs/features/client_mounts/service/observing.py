@@ -33,6 +33,8 @@ def end(session: Session, request: EntranceRequest, wire: WireCall, call: Client
     if entrances.observer is not None:
         names = [arguments[index] or b"" for index in _NAMES.get(wire.name, ())] or [b""]
         request.places = tuple(zip((_place(session, one) for one in call.subjects), names, strict=False))
+        if wire.name in ("lookup", "create", "mkdir") and call.entries:
+            request.entry = entry if isinstance(entry := _place(session, call.entries[0][0]), int) else 0
         data = arguments[2] if wire.name in ("write", "write_behind") else wire.name == "read" and outcome
         request.size = len(data) if isinstance(data, bytes | bytearray | memoryview) else None
     entrances.end(request, outcome)
