@@ -62,6 +62,10 @@ def _until_q() -> Iterator[None]:
     """Exits at the key q, also while the block waits for a daemon that hangs."""
     saved, main = termios.tcgetattr(0), threading.get_ident()
 
+    def take_single_keys(*_: object) -> None:
+        if _has_keyboard():
+            tty.setcbreak(0, termios.TCSANOW)
+
     def read_keys() -> None:
         with suppress(OSError):
             while key := os.read(0, 1):
@@ -71,9 +75,9 @@ def _until_q() -> Iterator[None]:
 
     signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # the terminal is restored
-    signal.signal(signal.SIGCONT, lambda *_: _has_keyboard() and tty.setcbreak(0))  # after Ctrl-Z
+    signal.signal(signal.SIGCONT, take_single_keys)  # after Ctrl-Z
     try:
-        tty.setcbreak(0, termios.TCSANOW)
+        take_single_keys()
         threading.Thread(target=read_keys, daemon=True).start()
         yield
     finally:

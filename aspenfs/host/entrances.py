@@ -5,7 +5,6 @@ together with the requests of FUSE and HTTP.
 """
 
 import errno
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -44,7 +43,9 @@ class EntranceRequest:
 class Entrances:
     """`observer` gets each answered request, its result, whether it has failed, and its nanoseconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, monotonic_ns: Callable[[], int] = int) -> None:
+        """Without a clock it only counts."""
+        self._now_ns = monotonic_ns
         self.timings = new_timings()
         self.unanswered: set[EntranceRequest] = set()
         self.observer: Callable[[EntranceRequest, str, bool, int], None] | None = None
@@ -53,7 +54,7 @@ class Entrances:
         self, key: tuple[str, str, str], requester: Requester, *, lasts: bool = False
     ) -> EntranceRequest:
         """Starts to time a request, for which `end` must follow. One that `lasts` is never late."""
-        request = EntranceRequest(key, requester, time.monotonic_ns())
+        request = EntranceRequest(key, requester, self._now_ns())
         if not lasts:
             self.unanswered.add(request)
         return request
@@ -65,7 +66,7 @@ class Entrances:
         """
         self.unanswered.discard(request)
         code = getattr(outcome, "errno", 0) or errno.EIO if isinstance(outcome, Exception) else 0
-        duration_ns = time.monotonic_ns() - request.began_ns
+        duration_ns = self._now_ns() - request.began_ns
         self.timings[request.key].note(duration_ns, has_failed := code not in _ROUTINE)
         if self.observer is not None:
             self.observer(request, errno.errorcode[code] if code else "ok", has_failed, duration_ns)

@@ -109,7 +109,7 @@ class RequestMonitor:
     """Has the timings of a daemon's requests. Other parts add theirs to `timings`."""
 
     def __init__(self, inodes: MountInodes) -> None:
-        self.entrances = Entrances()
+        self.entrances = Entrances(time.monotonic_ns)
         self.timings, self._inodes = self.entrances.timings, inodes
         self._counts: RequestCounts | None = None
         self._observers: list[Callable[[_Answered], None]] = []

@@ -235,6 +235,7 @@ def test_a_member_observes_its_client_mounts():
             host.sh("ln -s hunter2 files/link; ! rmdir kv/app")
         found = metrics(member)
         assert found['client_request_duration_seconds_count{tree="secrets"}'] >= 1
+        assert found['client_request_duration_seconds_sum{tree="secrets"}'] > 0
         assert found['client_errors_total{tree="kv",operation="rmdir"}'] == 1
         assert found['client_errors_total{tree="files",operation="lookup"}'] == 0
         with running(
