@@ -426,7 +426,7 @@ class ClientServer:
         refusal, cause = (
             serving.cause_of(failed, one) for one in (serving.CLIENTS_WRITE, serving.CLIENTS_MOVE)
         )
-        self._moved_at = {tag: at for tag, at in self._moved_at.items() if cause and now - at < _MOVE_AGAIN_S}
+        self._moved_at = {tag: at for tag, at in self._moved_at.items() if now - at < _MOVE_AGAIN_S}
         for channel in self._channels.values():
             channel.report_write_refusal(refusal)
             session = channel.session
