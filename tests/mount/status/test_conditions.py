@@ -173,6 +173,22 @@ def certificate_is_garbled(site, volume):
     yield
 
 
+def file_is_covered(site, volume):
+    there = site.there
+    there.stop()
+    (there.mountpoint / PRIVATE).touch()
+    assert PRIVATE in there.start().said
+    there.aspen("secrets", "unseal", stdin=site.key)
+    yield
+    advice = listed(site.here, "files_covered")[0]["advice"]
+    there.stop()
+    there.run("sh", "-c", advice.split("`")[1])
+    there.start().aspen("secrets", "unseal", stdin=site.key)
+    assert not listed(there, "files_covered")
+    yield
+    assert (there.mountpoint.with_suffix(".covered") / PRIVATE).exists()
+
+
 def objects_are_deleted(site, volume):
     write(site.there, "large", 40 * MIB)
     wait_moved(site.there)
@@ -205,6 +221,7 @@ def objects_are_deleted(site, volume):
         (backup_is_moved, "backup_missing", "n2", "warning", f"/{PRIVATE}"),
         (backup_in_a_layer, "backup_in_container", "n2", "warning", f"/{PRIVATE}"),
         (certificate_is_garbled, "task_failing", "n2", "warning", "tls.crt"),
+        (file_is_covered, "files_covered", "n2", "warning", "mnt is not empty"),
         (objects_are_deleted, "objects_lost", "n2", "problem", None),
     ],
 )
