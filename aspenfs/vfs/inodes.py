@@ -8,10 +8,14 @@ Lookup counts (fuse(4), FUSE_FORGET): each reply that carries an entry (lookup, 
 create, readdirplus) counts the inode up, FORGET counts it down. `Tree.forgotten` is called when the count is
 0 and no handle is open. Open directories are not counted: the kernel does not forget them.
 
+In a tree with `user_inodes`, one user's lookup makes the kernel forget the unused inodes of another. Programs
+compare their numbers, so the latest of these stay as *idle* inodes.
+
 With a ledger, the counts and the meaning of each number are recorded there for the daemon's successor.
 """
 
 import stat
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
@@ -31,6 +35,7 @@ INO_BITS: Final = 48
 INO_MASK: Final = (1 << INO_BITS) - 1
 SNAPSHOTS_NAME: Final = b".snapshots"  # of the tree that is at the top of every mount, and is never listed
 KNOWN_KEPT: Final = 1 << 16  # inodes for which the table's memory is kept, whatever the kernel forgets
+IDLE_MAX: Final = 1 << 15  # inodes; each takes about 400 bytes
 _RESERVED_INOS: Final = 1024  # by one record of the ledger
 
 
@@ -172,6 +177,7 @@ class MountInodes:
         self.renumbered: list[bytes] = []  # the trees that had other numbers under the previous daemon
         self._most_known = 0  # the largest size of `known` since it was last copied
         self._found: list[int] = []  # by the LOOKUPs in `before_entry`
+        self._idle = OrderedDict[int, None]()  # the oldest first; some may be in use again
         self.doubtful: set[int] = set()  # files that were looked up without a majority
         self.open_counts: dict[int, int] = {}
         self.fronts = Fronts()
@@ -336,13 +342,20 @@ class MountInodes:
         """Calls `Tree.forgotten` if the kernel and all clients have forgotten the inode, and no handle is
         open.
         """
-        if not (
-            inode in self.known or inode in self.open_counts or inode in self._found or self.is_held(inode)
-        ):
-            if inode in self._described:
-                del self._described[inode]
-            tree, ino = self.locate(inode)
-            tree.forgotten(ino)
+        if self._is_used(inode):
+            return
+        if self.locate(inode)[0].user_inodes is not None:
+            self._idle[inode] = None
+            self._idle.move_to_end(inode)
+            if len(self._idle) <= IDLE_MAX or self._is_used(inode := self._idle.popitem(last=False)[0]):
+                return
+        if inode in self._described:
+            del self._described[inode]
+        tree, ino = self.locate(inode)
+        tree.forgotten(ino)
+
+    def _is_used(self, inode: int) -> bool:
+        return inode in self.known or inode in self.open_counts or inode in self._found or self.is_held(inode)
 
     def opened(self, inode: int) -> None:
         self.open_counts[inode] = self.open_counts.get(inode, 0) + 1
@@ -378,8 +391,12 @@ class MountInodes:
         """
         root = self._facts.get("root", ROOT_INODE)
         described: dict[int, dict[int, Any]] = {}
+        used = {root, *self.known, *self.open_counts}
+        own = {inode: one for inode, one in self._described.items() if self.locate(inode)[0].user_inodes}
+        taken = {own[inode] for inode in used & own.keys()}  # a rename may have replaced an idle one
+        self._idle.update((inode, None) for inode, one in own.items() if one not in taken)
         for inode, description in list(self._described.items()):
-            if inode not in self.known and inode not in self.open_counts and inode != root:
+            if inode not in used and inode not in self._idle:
                 del self._described[inode]  # its reply was never sent
             elif description is not None:
                 described.setdefault(inode >> INO_BITS, {})[inode & INO_MASK] = description
