@@ -1,8 +1,9 @@
 """What a secrets engine registers with `AccessCore`, and what it gets for each of its mounts."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from aspenfs.access.core.decision import Subject
 from aspenfs.access.core.executor import Executor
 from aspenfs.access.core.mounts import EngineMount, Tuning
 from aspenfs.access.core.request import SecretsEngine, SecretsOperation
@@ -42,6 +43,25 @@ class EngineType(NamedTuple):
     settle: Callable[[Store, str, Options], Awaitable[tuple[str, Options]]] | None = None
     tune: Callable[[EngineMount, Options], Options] | None = None
     exposed: Sequence[ExposedRows] = ()
+
+
+class Folders(Protocol):
+    """What an engine tells a caller about its folders. `mount` is the engine's path."""
+
+    async def way(self, subject: Subject, mount: str, path: str) -> list[str]:
+        """Returns the names in a folder that the caller's rules spell out. A folder's ends with "/"."""
+
+    async def file_above(self, subject: Subject, mount: str, path: str) -> str:
+        """Returns the file that a write to `path` may turn into a directory, if the caller may know of it."""
+
+    async def warnings_for(self, mount: str, file: str) -> list[str]:
+        """Returns a warning if the write has done that."""
+
+
+class FolderEngine(SecretsEngine):
+    """The base class of an engine whose secrets lie in folders."""
+
+    folders: Folders
 
 
 class SpecialPaths(SecretsEngine):

@@ -352,11 +352,14 @@ class AccessCore:
             identity = await self._identify(opened, caller, entry, is_use=not target.is_preflight)
             if operation is SecretsOperation.UPDATE and await target.creates():
                 operation = SecretsOperation.CREATE
-            target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s, identity)
+            acl = await opened.policies.acl(identity)
+            target.check(acl, operation, data, wrap_ttl_s, identity)
         if target.is_open and target.mount.type in METHODS:
             login = partial(opened.logins.login, entry, target.mount) if target.is_login else None
             answer = partial(target.handle, operation, data, identity, login)
             response = await opened.logins.attempt(entry, target.mount, identity, answer, path, data)
+        elif operation in _WRITES and not target.is_open:
+            response = await target.write(operation, data, Subject(identity, acl))
         else:
             response = await target.handle(operation, data, identity)
         if response.accessor:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from aspenfs import errors
 from aspenfs.access.core import routes
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Listed, Subject, decide
-from aspenfs.access.core.engine_types import SpecialPaths
+from aspenfs.access.core.engine_types import FolderEngine, SpecialPaths
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import (
@@ -98,6 +98,15 @@ class RequestTarget:
         ):
             return False
         return self._engine is not None and not await self._engine.exists(self._below)
+
+    async def write(self, operation: SecretsOperation, data: JSON, subject: Subject) -> SecretsResponse:
+        """Like `handle`, and warns if the request has turned the file of another secret into a directory."""
+        folders = self._engine.folders if isinstance(self._engine, FolderEngine) else None
+        file = await folders.file_above(subject, self.mount.path, self._below) if folders else ""
+        response = await self.handle(operation, data, subject.identity)
+        if folders and file and (warnings := await folders.warnings_for(self.mount.path, file)):
+            return replace(response, warnings=[*response.warnings, *warnings])
+        return response
 
     async def handle(
         self, operation: SecretsOperation, data: JSON, caller: CallerIdentity, handler: Handler | None = None

@@ -165,7 +165,7 @@ def test_another_user_sees_what_a_policy_allows_and_nothing_else(mount: Mount, h
     assert sh(here, "stat -c '%U %a' secret/web/key", uid=NOBODY).stdout == "nobody 400\n"
     assert sh(here, "stat -c '%U %a' secret/web/key").stdout == "root 600\n"
     assert "No such file" in sh(here, "cat secret/private", uid=NOBODY).stderr
-    assert "denied" in sh(here, "ls secret", uid=NOBODY).stderr
+    assert sh(here, "ls secret", uid=NOBODY).stdout == "web\n"
     assert "denied" in sh(here, "echo x > secret/web/key", uid=NOBODY).stderr
 
 

@@ -269,6 +269,15 @@ class Acl:
             places = onward
         return self.is_root or bool(places)
 
+    def named_in(self, path: str) -> list[str]:
+        """Returns the sorted names in a directory that granting rules spell out, for themselves or on the way
+        to a longer path.
+        """
+        places = [self._granting]
+        for segment in path.rstrip("/").split("/"):
+            places = [one for at in places for one in (at.named.get(segment), *at.any) if one is not None]
+        return sorted({name for at in places for name in at.named} - {"", ".", ".."})
+
     def creates_below(self, path: str) -> bool:
         """Whether the caller may create something below `path`, and so may make that directory.
 
@@ -365,6 +374,10 @@ class ScopedAcl(Acl):
     ) -> bool:
         checks = (super().allows, *(bound.allows for bound in self._bounds))
         return all(check(operation, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s) for check in checks)
+
+    def named_in(self, path: str) -> list[str]:
+        below = {name: f"{path.rstrip('/')}/{name}" for name in super().named_in(path)}
+        return [name for name, one in below.items() if all(bound.reaches(one) for bound in self._bounds)]
 
     def names_for_reading(self, path: str) -> bool:
         return all(bound.is_root or bound.names_for_reading(path) for bound in self._bounds)

@@ -173,7 +173,7 @@ class SystemEngine:
             case "remount/status/{migration_id}":
                 return await mount_requests.remount_status(opened, name)
             case "internal/ui/mounts" | "internal/ui/mounts/{path*}":
-                return await mount_requests.preflight(opened, request.caller, name)
+                return await mount_requests.preflight(opened, request.caller, name, data)
             case "locked-users":
                 return await lockout.list_locked(opened.mounts, data)
             case "locked-users/{mount_accessor}/unlock/{alias_identifier*}":

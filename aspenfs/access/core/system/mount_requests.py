@@ -9,13 +9,15 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.engine_types import Options
+from aspenfs.access.core.decision import Subject
+from aspenfs.access.core.engine_types import FolderEngine, Options
 from aspenfs.access.core.logins import lockout
 from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import (
     DONE,
     JSON,
+    NO_DATA,
     CallerIdentity,
     SecretsOperation,
     SecretsRequest,
@@ -178,12 +180,14 @@ async def remount_status(opened: UnsealedCore, migration_id: str) -> SecretsResp
     return SecretsResponse(data={"migration_id": migration_id, "migration_info": info})
 
 
-async def preflight(opened: UnsealedCore, caller: CallerIdentity, path: str) -> SecretsResponse:
+async def preflight(
+    opened: UnsealedCore, caller: CallerIdentity, path: str, data: JSON = NO_DATA
+) -> SecretsResponse:
     """Describes the mount that contains `path`, or all mounts if it is empty. Clients request this before KV
     commands.
 
     A caller sees only mounts on which its policies allow something, or for which they allow this very
-    request.
+    request. With the field `way`, which Vault lacks, it also gets `Folders.way` for that path.
     """
     acl = await opened.policies.acl(caller)
     if not path:
@@ -200,7 +204,11 @@ async def preflight(opened: UnsealedCore, caller: CallerIdentity, path: str) -> 
     found = await opened.mounts.find(path)
     sees_all = acl.allows(SecretsOperation.READ, f"sys/internal/ui/mounts/{path}")
     if found is not None and (sees_all or acl.reaches(found[0].path)):
-        return SecretsResponse(data={"path": f"{found[0].path}/", **_show(found[0])})
+        mount, below = found
+        about = {"path": f"{mount.path}/", **_show(mount)}
+        if fields.boolean(data, "way") and isinstance(engine := opened.mounts.engine(mount), FolderEngine):
+            about["way"] = await engine.folders.way(Subject(caller, acl), mount.path, below)
+        return SecretsResponse(data=about)
     hidden = "" if sees_all else ", or no policy allows anything on that mount: permission denied"
     raise errors.AccessDenied(f"nothing is mounted at {path}{hidden}")
 

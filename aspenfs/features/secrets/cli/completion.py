@@ -9,7 +9,7 @@ from click.shell_completion import CompletionItem
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import COMPLETIONS_MAX, completion_client
 from aspenfs.console.output import escape_bytes
-from aspenfs.errors import AspenError, NotFound
+from aspenfs.errors import AccessDenied, AspenError, NotFound
 
 
 class SecretPath(click.ParamType[str]):
@@ -51,6 +51,8 @@ def _secrets(client: ControlClient, typed: str) -> Iterable[str]:
         top = mount if about["options"]["version"] == "1" else f"{mount}metadata/"
         try:
             names = ask("list", f"{top}{directory}", after=after, limit=COMPLETIONS_MAX)["keys"]
+        except AccessDenied:
+            names = ask("read", f"sys/internal/ui/mounts/{above}", way=True).get("way", ())
         except NotFound:
             continue
         yield from (above + name for name in names if name.startswith(begun))

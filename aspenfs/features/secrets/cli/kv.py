@@ -149,11 +149,17 @@ def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any])
 @json_option
 @click.pass_obj
 def ls(settings: GlobalOptions, path: str, as_json: bool) -> None:
-    """List the secrets below PATH."""
+    """List the secrets below PATH. Without the right to list it, you see the way to your own."""
     missing = f"there are no secrets below {path}"
-    keys = ask(settings, "list", Secret.at(settings, path).api_path("metadata"), missing=missing)["data"][
-        "keys"
-    ]
+    listing = Secret.at(settings, path).api_path("metadata")
+    try:
+        keys = ask(settings, "list", listing, missing=missing)["data"]["keys"]
+    except Failure as failure:
+        if failure.name != "AccessDenied":
+            raise
+        about = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}", {"way": True})
+        if not (keys := about["data"].get("way")):
+            raise
     if as_json:
         print_json(keys)
     else:

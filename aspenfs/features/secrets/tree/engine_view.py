@@ -55,7 +55,8 @@ def fixed_names(names: Iterable[str]) -> NamePager:
 class ViewStat(NamedTuple):
     """The attributes that a view reports for a path. `mode` includes the file type; the owner is always the
     caller. A file without a time has a `version`, by which inotify notices another content. If it `lasts`,
-    only a commit can change it for this user, and neither the time nor an open file.
+    only a commit can change it for this user, and neither the time nor an open file. A directory that
+    `is_way` lists only the names that this user's rules spell out.
     """
 
     mode: int
@@ -63,11 +64,19 @@ class ViewStat(NamedTuple):
     time_ns: int = 0
     version: int = 0
     lasts: bool = False
+    is_way: bool = False
 
 
 def directory(*, listed: bool) -> ViewStat:
     """Returns the attributes of a directory. Without `listed`, the caller may traverse it but not list it."""
     return ViewStat(stat.S_IFDIR | (0o700 if listed else 0o300))
+
+
+def folder(who: Authorizer, listing: str, values: str) -> ViewStat:
+    """Returns the attributes of a directory of values, given the policies' paths for those two."""
+    is_listed = who.may(SecretsOperation.LIST, listing)
+    is_way = not is_listed and bool(who.subject.acl.named_in(values))
+    return directory(listed=is_listed or is_way)._replace(is_way=is_way)
 
 
 def value_file(size: int, time_ns: int, *, reads: bool, writes: bool) -> ViewStat:

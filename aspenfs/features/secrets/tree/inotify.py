@@ -19,6 +19,7 @@ from aspenfs.state_machine.types import Event
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, ChangeSource, Entry
 
 _ROW_AT: Final = len(ENTRIES) + STORAGE_BYTES
+_WAY: Final = (0,)  # the content of a directory that lists only some of its names
 
 
 class WatchedSecrets(Protocol):
@@ -46,6 +47,8 @@ class SecretChanges(ChangeSource):
             found = await self._tree.find_unaudited(ino, self._path(ino, name))
         except (errors.NotFound, errors.NameTooLong):
             return None
+        if found.is_way:
+            return Entry(0, found.mode, _WAY)
         return Entry(0, found.mode, () if stat.S_ISDIR(found.mode) else found[1:4])
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
@@ -83,6 +86,8 @@ class SecretChanges(ChangeSource):
                     former.pop(name, None)
                 elif name in now:
                     former[name] = now[name]._replace(content=())
+                elif now[ITSELF].content == _WAY:
+                    continue
                 elif not is_below and event.key.startswith(ENTRIES) and not here.endswith(FIELDS_END):
                     former[name] = Entry(0, stat.S_IFREG)  # the right to list showed this name
                 else:  # the name may have been hidden, so only the directory gets an event

@@ -7,9 +7,10 @@ requests. Names and attributes come directly from the engine's rows, filtered by
 import os
 import re
 import stat
+from collections import deque
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import islice
 from typing import Any, Final
 
 from aspenfs import errors
@@ -17,7 +18,7 @@ from aspenfs.access.core.request import NO_DATA, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.core.kv.engine import KvEngine
-from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, Source
+from aspenfs.features.secrets.core.kv.rows import FIELDS, METADATA, SecretValue, Source
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.tree.empty_directories import stores_directories
 from aspenfs.features.secrets.tree.engine_view import (
@@ -28,6 +29,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     ViewStat,
     directory,
     fixed_names,
+    folder,
     truncate_flags,
     value_file,
 )
@@ -40,9 +42,9 @@ from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.shared import SMALL_BYTES
 
-_DELETED_MAX: Final = 1_000  # secrets below a directory that rmdir(2) hides; each lookup of it checks them
 FIELDS_END: Final = ".d"  # a.d/user is the field `user` of the secret `a`
 _NAMES_A_STEP: Final = 256  # of a listing; each takes a seek
+_MOVES_MAX: Final = 16  # folders that mv(1) may be copying at once
 SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
 _NAME: Final = re.compile(r"[^/\0\ud800-\udfff]+")  # JSON may have lone surrogates, which UTF-8 has not
 
@@ -53,10 +55,12 @@ class KvSecretsView(EngineView, WrittenView):
     def __init__(self, place: ViewContext, *, shows_fields: bool = True) -> None:
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
         self._mount, self._versions = place.mount, place.engine.versions
+        self._folders, self._has_below = place.engine.folders, place.engine.folders.has_below
         self._is_versioned = isinstance(place.engine, KvEngine)
         self._directories, self._empty = place.directories, place.directories.shown
         self._writers, self._shows_fields = place.writers, shows_fields
         self._fence, self._core, self._stored = place.fence, place.core, self._versions.directories
+        self._moves = deque[tuple[str, str]](maxlen=_MOVES_MAX)  # the old and the new path of each
 
     def _data(self, secret: str) -> str:
         """Returns the API path of a secret, which is the path that policies name."""
@@ -117,7 +121,23 @@ class KvSecretsView(EngineView, WrittenView):
     async def store(
         self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
     ) -> int:
-        return await self.write(who, name, SecretValue.of_file(content), seen, sends_cas=sends_cas)
+        return await self.write(
+            who, name, await self._value_of(who, name, content), seen, sends_cas=sends_cas
+        )
+
+    async def _value_of(self, who: Authorizer, name: str, content: bytes) -> SecretValue:
+        """A JSON object becomes fields, unless mv(1) copies it from a single `value` in a folder."""
+        value = SecretValue.of_file(content)
+        for old, new in list(self._moves) if value.kind == FIELDS else ():
+            source = old + name.removeprefix(new)
+            if f"{name}/".startswith(f"{new}/") and self.may_read(who, source):
+                with suppress(errors.NotFound, errors.NameTooLong):
+                    if (
+                        await self.exists(source)
+                        and (moved := (await self.read(who, source))[0]).content == content
+                    ):
+                        return moved
+        return value
 
     def check_write(self, who: Authorizer, name: str) -> None:
         if not who.may(SecretsOperation.CREATE, self._data(name)):
@@ -133,9 +153,7 @@ class KvSecretsView(EngineView, WrittenView):
         return metadata.current if metadata is not None else 0
 
     async def exists(self, secret: str) -> bool:
-        metadata = await self._versions.metadata(secret)
-        newest = metadata.versions.get(metadata.current) if metadata is not None else None
-        return newest is not None and newest.is_readable(self._versions.clock.time_ns())
+        return await self._folders.is_live(secret)
 
     def may_read(self, who: Authorizer, name: str) -> bool:
         return who.may(SecretsOperation.READ, self._data(name))
@@ -146,17 +164,6 @@ class KvSecretsView(EngineView, WrittenView):
 
     # --- looking ---
 
-    def _has_below(self, path: str) -> bool:
-        return not path or bool(self._versions.storage.names(f"{METADATA}{path}/", limit=1))
-
-    async def _has_only_deleted(self, path: str) -> bool:
-        """Whether all secrets at and below a path are deleted. Returns False if there are too many."""
-        rows = islice(self._versions.storage.walk(f"{METADATA}{path}/"), _DELETED_MAX + 1)
-        for count, secret in enumerate([path, *(row.removeprefix(METADATA) for row in rows)]):
-            if count > _DELETED_MAX or await self.exists(secret):
-                return False
-        return True
-
     async def _is_stored(self, path: str) -> bool:
         """Whether mkdir(2) has stored a directory here or below. An empty one yields to a secret of its name,
         or the right to create that secret would be one to hide it.
@@ -165,18 +172,36 @@ class KvSecretsView(EngineView, WrittenView):
             bool(self._stored.below(path, limit=1)) or not await self.exists(path)
         )
 
-    def _stays(self, path: str) -> bool:
-        """Whether the rows keep a directory, even if all its secrets are deleted."""
-        return self._stored.has(path) or (self._has_below(path) and not self._stored.is_removed(path))
+    async def _stays(self, path: str) -> bool:
+        """Whether the rows keep a directory. Deleted secrets do so until rmdir(2), unless its name is that of
+        a secret. That may be deleted itself, as while an editor saves it.
+        """
+        if not path:
+            return True
+        if self._has_below(path):
+            yields = (
+                path in self._directories.removed or self._stored.is_removed(path) or self._versions.has(path)
+            )
+            if not yields or await self._folders.has_live_below(path):
+                return True
+        return await self._is_stored(path)
 
     async def _is_directory(self, path: str) -> bool:
-        has_below = self._has_below(path)
-        is_hidden = has_below and path not in self._empty and self._stored.is_removed(path)
-        if is_hidden or path in self._directories.removed:
-            if await self._has_only_deleted(path):
-                return await self._is_stored(path)
-            self._directories.removed.pop(path, None)
-        return has_below or path in self._empty or await self._is_stored(path)
+        if path in self._empty and not (self._empty[path] and await self.exists(path)):
+            return True
+        return await self._stays(path)
+
+    async def _keep_above(self, path: str) -> None:
+        """Keeps the directories above a removed name on this mount, unless they are files again."""
+        above, gone = path, set()
+        while (above := above.rpartition("/")[0]) and not (
+            await self._stays(above) or await self.exists(above)
+        ):
+            gone.add(above)
+        self._directories.note_deleted(path, lambda one: one not in gone)
+
+    def _folder(self, who: Authorizer, path: str) -> ViewStat:
+        return folder(who, self._directory(path), self._data(path))
 
     async def prepare(self, path: str, names: Sequence[str]) -> None:
         await self._versions.load(path, names)
@@ -195,8 +220,7 @@ class KvSecretsView(EngineView, WrittenView):
         if await self._is_directory(path):
             if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
                 raise who.hide(self._data(path))
-            found = directory(listed=who.may(SecretsOperation.LIST, self._directory(path)))
-            return found._replace(lasts=path not in self._empty)
+            return self._folder(who, path)._replace(lasts=path not in self._empty)
         secret = secret_of(path)
         reads, writes = (
             who.may(one, self._data(secret)) for one in (SecretsOperation.READ, SecretsOperation.UPDATE)
@@ -222,11 +246,16 @@ class KvSecretsView(EngineView, WrittenView):
         """Whether a path is a field of a secret, or the directory of its fields."""
         return await self._field(path) is not None
 
+    async def is_left_over(self, path: str) -> bool:
+        """Whether only deleted secrets put the directory of a secret's fields into a listing."""
+        is_suspect = path.endswith(FIELDS_END) and self._has_below(path) and not self._stored.has(path)
+        return is_suspect and await self.is_field(path) and not await self.exists(path)
+
     async def _field(self, path: str) -> tuple[str, str, Mapping[str, bytes]] | None:
         """Resolves the path a.d/NAME to the secret `a`, NAME ("" for a.d itself) and the contents of all its
         fields.
 
-        Returns None for any other path, and if real secrets exist below a.d/.
+        Returns None for any other path, and if live secrets exist below a.d/.
         """
         if not self._shows_fields:
             return None
@@ -235,7 +264,9 @@ class KvSecretsView(EngineView, WrittenView):
             if not path.endswith(FIELDS_END)
             else (path.removesuffix(FIELDS_END), FIELDS_END, "")
         )
-        if not mark or secret[-1:] in ("", "/") or "/" in name or self._has_below(secret + FIELDS_END):
+        if not mark or secret[-1:] in ("", "/") or "/" in name:
+            return None
+        if self._has_below(real := secret + FIELDS_END) and await self._folders.has_live_below(real):
             return None
         found = await self._versions.read(secret)
         if found is None or found.value is None:
@@ -248,6 +279,10 @@ class KvSecretsView(EngineView, WrittenView):
         if field is not None:
             await who.check(SecretsOperation.READ, self._data(field[0]))  # their names are part of the value
             return fixed_names(sorted({*field[2], *([VALUE_NAME] if await self.exists(path) else [])}))
+        if self._folder(who, path).is_way:
+            way = {name.rstrip("/") for name in await self._folders.way(who.subject, self._mount, path)}
+            has_value = path and self.may_read(who, path) and await self.exists(path)
+            return fixed_names([*way, *([VALUE_NAME] if has_value else [])])
         who.require(SecretsOperation.LIST, self._directory(path))
         return partial(self._listed, path)
 
@@ -340,13 +375,9 @@ class KvSecretsView(EngineView, WrittenView):
             return (await self._open_field(who, secret, field[1], version)).content
         return (await self.read(who, secret, version))[0].content
 
-    async def _is_taken(self, path: str) -> bool:
-        """Whether a directory, even a hidden one, keeps a file from having this name."""
-        return path in self._empty or self._has_below(path) or await self._is_stored(path)
-
     async def _changeable(self, who: Authorizer, path: str) -> str:
         """Returns the secret that a file stands for. Raises if `path` is a directory or a field."""
-        if await self._is_taken(path):
+        if await self._is_directory(path):
             self.check_write(who, path)  # or the error would confirm a guessed name
             raise errors.IsADirectory(path)
         if await self._field(path) is not None:
@@ -370,6 +401,8 @@ class KvSecretsView(EngineView, WrittenView):
         secret = await self._changeable(who, path)
         newest = await self.newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
+        if secret != path and not await self._folders.has_live_below(secret):
+            self._directories.make(secret)  # a copy of a folder may begin with its %value
         if flags & os.O_EXCL:
             return await self._create_exclusively(who, secret, flags)
         if newest and await self.exists(secret) and not flags & os.O_TRUNC:  # it was made since the lookup
@@ -432,21 +465,21 @@ class KvSecretsView(EngineView, WrittenView):
         if not who.may_create_below(self._data(path)):
             await who.check(SecretsOperation.CREATE, self._data(path))
         self._directories.removed.pop(path, None)
-        if self._stays(path):  # or it raises NameTooLong
+        if await self._stays(path):  # or it raises NameTooLong
             return
         await self._keep_fields(path)
         self._directories.make(path)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
-        """Deleted secrets keep their history, so their directory is only hidden: on all hosts if mkdir(2) has
-        stored it, and otherwise on this mount.
+        """Deleted secrets keep their history, so their directory is only hidden: on all hosts, or below
+        `levels.SECRET_DIRECTORIES` on this mount.
         """
         has_history, is_stored = self._has_below(path), self._stored.has(path)
         if not (has_history or is_stored or path in self._empty):
             raise errors.NotFound(path)
         if has_history:
             may_know = path and who.may(SecretsOperation.LIST, self._directory(path))
-            if not (may_know and await self._has_only_deleted(path)):
+            if not may_know or await self.exists(path) or await self._folders.has_live_below(path):
                 raise errors.DirectoryNotEmpty(path)
         if self._unstored_in(path) or self._stored.below(path, limit=1):
             raise errors.DirectoryNotEmpty(path)
@@ -461,17 +494,20 @@ class KvSecretsView(EngineView, WrittenView):
             with who.record(SecretsOperation.DELETE, self._directory(path)):
                 only_of = None if may_delete else who.identity
                 await self._stored.remove(path, has_history=has_history, only_of=only_of)
-            self._directories.note_deleted(path, self._stays)
+        elif has_history and self._core is not None and await stores_directories(self._core.store):
+            with who.record(SecretsOperation.DELETE, self._directory(path)):
+                await self._stored.hide(path)
         elif has_history:
             self._directories.hide(path)
         self._empty.pop(path, None)
+        await self._keep_above(path)
 
     async def remove(self, who: Authorizer, path: str) -> None:
         secret = await self._changeable(who, path)
         async with self._writers.changing(self._mount, secret):
             await who.request(SecretsOperation.DELETE, self._data(secret))
-            self._directories.note_deleted(secret, self._stays)
             self._writers.removed(self._mount, secret)
+            await self._keep_above(path)
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         await self._keep_fields(new_path)
@@ -486,9 +522,15 @@ class KvSecretsView(EngineView, WrittenView):
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         secret, target = secret_of(path), secret_of(new_path)
-        if await self._is_taken(path) or await self._is_taken(new_path):
+        if await self._is_directory(path):
+            if not who.may_create_below(self._data(target)):
+                self.check_write(who, target)
+            who.require(SecretsOperation.LIST, self._directory(path))  # or mv(1) would move only a part
+            self._moves.appendleft((path, new_path))
+            raise errors.CrossTree("a folder is moved secret by secret, as mv(1) does after this error")
+        if await self._is_directory(new_path):
             self.check_write(who, target)
-            raise errors.NotSupported("directories of secrets cannot be renamed")
+            raise errors.IsADirectory(new_path)
         who.require(SecretsOperation.DELETE, self._data(secret))
         await self._keep_fields(new_path)
         if target == secret:
@@ -505,7 +547,7 @@ class KvSecretsView(EngineView, WrittenView):
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._data(secret)):
                 number = await self.write(who, target, value, seen, sends_cas=False, source=source)
-            self._directories.note_deleted(secret, self._stays)
+            await self._keep_above(path)
             await self._writers.renamed(
                 self._mount, (secret, version), (target, number), who if is_new else None
             )

@@ -20,7 +20,8 @@ from aspenfs.features.secrets.tree.engine_view import (
     NamePager,
     ViewContext,
     ViewStat,
-    directory,
+    fixed_names,
+    folder,
     truncate_flags,
     value_file,
 )
@@ -85,7 +86,7 @@ class PlainKeysView(EngineView, WrittenView):
         if prefix is not None and (is_directory(self.keys, prefix) or self._is_emptied(path)):
             if path and not who.may_reach(self._listing_path(prefix)[:-1]):
                 raise errors.NotFound(path)
-            return directory(listed=who.may(SecretsOperation.LIST, self._listing_path(prefix)))
+            return folder(who, self._listing_path(prefix), self._listing_path(prefix))
         if raw is None:
             raise errors.NotFound(path)
         key = as_text(raw)
@@ -110,7 +111,9 @@ class PlainKeysView(EngineView, WrittenView):
         key, prefix = target_of(path)
         if prefix is None:
             raise errors.NotADirectory(path)
-        who.require(SecretsOperation.LIST, self._listing_path(prefix))
+        if folder(who, listing := self._listing_path(prefix), listing).is_way:
+            return fixed_names(who.subject.acl.named_in(listing))  # `find` leaves out those that are missing
+        who.require(SecretsOperation.LIST, listing)
 
         def listed(position: str, limit: int) -> tuple[list[str], str | None]:
             page = list(islice(entries(self.keys, prefix, as_bytes(position)), limit + 1))

@@ -427,6 +427,8 @@ class SecretsTree(Tree):
         found: list[Attr | None] = []
         for name, place in zip(names, places, strict=True):
             try:
+                if isinstance(area, KvSecretsView) and await area.is_left_over(_below(below, name)):
+                    raise errors.NotFound(name)
                 if not (attr := self._cached(key := (period, ino, name, place.uid, place.gid))):
                     attr = self._keep(key, revision, place, await area.find(who, _below(below, name)))
                 found.append(attr)
@@ -438,7 +440,10 @@ class SecretsTree(Tree):
         if attr := self._cached(key := (self.core.period(), ino)):
             return attr
         place, revision = self._inodes.item(ino), self.core.store.revision
-        return self._keep(key, revision, place, await self._find(place), ino)
+        found = await self._find(place)
+        if ino in self.directories and not stat.S_ISDIR(found.mode):
+            found = directory(listed=False)  # until its next LOOKUP: `rm -r` has yet to remove its %value
+        return self._keep(key, revision, place, found, ino)
 
     async def prepare_listing(self, ino: int) -> None:
         place = self._inodes.item(ino)
@@ -501,7 +506,9 @@ class SecretsTree(Tree):
         if stat.S_IFMT(found.mode) != stat.S_IFMT(attr.mode):
             return None
         size = max(attr.size, found.size)  # one of the two may not know it
-        return attr._replace(mode=found.mode, uid=place.uid, gid=place.gid, size=size, blocks=-(-size // 512))
+        # Whoever may read a directory can watch it, and would get the names that its owner uses.
+        mode = found.mode & ~stat.S_IRUSR if found.is_way else found.mode
+        return attr._replace(mode=mode, uid=place.uid, gid=place.gid, size=size, blocks=-(-size // 512))
 
     def own_inode(self, ino: int, uid: int, gid: int) -> int:
         return self._inodes.number(self._inodes.item(ino)._replace(uid=uid, gid=gid))

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.features.secrets.core.kv.directories import StoredDirectories
@@ -193,5 +194,88 @@ def test_a_refused_write_does_not_reveal_a_directory(mount):
             for call, *paths in ((user.write,), (user.link, own), (user.rename, own)):
                 with pytest.raises(errors.AccessDenied):
                     await call(*paths, f"{mount}/{name}")
+
+    as_root(main)
+
+
+async def put(user, *names):
+    for name in names:
+        response = await user.api("update", f"secret/data/{name}", {"data": {"value": name}})
+    return response.warnings
+
+
+async def listed(user, path):
+    names = await user.names(path)
+    found = await user.tree.lookup_all((await user.stat(path)).ino, [one.encode() for one in names])
+    return [name for name, attr in zip(names, found, strict=True) if attr]
+
+
+def test_a_file_can_take_the_name_of_a_folder_that_another_mount_has_removed():
+    async def main(root):
+        await put(root, "app/db")
+        await root.unlink("secret/app/db")
+        await root.rmdir("secret/app")
+        assert await listed(elsewhere(root), "secret") == []
+        await elsewhere(root).write("secret/app")
+        assert await root.read("secret/app") == b"x"
+
+    as_root(main)
+
+
+def test_deleted_secrets_hide_neither_a_file_nor_its_fields():
+    async def main(root):
+        await put(root, "db", "db/a", "db.d/a")
+        await root.unlink("secret/db/a")
+        await root.unlink("secret/db.d/a")
+        assert await root.read("secret/db") == await root.read("secret/db.d/value") == b"db"
+        assert await listed(root, "secret") == ["db"]
+
+    as_root(main)
+
+
+def test_a_folder_with_its_own_value_is_copied_and_removed_in_either_order():
+    async def main(root):
+        for names in (("%value", "a"), ("a", "%value")):
+            await root.mkdir("secret/db")
+            for name in names:
+                await root.write(f"secret/db/{name}")
+                folder = await root.stat("secret/db")
+                assert stat.S_ISDIR(folder.mode)
+            for name in names:
+                await root.tree.unlink_by(folder.ino, name.encode(), root)
+                assert stat.S_ISDIR((await root.tree.getattr(folder.ino)).mode)
+            await root.rmdir("secret/db")
+            assert await listed(root, "secret") == []
+
+    as_root(main)
+
+
+def test_only_the_write_that_hides_a_file_warns_and_only_those_who_may_know_it():
+    async def main(root):
+        assert await put(root, "db", "db/deep/a")
+        assert not await put(root, "db/b")
+        for name in ("db/deep/a", "db/b"):
+            await root.api("delete", f"secret/data/{name}")
+        assert (await root.api("update", "secret/undelete/db/b", {"versions": [1]})).warnings
+        await put(root, "hidden")
+        user = await root.other({"secret/data/hidden/*": "create"})
+        caller, data = CallerCredentials(uid=user.uid, gid=user.gid), {"data": {}}
+        assert not (
+            await root.api.core.request(caller, SecretsOperation.UPDATE, "secret/data/hidden/a", data)
+        ).warnings
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("data", ["secret/data", "old", "keys"])
+def test_the_way_has_only_the_existing_names_that_rules_spell_out(data):
+    async def main(root):
+        await root.api("update", "sys/mounts/old", {"type": "kv-v1"})
+        top = data.partition("/")[0]
+        for name in ("a/own", "a/other", "a/denied", "b/own", "c/any"):
+            await root.api("update", f"{data}/{name}", {"data": {}} if "/" in data else {"value": "x"})
+        rules = {"a/own": "read", "a/missing": "read", "a/denied": "deny", "+/own": "read", "c/*": "read"}
+        user = await root.other({f"{data}/{path}": words for path, words in rules.items()})
+        assert [await listed(user, top + path) for path in ("", "/a", "/c")] == [["a", "c"], ["own"], []]
 
     as_root(main)

@@ -38,7 +38,7 @@ REFUSED = [
     (errors.CrossTree, "link", "secret/app/db", "keys/db"),
     (errors.AccessDenied, "link", "secret/app/db.d/user", "secret/b"),
     (errors.NotPermitted, "link", "pki/roles/web/a.example/key.pem", "pki/roles/web/b"),
-    (errors.NotSupported, "rename", "secret/app", "secret/b"),
+    (errors.CrossTree, "rename", "secret/app", "secret/b"),
     (errors.InvalidArgument, "rename", "secret/app/db", "secret/b", 2),
     (errors.NotFound, "rename", "secret/none", "secret/b"),
     (errors.DirectoryNotEmpty, "rmdir", "secret/app"),

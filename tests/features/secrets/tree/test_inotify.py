@@ -82,3 +82,14 @@ def test_a_plain_key_with_a_value_of_the_same_size_is_reported():
         assert await notices() == {"modify"}
 
     as_root(main)
+
+
+def test_a_watcher_on_its_way_gets_no_name_of_another_secret():
+    async def main(root):
+        await put(root, "own", "changed", "removed")
+        notices = await watch(await root.other({"secret/data/app/own": "read"}), "secret/app")
+        await put(root, "own", "changed", "new", value="22")
+        await root.unlink("secret/app/removed")
+        assert await notices() == {"modify own"}
+
+    as_root(main)

@@ -1,7 +1,7 @@
 """The directories that mkdir(2) has made in an engine, which all hosts see. Vault's API shows none of them.
 
     o/<path>/   who has made it, as one of `CallerIdentity.marks`, until rmdir(2)
-    r/<path>    an empty row after that, if deleted secrets below the path keep their history
+    r/<path>    an empty row after any rmdir(2), if deleted secrets below the path keep their history
 
 The second row hides the directory that this history would imply. Without it, a lock directory that has held
 a file could never be made again on another host. The caller checks the policies and the feature level.
@@ -69,6 +69,11 @@ class StoredDirectories:
             except errors.Conflict:
                 continue
         raise errors.NotFound(path)
+
+    async def hide(self, path: str) -> None:
+        """Removes a directory that only deleted secrets imply."""
+        with slots.completing():
+            await self._storage.commit({_REMOVED + path: b""})
 
     def without_history(self, secret: str) -> dict[str, None]:
         """Returns the changes that go with the permanent removal of a secret, so that no name is left."""

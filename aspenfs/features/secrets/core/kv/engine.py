@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
+from aspenfs.access.core.engine_types import FolderEngine
 from aspenfs.access.core.request import (
     DONE,
     JSON,
@@ -19,6 +20,7 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.folders import KvFolders
 from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
 from aspenfs.features.secrets.core.kv.rows import (
     KvSettings,
@@ -58,13 +60,14 @@ ROUTES: Final = RouteTable(
 )
 
 
-class KvEngine:
+class KvEngine(FolderEngine):
     """The engine of a KV version 2 mount. The file tree reads names and attributes directly from
     `versions`.
     """
 
     def __init__(self, storage: EngineStorage, clock: Clock) -> None:
         self.versions = VersionStore(storage, clock)
+        self.folders: KvFolders = KvFolders(self.versions, "data/")
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         found = ROUTES.find(request.path, request.operation)

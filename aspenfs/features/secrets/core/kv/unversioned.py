@@ -10,6 +10,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
+from aspenfs.access.core.engine_types import FolderEngine
 from aspenfs.access.core.request import (
     DONE,
     JSON,
@@ -20,6 +21,7 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.folders import KvFolders
 from aspenfs.features.secrets.core.kv.rows import KvSettings, StoredFields
 from aspenfs.features.secrets.core.kv.versions import VersionStore
 from aspenfs.seams import Clock
@@ -31,7 +33,7 @@ ROUTES: Final = RouteTable(
 )
 
 
-class UnversionedEngine:
+class UnversionedEngine(FolderEngine):
     """The engine of a KV version 1 mount. `default_ttl_s` returns the mount's default lease TTL."""
 
     def __init__(self, storage: EngineStorage, clock: Clock, default_ttl_s: Callable[[], int]) -> None:
@@ -39,6 +41,7 @@ class UnversionedEngine:
             VersionStore(storage, clock, KvSettings(max_versions=1)),
             default_ttl_s,
         )
+        self.folders: KvFolders = KvFolders(self.versions, "")
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         return await ROUTES.answer(request, self._handle)

@@ -1,0 +1,201 @@
+"""Users who work in secrets/ at the same time, and the folders that they see."""
+
+import ctypes
+import itertools
+import os
+import subprocess
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+
+from tests.support.mount import releases
+from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.mounting import BIN, Mount
+from tests.support.mount.users import acting_as
+from tests.support.mount.watching import LIBC
+from tests.support.waiting import DEADLINE_S, wait_for
+
+SMALL_LOG = True
+pytestmark = pytest.mark.needs("tracing")
+ANN, BOB, EVE = 4301, 4302, 4303
+IN_ALL_EVENTS, AT_STATX_DONT_SYNC, STATX_BASIC_STATS = 0xFFF, 0x4000, 0x7FF
+_numbers = itertools.count()
+
+
+def sh(directory, script, uid=0):
+    ids = {"user": uid, "group": uid, "extra_groups": []}
+    command = ["bash", "-ec", f"cd {directory}; {script}"]
+    done = subprocess.run(
+        command, cwd="/", capture_output=True, text=True, timeout=DEADLINE_S, check=False, **ids
+    )
+    return done.stdout + done.stderr
+
+
+@contextmanager
+def standing(directory, uid=0):
+    """Yields a function that tells whether getcwd(2) works for a process in this directory."""
+    command = ["sh", "-c", f"cd {directory} && echo && exec cat"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd="/", user=uid, group=uid, **pipes) as process:
+        assert process.stdout.readline()
+        yield lambda: os.readlink(f"/proc/{process.pid}/cwd") == str(directory)
+
+
+def fill(node):
+    """Ann may write all of team/, Bob may read team/app/db, and Eve nothing."""
+    script = "mkdir -p team/app team/closed; printf hunter2 | tee team/app/db team/app/other team/closed/key"
+    assert sh(node.mountpoint / "secrets/secret", script) == "hunter2"
+    node.aspen("secrets", "allow", str(ANN), "secret/team/", "--write")
+    node.aspen("secrets", "allow", str(BOB), "secret/team/app/db")
+
+
+@pytest.fixture(scope="module")
+def shared_hosts():
+    with exporting_cluster(1) as cluster, Fleet(cluster, "m1 c1") as fleet:
+        fill(fleet[1])
+        yield fleet
+
+
+@pytest.fixture
+def hosts(shared_hosts):
+    shared_hosts.extend()
+    yield shared_hosts
+    assert not [log for host in shared_hosts if "Traceback" in (log := host.new_log())]
+    shared_hosts.rest()
+
+
+@pytest.fixture
+def top(hosts):
+    return hosts[1].mountpoint / "secrets/secret"
+
+
+def look_around(top):
+    """Has each user look up and list all names, also those that are hidden from them."""
+    for uid in (ANN, 0, BOB, EVE):
+        sh(
+            "/",
+            f"ls -l {top.parent.parent} {top.parent} {top}/{{,team/{{,app/{{,db}},closed/{{,key}}}}}}",
+            uid,
+        )
+
+
+def check_undisturbed(top, event):
+    def attributes():
+        return [
+            sh("/", f"stat -c '%u %a %i' {top}/{{,team/closed/{{,key}},team/app/db}}", uid)
+            for uid in (0, ANN)
+        ]
+
+    with ExitStack() as stack:
+        places = itertools.product((top, top / "team", top / "team/closed"), (0, ANN))
+        checks, before = [stack.enter_context(standing(*one)) for one in places], attributes()
+        assert [one.split()[-3:-1] for one in before] == [["0", "600"], [str(ANN), "600"]]
+        for step in (lambda: None, event):
+            step()
+            look_around(top)
+            assert [is_valid() for is_valid in checks] == [True] * len(checks)
+            assert attributes() == before
+
+
+def test_numbers_and_working_directories_outlast_the_lookups_of_others_and_a_restart(hosts, top):
+    check_undisturbed(top, hosts[1].restart)
+
+
+def test_a_client_keeps_them_too(hosts, top):
+    there = hosts[2].mountpoint / "secrets/secret"
+    number = (there / "team/app/db").stat().st_ino
+    with standing(there) as is_valid:
+        look_around(there)
+        look_around(top)
+        assert is_valid()
+    assert (there / "team/app/db").stat().st_ino == number
+
+
+def test_a_takeover_from_a_release_with_one_root_restores_a_working_directory():
+    with closing(releases.FIFTH()) as release, closing(Mount()) as node:
+        release.used_by(node)
+        node.start().aspen("secrets", "init")
+        fill(node)
+        with standing(top := node.mountpoint / "secrets/secret") as is_valid:
+            with (top / "team/app/db").open() as file:
+                sh("/", f"cat {top}/team/app/db", BOB)
+                assert not is_valid()
+                releases.upgrade(node)
+                node.restart()
+                assert sh("/", f"cat {top}/team/app/db", BOB) == file.read() == "hunter2"
+                assert wait_for(is_valid, DEADLINE_S)
+                assert os.path.samestat(os.fstat(file.fileno()), (top / "team/app/db").stat())
+            check_undisturbed(top, lambda: None)
+
+
+def test_secrets_itself_is_a_working_directory_except_beside_one_at_the_top_of_an_engine(top):
+    with standing(top.parent) as is_valid, standing(top.parent, ANN) as is_also_valid:
+        look_around(top)
+        assert is_valid()
+        assert is_also_valid()
+        with standing(top, ANN) as is_valid_below:
+            look_around(top)
+            assert is_valid_below()
+        look_around(top)
+        assert is_valid()
+
+
+@pytest.mark.needs("mounts")
+def test_a_mount_that_covers_the_secrets_of_a_service_stays(top):
+    script = f"mount -t tmpfs none {top.parent}; echo; read _; ls {top.parent}"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["unshare", "-m", "sh", "-ec", script], **pipes) as service:
+        assert service.stdout.readline()
+        look_around(top)
+        assert service.communicate(b"\n")[0] == b""
+    with standing(top) as is_valid:
+        assert wait_for(lambda: look_around(top) or is_valid(), DEADLINE_S)
+
+
+def test_a_user_lists_the_way_and_gets_nothing_else_from_the_kernel(hosts, top):
+    watcher = LIBC.inotify_init1(os.O_NONBLOCK)
+    with open(watcher, "rb", buffering=0) as events, (top / "team/closed/key").open():
+        with acting_as(BOB):
+            for one in ("team", "team/app"):
+                assert LIBC.inotify_add_watch(watcher, bytes(top / one), IN_ALL_EVENTS) > 0
+        for hidden in ("team/closed", "team/closed/key", "team/app/other"):
+            assert sh(top, "ls -lR >/dev/null; cat team/app/other") == "hunter2"
+            with acting_as(BOB):
+                result = ctypes.create_string_buffer(256)
+                assert LIBC.statx(0, bytes(top / hidden), AT_STATX_DONT_SYNC, STATX_BASIC_STATS, result)
+                with pytest.raises(FileNotFoundError):
+                    os.open(top / hidden, os.O_PATH)
+        assert events.read() is None
+    assert sh(top, "find .", BOB).split() == [".", "./team", "./team/app", "./team/app/db"]
+    assert "Permission denied" in sh(top, "ls", EVE)
+    listing = f"{BIN}/aspen --state-dir {hosts[1].state} secrets ls secret"
+    assert sh("/", f"{listing}/team; {listing}/team/app", BOB) == "app/\ndb\n"
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["member", "client"])
+def test_a_moved_folder_vanishes_everywhere_and_leaves_its_versions(hosts, top, number):
+    old, names = f"old{next(_numbers)}", ("db", "db/user", "tls/key")
+    for name in names:
+        hosts[1].aspen("secrets", "put", f"secret/{old}/{name}", f"value={name}")
+    hosts[1].aspen("secrets", "put", f"secret/{old}/json", 'value={"a": 1}')
+    tops = [host.mountpoint / "secrets/secret" for host in hosts]
+    assert all(old in os.listdir(one) for one in tops)
+    assert sh(tops[number - 1], f"mv {old} {old}-new") == ""
+    for one in tops:
+        assert old not in os.listdir(one)
+        assert sh(one / f"{old}-new", "cat db/%value db/user tls/key") == "".join(names)
+        assert os.listdir(one / f"{old}-new/json.d") == ["value"]
+    hosts[1].aspen("secrets", "undelete", f"secret/{old}/tls/key", "-v", "1")
+    assert sh(top, f"find {old} -type f") == f"{old}/tls/key\n"
+
+
+def test_a_secret_below_a_secret_is_announced_and_its_removal_mends_the_file(hosts, top):
+    member, files = hosts[1], [host.mountpoint / "secrets/secret/plain" for host in hosts]
+    files[0].write_text("v")
+    said = member.run(str(BIN / "aspen"), "secrets", "put", "secret/plain/below", "a=b").stderr
+    assert b"secret/plain/%value" in said
+    assert wait_for(lambda: all(one.is_dir() for one in files), DEADLINE_S)
+    member.aspen("secrets", "rm", "secret/plain/below")
+    assert wait_for(lambda: all(one.is_file() for one in files), DEADLINE_S)
+    vim = "vim -u NONE -i NONE -N -es -c 'set backupskip= backupcopy=no' -c s/v/w/ -c wq"
+    assert sh(top, f"{vim} plain; cat plain") == "w\n"
