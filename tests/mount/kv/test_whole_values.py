@@ -527,6 +527,7 @@ def test_generated_savers_get_the_results_of_a_disk_and_store_only_its_states(si
     counts, faults = sequences.run(place, [*FOUND, *range(sized(40, long=150))])
     assert not faults, "\n".join(faults)
     assert counts["revisions"] > counts["sequences"] > len(FOUND)
+    assert counts["read by a second user"]
 
 
 # --- attributes and links ---

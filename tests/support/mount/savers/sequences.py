@@ -2,7 +2,7 @@
 
 The same processes make each call in both places. Its results must be equal, unless `model.py` exempts it.
 A member's socket shows the revisions. Each must be the disk's content at a call that may
-store one, and without a draft the newest must be the disk's content now.
+store one, and without a draft the newest must be the disk's content now. A second user reads meanwhile.
 """
 
 import itertools
@@ -26,11 +26,12 @@ from aspenfs.client import Client
 from aspenfs.client.connection import ControlClient
 from aspenfs.features.secrets.core.kv.rows import SecretValue
 from aspenfs.vfs.values.kernel_view import WAIT_NS_MAX
-from tests.support.mount.savers import actor
+from tests.support.mount.savers import actor, reader
 from tests.support.mount.savers.model import LARGER, LOOKS, MODE, NAMES, PROCESSES, Call, Model
 from tests.support.waiting import DEADLINE_S
 
 _SEED_WITH_ONE_FILE = 0
+READER = 4242
 _numbers = itertools.count()
 
 
@@ -84,10 +85,12 @@ class Revisions:
 
 
 class Saver:
-    """A process and its children, which run one sequence after another. `counts` has their calls."""
+    """A process and its children, which run one sequence after another. `counts` has their calls. The pipe
+    `reading` leads to the second user, who is on the member, since a client shows its secrets to only one.
+    """
 
-    def __init__(self, place, stack):
-        self._place, self.counts = place, Counter()
+    def __init__(self, place, stack, reading):
+        self._place, self.counts, self._reading = place, Counter(), reading
         self._revisions = Revisions(place.member, place.top, stack)
         self._disk = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aspen-savers-")))
         self._disk.chmod(0o777)
@@ -157,6 +160,7 @@ class Saver:
         if call.kind in ("unlink", "rename"):  # which may take revisions away
             self._check({call.subject, *call.rest[:1]} & model.names.keys())
         self._done.append(call)
+        self._reading.write(b"%b\n" % (self._place.member.mountpoint / self._place.top / self._tops[1].name))
         before, files, began_s = self._on_disk, dict(model.names), time.monotonic()
         right, tried = self._make(call)
         stored = model.timed(time.monotonic())
@@ -238,7 +242,7 @@ def run(place, seeds, *, faults_max=1):
 
     def work(_):
         with ExitStack() as stack:
-            saver = Saver(place, stack)
+            saver = Saver(place, stack, second.stdin)
             while len(faults) < faults_max and (seed := waiting.get()) is not None:
                 saver.counts["sequences"] += 1
                 seed, calls = (_SEED_WITH_ONE_FILE, seed) if isinstance(seed, list) else (seed, None)
@@ -249,5 +253,14 @@ def run(place, seeds, *, faults_max=1):
                     faults.append("\n    ".join([f"seed {seed}: {found}, after", *map(str, found.calls)]))
             return saver.counts
 
-    with ThreadPoolExecutor(savers) as threads:
-        return sum(threads.map(work, range(savers)), Counter()), faults
+    command = ["/usr/bin/python3", "-Sc", Path(reader.__file__).read_text(), *NAMES]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    if place.top != "kv":
+        place.member.aspen("secrets", "allow", str(READER), "secret/")
+    with (
+        subprocess.Popen(command, user=READER, group=READER, cwd="/", **pipes) as second,
+        ThreadPoolExecutor(savers) as threads,
+    ):
+        counts = sum(threads.map(work, range(savers)), Counter())
+        read_count, *failed = second.communicate()[0].decode().splitlines()
+    return counts + Counter({"read by a second user": int(read_count)}), faults + failed
