@@ -115,6 +115,9 @@ class _TreeMount(Mount):
         self._coherence.kernel.drop_attributes(self.inode_of(ino))
         self._invalidate_fronts(Invalidation(ino))
 
+    async def extend(self, ino: int, content: bytes) -> None:
+        await self._coherence.kernel.extend(self.inode_of(ino), content)
+
     async def write_back(self, ino: int, start: int, end: int) -> None:
         await self._coherence.kernel.write_back(self.inode_of(ino), start, end)
 

@@ -45,6 +45,11 @@ class Mount:
     def drop_attributes(self, ino: int) -> None:
         """Drops the kernel's cached attributes of an inode synchronously."""
 
+    async def extend(self, ino: int, content: bytes) -> None:
+        """Tells the kernel the size of content that open(2) has made, and that is longer than stat(2) said.
+        It stays for the trees of other packages; `OpenFile.is_generated` does this and more.
+        """
+
     async def write_back(self, ino: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that programs have changed through mappings were written."""
 
