@@ -16,6 +16,7 @@ from aspenfs.host import exact_json, strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
 _NAMES_A_SECRET = "KV version 2 has secrets at data/"  # in the refusal of a path such as secret/app
+_OTHER_FILES = "`aspen secrets put` and `patch` take a .env or YAML file with --from-file"
 
 
 def read_fields(words: Sequence[str]) -> dict[str, Any]:
@@ -47,7 +48,9 @@ def _fields_of(word: str) -> dict[str, Any]:
     if not name:
         raise click.UsageError(f"{word!r} is not NAME=VALUE")
     if name.startswith("{") or (not given and re.search(r"[./]", name) and os.path.exists(name)):
-        raise click.UsageError("give NAME=VALUE or NAME=@FILE, or a JSON object as @FILE or -")
+        raise click.UsageError(
+            f"give NAME=VALUE or NAME=@FILE, or a JSON object as @FILE or -; {_OTHER_FILES}"
+        )
     if not given:
         return {name: click.prompt(name, hide_input=True, err=True)}
     if value == "-" or value.startswith("@"):
@@ -59,8 +62,7 @@ def _object(file: str) -> dict[str, Any]:
     try:
         value = strict_json.loads(user_files.read_text(file, CONTROL_FRAME_BYTES_MAX))
     except ValueError as error:
-        advice = "`aspen secrets put` and `patch` take a .env or YAML file with --from-file"
-        raise Failure(f"{user_files.name_of(file)} is not JSON: {error}", advice=advice) from None
+        raise Failure(f"{user_files.name_of(file)} is not JSON: {error}", advice=_OTHER_FILES) from None
     if not isinstance(value, dict):
         raise Failure(f"{user_files.name_of(file)} is not a JSON object")
     return value
