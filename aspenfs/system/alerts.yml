@@ -27,6 +27,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} chunks of files or rows of the state can not be read from the disk of {{ $labels.instance }}"
+      - alert: AspenObjectsLost
+        expr: max without (instance, member) (aspen_condition{name="objects_lost"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The object store has lost the content of some files"
       - alert: AspenStatesDiffer
         expr: aspen_states_disagree > 0 or aspen_members_diverged > 0 or aspen_quarantine > 0
         for: 10m

@@ -97,3 +97,16 @@ tests:
           - {labels: '{alertname="AspenUploadsStalled", instance="a"}', value: 1}
           - {labels: '{alertname="AspenHttpClientsWait", instance="a"}', value: 1}
           - {labels: '{alertname="AspenCommandsRefused", instance="a"}', value: 1}
+
+  - name: a condition that all members report is one alert
+    interval: 1m
+    input_series:
+      - {series: 'aspen_condition{instance="a", name="objects_lost", member="b", severity="problem"}', values: 1x20}
+      - {series: 'aspen_condition{instance="b", name="objects_lost", member="b", severity="problem"}', values: 1x20}
+      - {series: 'aspen_condition{instance="a", name="hook_failing", severity="warning"}', values: 1x5 stale}
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AspenCondition", name="objects_lost"}', value: 1}
+          - {labels: '{alertname="AspenObjectsLost", name="objects_lost"}', value: 1}
