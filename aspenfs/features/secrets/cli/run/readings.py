@@ -60,7 +60,8 @@ class _Refusal(NamedTuple):
 
 def stamp_of(path: str | Path) -> Stamp:
     found = os.stat(path)
-    return found.st_mode, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    mode = stat.S_IFMT(found.st_mode) | found.st_mode & stat.S_IRUSR  # a secret's other bits vary by reader
+    return mode, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
 def place_in_cluster(path: str) -> Path | None:
