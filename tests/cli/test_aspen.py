@@ -24,7 +24,7 @@ WITHOUT_JSON = {
     "aspen hook": "pause put remove replay resume",
     "aspen hook ticket": "revoke",
     "aspen identity": "disable enable inherit link unlink",
-    "aspen secrets": "delete destroy guard rm seal undelete",
+    "aspen secrets": "delete destroy edit guard rm seal undelete",
     "aspen secrets opener": "add rm",
     "aspen secrets policy": "put rm",
     "aspen secrets sops": "decrypt edit encrypt exec-env rotate",
