@@ -53,7 +53,7 @@ def _format_of(file: str) -> str:
 
 
 def _read(file: str, format: str) -> dict[str, Any]:
-    from aspenfs.features.secrets.core.kv import field_texts  # imported late, to keep `get` and `put` fast
+    from aspenfs.features.secrets.service import field_texts  # imported late, to keep `get` and `put` fast
 
     name = user_files.name_of(file)
     if format == "json":

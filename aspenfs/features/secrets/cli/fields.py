@@ -23,9 +23,9 @@ from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.field_files import TEXT_BYTES_MAX, file_option, format_option, given_fields
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges, SecretFields, listed
-from aspenfs.features.secrets.core.kv.field_texts import parse_yaml, to_yaml
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.kv.versions import CAS_MISMATCH
+from aspenfs.features.secrets.service.field_texts import parse_yaml, to_yaml
 from aspenfs.host import exact_json, user_files
 
 _ATTEMPTS_MAX: Final = 50  # each failed one means that another writer has succeeded

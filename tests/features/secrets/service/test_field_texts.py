@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.kv.field_texts import parse_env, parse_yaml, to_yaml
+from aspenfs.features.secrets.service.field_texts import parse_env, parse_yaml, to_yaml
 from aspenfs.host import exact_json
 
 ENV = "# note\nexport PIN=007\n\nTLS = no # why\nURL=${HOME}/a#b\nNONE=\nKEY=\"a\nb\\tc\"\nQ='it\\'s ä'"

@@ -2,7 +2,7 @@
 
 Values are strings as they were typed, so `007` and `no` become neither a number nor a boolean. The parsers
 raise InvalidArgument with the number of a line, and never repeat the line, which may be a secret.
-`environment.py` writes the files of secrets/.env/.
+`core/kv/environment.py` writes the files of secrets/.env/.
 """
 
 import io
