@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -151,6 +152,7 @@ def test_the_program_replaces_the_command_and_has_the_fields_as_they_are(member,
         ("--env secret/app/name true", 125, "this name"),
         ("--env secret/app/fine --check false true", 125, "--check has failed"),
         ("--env secret/app/fine --turns {kv}/turns true", 2, "needs --restart"),
+        ("--env secret/app/fine --signal TERM --turns {kv}/turns true", 2, "each turn would fail"),
         ("--env secret/app/fine --restart --turns /tmp/turns true", 125, "not on a mount"),
         ("--env secret/app/fine --restart --turns {kv}/turns true", 125, "cannot be written"),
         (
@@ -306,8 +308,29 @@ def test_hosts_take_turns_and_a_failure_holds_the_others_until_the_next_change(m
     assert not any(one.lines("start wrong") for one in others)
 
 
-def test_a_start_that_stays_up_ends_a_failure(member, start):
+def test_a_start_reports_a_failure_and_does_not_end_it(member, start):
+    put(member, "retried", A="one")
     member.sh("echo the turn of a lost host > files/turns; chmod 666 files/turns")
     file = member.mountpoint / "files/turns"
-    start(member, "--watch", "/etc/passwd", "--turns", file, "--min-uptime=0")
+    running = start(member, "--env", "secret/app/retried", "--restart", "--turns", file, "--min-uptime=0")
+    running.wait("start one")
+    pause(3)
+    assert file.read_text()
+    assert running.lines("a lost host has not succeeded")
+    put(member, "retried", A="two")
+    running.wait("start two")
+
+
+def test_a_signalled_program_that_never_reports_readiness_ends_its_turn(member, start):
+    put(member, "silent", A="one")
+    member.sh(f"install -o {NOBODY} /dev/null kv/silent.turns")
+    file = member.mountpoint / "kv/silent.turns"
+    unit = SimpleNamespace(environment={**member.environment, "NOTIFY_SOCKET": "/nothing"})
+    running = start(unit, "--env", "secret/app/silent", "--signal=HUP", "--turns", file, "--min-uptime=0")
+    running.wait("start one")
+    file.chmod(0o444)
+    put(member, "silent", A="two")
+    running.wait("silent.turns: Permission denied")
+    file.chmod(0o644)
+    running.wait("sending SIGHUP")
     assert wait_for(lambda: not file.read_text())

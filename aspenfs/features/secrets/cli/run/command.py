@@ -137,6 +137,8 @@ def run(
     follows_changes = restarts or watched or number
     if turns_path and not follows_changes:
         raise click.UsageError("--turns needs --restart, --signal or --watch")
+    if turns_path and number == signal.SIGTERM:
+        raise click.UsageError("--signal TERM ends the program, so each turn would fail: use --restart")
     if uptime_ms is not None and not turns_path:
         raise click.UsageError("--min-uptime needs --turns")
     turns, waits = Turns(turns_path) if turns_path else None, timeout_ms != 0
@@ -146,6 +148,8 @@ def run(
             with _deadline(inputs, timeout_ms, settings.timeout_s):
                 line = inputs.retry(lambda: turns.verify(watched), waits=waits) if turns else b""
                 state = inputs.first(waits=waits)
+            if turns:
+                turns.note_start(line, state)
             if check:
                 run_check(check, state)
     except Failure as failure:
@@ -155,7 +159,7 @@ def run(
         raise
     if not follows_changes:
         execute(command, state.variables)
-    precautions = Precautions(check, turns, (_UPTIME_MS if uptime_ms is None else uptime_ms) / 1000, line)
+    precautions = Precautions(check, turns, (_UPTIME_MS if uptime_ms is None else uptime_ms) / 1000)
     Program(command, inputs, state, Reaction(restarts, number, grace_ms / 1000, precautions)).run()
 
 

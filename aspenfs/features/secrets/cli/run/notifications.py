@@ -43,7 +43,7 @@ class Notifications:
             self.socket.bind("")  # an abstract name, which needs no writable directory
         self.main_pid = 0  # the last MAINPID=
         self.is_stopping = False  # the main process has sent STOPPING=1 of its own accord
-        self.ready_at_s = math.inf if self.socket else time.monotonic()
+        self.ready_at_s = 0.0  # of the last restart; infinite while its READY=1 is due
         self._reports_readiness = False
         self._stores_descriptors = False
         self._is_restarting = False

@@ -80,7 +80,7 @@ class Program:
         watcher, parent = connection.Pipe()
         with parent:
             self._watcher = process.fork(Watcher(parent, self._inputs, self._state, precautions).run)
-        trial_began_s = time.monotonic() if precautions.turns else math.inf
+        trial_began_s = math.inf
         with watcher, suppress(EOFError, ConnectionError):
             while not self._has_ended():
                 began_s = max(trial_began_s, self._notifications.ready_at_s, self._stop_until_s)

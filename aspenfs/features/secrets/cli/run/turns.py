@@ -1,7 +1,8 @@
 """Lets the hosts of a service apply a change one at a time, by flock(2) on a file of the mount.
 
 The holder of the lock writes a line into the file before it applies a change, and removes the line when its
-program has stayed up. So a line without a lock is a failure, even if the whole host was lost.
+program has stayed up. So a line without a lock is a failure, even if the whole host was lost. No start
+removes it: a service manager tries bad values again and again, and one attempt may be slow to fail.
 
 The line does not identify the change: a digest would let its readers guess passwords, and hosts may have
 inputs of their own. Instead, each host notes its own inputs when it first sees a line, and waits for them to
@@ -19,7 +20,7 @@ from typing import Final
 
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.secrets.cli.run.inputs import POLL_S, InputState
-from aspenfs.features.secrets.cli.run.process import shown
+from aspenfs.features.secrets.cli.run.process import say, shown
 from aspenfs.features.secrets.cli.run.readings import place_in_cluster
 
 _NOTICE_S: Final = 2 * POLL_S  # in which the other hosts see a line, before its failure can prompt a repair
@@ -55,6 +56,12 @@ class Turns:
             return self._line()
         raise Failure(f"{shown(self._path)} {reason}", advice=_ADVICE)
 
+    def note_start(self, line: bytes, state: InputState) -> None:
+        """Takes the line of `verify`, and the inputs that were read after it."""
+        if line:
+            self._seen, self._suspect = line, state
+            say(f"{escape_bytes(line)} has not succeeded, but a start always gets the newest values")
+
     def observe(self, read_inputs: Callable[[], InputState]) -> None:
         if (line := self._line()) != self._seen:
             self._suspect = read_inputs() if line and line != self._own else None
@@ -80,10 +87,6 @@ class Turns:
         self._own = _LEAD + os.fsencode(f"{os.uname().nodename} at {when} ({secrets.token_hex(4)})")
         self._write(self._own + b"\n")
         time.sleep(_NOTICE_S)
-
-    def adopt(self, line: bytes) -> None:
-        """Has `end` remove the line of a failure, after which this host has started and stayed up."""
-        self._own = self._own or line
 
     def end(self) -> None:
         """Lets the next host go on. Call it at each poll, since it may have to get the lock again."""

@@ -25,7 +25,7 @@ CHECK_S_MAX: Final = 60  # a check that hangs would hold back the repair too
 
 class Progress(Enum):
     APPLIED = auto()
-    STAYED_UP = auto()  # since the last APPLIED, or since the first start
+    STAYED_UP = auto()  # since the last APPLIED
 
 
 class Precautions(NamedTuple):
@@ -34,7 +34,6 @@ class Precautions(NamedTuple):
     check: str | None = None
     turns: Turns | None = None
     uptime_s: float = 0
-    line_at_start: bytes = b""  # of `turns`, from before the inputs were first read
 
 
 def run_check(command: str, state: InputState) -> None:
@@ -99,7 +98,6 @@ class Watcher:
             return
         if self._parent.poll() and self._parent.recv() is Progress.STAYED_UP:
             self._is_on_trial = False
-            turns.adopt(self._precautions.line_at_start)
         if not self._is_on_trial:
             turns.end()
         turns.observe(self._read)
