@@ -214,8 +214,14 @@ def holding(release, member, other, *clients, crashes=False):
         yield holders.hold_key_readers(*places(host, "kv/readers"), opened, is_handed_over=is_handed_over)
         # After its member's restart, a client of 0.4.0 stores the draft of a renamed secret under the former
         # name.
-        secrets, renames = places(host, "secrets/secret/held"), host is member or release.name != "0.4.0"
-        yield holders.hold_secrets(*secrets, opened, is_handed_over=is_handed_over, renames=renames)
+        secrets, is_later = places(host, "secrets/secret/held"), release.name != "0.4.0"
+        yield holders.hold_secrets(
+            *secrets,
+            opened,
+            is_handed_over=is_handed_over,
+            renames=host is member or is_later,
+            rename_stores=is_later,
+        )
         for tree in ("files", "kv"):
             yield holders.hold_names(*places(host, f"{tree}/names"), stack)
         yield holders.hold_directories(*places(host, "files/directories"), opened)

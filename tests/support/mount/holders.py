@@ -188,8 +188,11 @@ def hold_key_readers(here, there, opened, *, is_handed_over):
     assert os.pread(edited, 99, 3) == b"ORE and more"
 
 
-def hold_secrets(here, there, opened, *, is_handed_over, renames):
-    """Likewise for drafts and readers of secrets. With `renames`, one is renamed while it has a draft."""
+def hold_secrets(here, there, opened, *, is_handed_over, renames, rename_stores):
+    """Likewise for drafts and readers of secrets. With `renames`, one is renamed while it has a draft.
+
+    With `rename_stores`, as from release 0.5.0 on, the rename stores that draft, which is still empty.
+    """
     here.mkdir()
     for name in ("replaced", "appended", "moved", "removed"):
         (here / name).write_text("before")
@@ -198,6 +201,8 @@ def hold_secrets(here, there, opened, *, is_handed_over, renames):
     moved = "renamed" if renames else "moved"
     if renames:
         (here / "moved").rename(here / moved)
+    if rename_stores:
+        assert (there / moved).read_text() == ""
     for writer in writers.values():
         os.write(writer, b"first")
     removed = opened(here / "removed", os.O_RDONLY)
@@ -208,7 +213,7 @@ def hold_secrets(here, there, opened, *, is_handed_over, renames):
     lost = "" if is_handed_over else "EIO"
     for name, writer in writers.items():
         assert [error(os.write, writer, b" second"), error(os.fsync, writer)] == [lost, lost], name
-    wanted = dict.fromkeys(("replaced", "appended", moved), "before")
+    wanted = {"replaced": "before", "appended": "before", moved: "" if rename_stores else "before"}
     if is_handed_over:
         wanted = dict.fromkeys(("replaced", "new", moved), "first second")
         wanted["appended"] = "beforefirst second"
