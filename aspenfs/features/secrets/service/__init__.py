@@ -1,1 +1,1 @@
-"""What secrets need beyond their pure rules: events, reports of rights, and texts of fields."""
+"""The events, background tasks and reports of secrets, and the texts of their fields."""
