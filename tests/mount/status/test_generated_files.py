@@ -66,6 +66,13 @@ def test_every_listed_file_is_copied_as_it_is_read(hosts, member, number, reader
     assert {"forge/r/error", "topics/t/stream"} <= compared if host is member else "kv/k" in compared
 
 
+@pytest.mark.parametrize("top", [".", ".snapshots/unread"])
+def test_the_first_reader_gets_a_file_whose_size_is_not_known_yet(member, top):
+    member.aspen("snapshot", "create", "unread", "--if-missing")
+    path = f"{top}/forge/r/reflog"  # Python's open() would ask for the size
+    assert member.sh(f"busybox cat {path}") == member.sh(f"cat {path}") != ""
+
+
 @pytest.mark.parametrize("reader", READERS)
 def test_a_worker_gets_its_whole_job_while_others_look_at_the_file(member, reader):
     topic, job = member.mountpoint / "topics" / reader, os.urandom(40_000).hex().encode()

@@ -182,6 +182,9 @@ class SnapshotFile(OpenFile):
     def describe(self) -> tuple[()]:
         return ()  # the inode names the content
 
+    def generated_content(self) -> bytes | None:
+        return self._opened[1].generated_content() if self._opened else None
+
     async def content(self) -> OpenFile:
         view, file = self._opened = self._opened or await self._opening()
         view.check()
@@ -437,6 +440,7 @@ class SnapshotsTree(Tree):
         file = self._file(ino, caller)
         content = await file.content()
         file.direct_io, file.keep_cache = content.direct_io, content.keep_cache
+        file.is_generated = content.is_generated
         return file
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
