@@ -88,7 +88,7 @@ class ClusterAcl:
                 await trio.sleep(_RECORD_AGAIN_S)
 
     def problem(self, node_name: Callable[[], str]) -> ClusterProblem | None:
-        if self.is_on or not self._is_decided or not self.is_recorded:
+        if self.is_on or not (self._options.mountpoint and self._is_decided and self.is_recorded):
             return None
         how = "without noacl" if self._options.acl is False else "to turn it on"
         return conditions.MOUNT_WITHOUT_ACL(

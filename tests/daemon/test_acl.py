@@ -20,9 +20,9 @@ OPTIONS = parse_mount("demo", "/mnt/aspen", [], environ={}, uid=0)
 class Member:
     """A node with a store of its own. `others`: by id, a member or the error that a request to it raises."""
 
-    def __init__(self, acl=None, store=None, others=None, *, has_outdated=False, down=()):
+    def __init__(self, acl=None, store=None, others=None, *, has_outdated=False, down=(), **fields):
         self.store, self.others = store or MemoryStore(FakeClock(), FakeEntropy(), trio.Event), others or {}
-        options = replace(OPTIONS, acl=acl)
+        options = replace(OPTIONS, acl=acl, **fields)
         self.acl = ClusterAcl(options, self.store, self, lambda: has_outdated, lambda node: node in down)
 
     def handle(self, kind, handler):
@@ -53,6 +53,15 @@ def test_the_first_mount_with_acl_turns_it_on_for_later_ones_and_running_ones_ar
         assert (later.acl.is_on, later.acl.problem(str)) == (True, None)
         refusing = await Member(False, running.store).mounted()
         assert "without noacl" in refusing.acl.problem(str).advice
+
+    run(main)
+
+
+def test_a_member_without_a_mount_is_not_told_to_mount_again():
+    async def main():
+        running = await Member(mountpoint="").mounted()
+        await Member(True, running.store).mounted()
+        assert running.acl.problem(str) is None
 
     run(main)
 
