@@ -443,6 +443,7 @@ class Node:
                     if self._is_unmounted or not self._is_kept:
                         progress.unmounted()
                         await self._finish(hands_over=False)
+                        self.filesystem.last_lines.unmounted()
                 if stays:
                     await control.drain()
                     await self._finish(hands_over=True)

@@ -121,6 +121,14 @@ class LastLines:
         with suppress(errors.AspenError):
             await self._values.run_late(partial(self._end, file))
 
+    def unmounted(self) -> None:
+        """Reports the begun lines, whose files the kernel will never close."""
+        for line in self.begun.values():
+            self._report(line, errors.Lost(CUT_LINE))
+
+    def _report(self, line: _Line, error: errors.AspenError) -> None:
+        self._values.failures.publish(self._inodes.locate(line.inode)[0].name, line.label, line.uid, error)
+
     async def _end(self, file: OpenFile) -> None:
         if (line := self.begun.get(file.handle)) is None:
             return
@@ -131,9 +139,7 @@ class LastLines:
                 raise errors.Lost(CUT_LINE)
             await file.end_line()
         except errors.AspenError as error:
-            self._values.failures.publish(
-                self._inodes.locate(line.inode)[0].name, line.label, line.uid, error
-            )
+            self._report(line, error)
             self.begun.pop(file.handle, None)
             raise
         self.begun.pop(file.handle, None)  # only now, so that the successor of a crash reports it

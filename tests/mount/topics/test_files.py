@@ -134,6 +134,16 @@ def test_a_last_line_outlasts_a_restart_and_its_loss_in_a_crash_is_reported(host
     assert f"{topic.name}/publish uid=0: Lost" in host.new_log()
 
 
+def test_the_loss_of_a_last_line_at_a_stop_is_logged(host: Mount, topic: Path) -> None:
+    with fails(errno.ENOTCONN), (topic / "publish").open("wb", 0) as file:
+        file.write(b"lost")
+        host.aspen("stop")
+    log = host.new_log()
+    host.start()
+    assert f"{topic.name}/publish uid=0: its last line" in log
+    assert stored(topic) == []
+
+
 def test_a_file_is_one_message_when_it_is_moved_and_whole(topic: Path) -> None:
     payload, draft = os.urandom(2 * MIB + 5), topic / "tmp/x"
     with draft.open("wb", 0) as file, fails(errno.EFBIG):
