@@ -255,7 +255,9 @@ class _DemoCluster:
             lines.append(f"  pages:   http://{address}/ (user demo, password {self._password})")
         for title, commands in steps.items():
             lines += ["", f"{title}:", *(f"    {command}" for command in commands)]
-        return "\n".join([*lines, "", "Ctrl-C here ends the demo, and removes everything."])
+        # An exported ASPEN_STATE_DIR would outlast the demo, and put a real node's state into /tmp.
+        lines += ["", "Give each `aspen` command its --state-dir, or it goes to this host's real node."]
+        return "\n".join([*lines, "Ctrl-C here ends the demo, and removes everything."])
 
 
 def _free_addresses(uses: list[tuple[str, str]]) -> dict[tuple[str, str], str]:
