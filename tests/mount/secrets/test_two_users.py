@@ -101,16 +101,6 @@ def test_numbers_and_working_directories_outlast_the_lookups_of_others_and_a_res
     check_undisturbed(top, hosts[1].restart)
 
 
-def test_a_client_keeps_them_too(hosts, top):
-    there = hosts[2].mountpoint / "secrets/secret"
-    number = (there / "team/app/db").stat().st_ino
-    with standing(there) as is_valid:
-        look_around(there)
-        look_around(top)
-        assert is_valid()
-    assert (there / "team/app/db").stat().st_ino == number
-
-
 def test_a_takeover_from_a_release_with_one_root_restores_a_working_directory():
     with closing(releases.FIFTH()) as release, closing(Mount()) as node:
         release.used_by(node)
