@@ -148,12 +148,8 @@ class KVFile(KeyFile):
     _steps: Steps | None = None
 
     def __init__(self, space: KeySpace, inode: FileInode, flags: int, mount: Mount) -> None:
-        self.space, self.inode, self.flags, self.mount = (
-            space,
-            inode,
-            flags & ~O_DRAFT & ~(-1 << _WRITER_SHIFT),
-            mount,
-        )
+        writer, flags = divmod(flags, 1 << _WRITER_SHIFT)
+        self.space, self.inode, self.flags, self.mount = space, inode, flags & ~O_DRAFT, mount
         self._opened_at = space.store.revision, space.changes
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, space.store.alone)
@@ -161,7 +157,7 @@ class KVFile(KeyFile):
         self.waits = bool(flags & os.O_DSYNC)  # O_SYNC contains it
         if flags & os.O_ACCMODE:
             space.inodes.writers[inode] += 1
-            self._steps = inode.steps = Steps(space.clock.time_ns(), flags >> _WRITER_SHIFT)
+            self._steps = inode.steps = Steps(space.clock.time_ns(), writer)
         if inode.key is None:
             space.record_orphan(inode)
 
