@@ -157,6 +157,7 @@ def test_user_who_is_not_root_cannot_have_dev_or_suid(
 
 
 @pytest.mark.parametrize(("owner", "mode"), [(65534, 0o700), (0, 0o770), (0, 0o702)])
+@pytest.mark.needs("root")
 def test_state_directory_that_others_may_change_is_refused(place: Place, owner: int, mode: int) -> None:
     place.state.path.mkdir(exist_ok=True)
     os.chown(place.state.path, owner, 0)

@@ -90,6 +90,7 @@ def test_only_its_owner_may_open_the_socket(daemon: Daemon) -> None:
     assert stat.S_IMODE(daemon.path.stat().st_mode) == 0o600
 
 
+@pytest.mark.needs("root")
 def test_another_user_is_refused_even_if_the_socket_lets_him_connect(daemon: Daemon) -> None:
     daemon.path.chmod(0o666)
     script = (

@@ -75,6 +75,7 @@ def test_the_unix_socket_is_for_its_owner_alone() -> None:
     assert not server.path.exists()
 
 
+@pytest.mark.needs("root")
 def test_another_user_who_gets_at_the_unix_socket_is_not_answered() -> None:
     assert os.geteuid() == 0, "run the tests as root"
     ask = (

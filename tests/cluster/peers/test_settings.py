@@ -10,6 +10,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.settings import PeerSettings, current, decide, effective
+from tests.support.machine import require
 
 SAID = PeerSettings("db1", "192.0.2.7:7421", ("db1.example.net:7421", "[2001:db8::7]:7420"), False)
 
@@ -90,6 +91,7 @@ def test_addresses_that_nobody_chose_are_looked_up_again(monkeypatch: pytest.Mon
 
 def found_with(*commands: str) -> list[str]:
     """What a host advertises whose network these commands have made."""
+    require("networks")
     script = "from aspenfs.cluster.peers import settings; print(*settings.decide('a').advertise)"
     lines = "; ".join(["ip link set lo up", *commands, f'{sys.executable} -c "{script}"'])
     command = ["unshare", "--net", "--map-root-user", "sh", "-ec", lines]

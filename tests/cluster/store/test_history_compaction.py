@@ -23,6 +23,7 @@ from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.state import internal
 from aspenfs.state_machine.types import Record, delete, delete_range, put
 from tests.support.cluster.driver import open_store, running
+from tests.support.machine import require
 from tests.support.sizes import sized
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
@@ -32,6 +33,7 @@ VALUE = b"v" * 200_000
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
+    require("mounts")
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48m", "tmpfs", tmp_path], check=True)
     yield tmp_path
     subprocess.run(["umount", "-l", tmp_path], check=True)

@@ -23,6 +23,7 @@ from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.host.disk import RealDisk, RealFile
 from aspenfs.state_machine.types import put
 from tests.support.cluster.driver import open_store, running
+from tests.support.machine import require
 from tests.support.waiting import DEADLINE_S, until
 
 CLUSTER = b"c" * 16
@@ -106,6 +107,7 @@ def test_a_failure_counts_with_any_sign(tmp_path: Path, result: int) -> None:
 @pytest.fixture
 def losing_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system whose disk takes less than it promised: what is written back to it fails with EIO."""
+    require("loop")
     below, mountpoint = tmp_path / "below", tmp_path / "m"
     below.mkdir()
     mountpoint.mkdir()

@@ -379,6 +379,7 @@ def test_nothing_changes_below_a_read_only_path(world: World, client: BareClient
 # --- what a kernel checks ---
 
 
+@pytest.mark.needs("devices")
 def test_each_call_checks_the_type_of_its_inode_and_the_mode_of_its_handle(
     world: World, client: BareClient
 ) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.machine import require
 from tests.support.mount.calls import touch
 from tests.support.mount.mounting import Mount, alive
 from tests.support.mount.snapshot import differences, snapshot
@@ -19,6 +20,7 @@ from tests.support.waiting import wait_for
 
 def build(root: Path) -> None:
     """A tree with something of everything that can be stored."""
+    require("devices")
     rng = random.Random(7)
     for number in range(sized(100, long=300)):
         directory = root / f"d{number % 17}" / f"e{number % 5}"

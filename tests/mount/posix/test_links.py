@@ -5,6 +5,8 @@ import socket
 import stat
 from pathlib import Path
 
+import pytest
+
 from tests.support.mount.calls import OTHER, USER, as_user, error, mode_of, tick, touch
 from tests.support.mount.mounting import Mount
 from tests.support.mount.on_client import NEW_OWNER
@@ -244,6 +246,7 @@ def test_sockets_bind_and_connect(here: Path) -> None:
             os.chdir("/")
 
 
+@pytest.mark.needs("devices")
 def test_devices_keep_their_numbers(here: Path) -> None:
     numbers = [os.makedev(1, 3), os.makedev(8, 255), os.makedev(259, 70_000), os.makedev(4095, (1 << 20) - 1)]
     for kind in (stat.S_IFCHR, stat.S_IFBLK):
@@ -264,6 +267,7 @@ def test_only_root_makes_devices(here: Path) -> None:
     assert stat.S_ISREG(os.lstat(here / "f").st_mode)
 
 
+@pytest.mark.needs("devices")
 def test_a_mount_is_nodev_unless_asked(place: Place) -> None:
     """docs/reference/posix.md: a device can be kept, but not used."""
     os.mknod(place.path / "null", stat.S_IFCHR | 0o666, os.makedev(1, 3))

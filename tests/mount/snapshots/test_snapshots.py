@@ -139,6 +139,7 @@ def test_space_is_shared_and_comes_back(node: Node) -> None:
     assert aspen(node, "check").endswith(b"clean\n")
 
 
+@pytest.mark.needs("devices")
 def test_modes_count_as_they_were_and_privileges_have_no_effect(node: Node) -> None:
     node.sh(
         "cp /usr/bin/id /usr/bin/cat files; chmod 4755 files/id; setcap cap_dac_override=ep files/cat\n"

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from tests.support.faults.tearing import environment, tear
+from tests.support.machine import require
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.waiting import pause, wait_for
 
@@ -30,6 +31,7 @@ class SmallDisk:
 
     def __init__(self, node: Node, size: int = DISK_BYTES) -> None:
         """Before the node has any state."""
+        require("loop")
         self._image, self._path = node.base / "image", node.base / "disk"
         self._filler = self._path / "filler"
         self._path.mkdir()

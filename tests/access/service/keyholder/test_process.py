@@ -71,6 +71,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.needs("root")
 def test_other_processes_of_the_same_user_cannot_look_into_it() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LOOK],
