@@ -113,5 +113,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter):
         tests = "1 test needs" if count == 1 else f"{count} tests need"
         terminalreporter.line(f"{_LEFT_OUT}: {tests} {name} (in a container: {flags})")
     if counts:
-        remedy = "run tools/test as root or with sudo, on a host or in a container with those flags"
-        terminalreporter.line(f"{_LEFT_OUT}: {counts.total()} in all; to include them, {remedy}")
+        remedy = "run tools/test as root or with sudo, on a host or in a container with --privileged"
+        terminalreporter.line(f"{_LEFT_OUT}: {counts.total()} in all; to run them all, {remedy}")

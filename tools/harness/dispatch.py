@@ -88,6 +88,8 @@ def main(tool: str, description: str) -> int:
         tempfile.tempdir = str(arguments.scratch.resolve())
     sys.stdout.reconfigure(line_buffering=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # not under nohup(1)
+        signal.signal(signal.SIGHUP, lambda *_: sys.exit(129))
     try:
         return module.run(arguments) or 0
     except KeyboardInterrupt:
