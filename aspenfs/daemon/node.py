@@ -248,7 +248,7 @@ class Node:
         self._writers = OpenWriters(
             filesystem, peers, lambda: cluster.members.configuration.members - {store.node_id}
         )
-        serving = ServingState(store, cluster.reports, lambda: self.trees.is_sealed())
+        serving = ServingState(store, cluster.reports, lambda: self.trees.is_sealed(), disk.free_bytes)
         status.figures.append(serving.figures)
         self.trees: Trees
         self.trees = trees = Trees(

@@ -12,13 +12,20 @@ _FREE_BYTES_MIN: Final = 2 * MIB  # with less, the store may still take keys, bu
 
 
 class ServingState:
-    def __init__(self, store: NodeStore, reports: MemberReports, is_sealed: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        store: NodeStore,
+        reports: MemberReports,
+        is_sealed: Callable[[], bool],
+        free_bytes: Callable[[], int],
+    ) -> None:
+        self._free_bytes = free_bytes
         self._store, self._reports, self._is_sealed = store, reports, is_sealed
         reports.report_failing(self.failing)
 
     def figures(self) -> dict[str, int]:
         store, is_sealed = self._store, self._is_sealed()
-        is_full = store.space.is_full or store.state.free_bytes() < _FREE_BYTES_MIN
+        is_full = store.space.is_full or self._free_bytes() < _FREE_BYTES_MIN
         voters = store.consensus.configuration.voters
         full = {node: "space" in (report.failing or ()) for node, report in self._reports.latest.items()}
         full[store.node_id] = is_full
