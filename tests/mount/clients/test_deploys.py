@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.machine import require
 from tests.support.mount import losses
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster
@@ -21,6 +22,7 @@ PATHS = "files/cached", "files/watched", "kv/watched"
 
 @pytest.fixture(scope="module")
 def hosts():
+    require("tracing")
     with Cluster(1, network=ProxyNetwork(1)) as cluster:
         open_secrets(cluster.start())
         cluster[1].sh(f"mkdir {' '.join(PATHS)}")

@@ -21,6 +21,7 @@ from tests.support.mount.watching import Watcher, echo_pid
 from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.needs("tracing")
 SMALL_LOG = True
 NOBODY = 65534
 numbers = itertools.count()

@@ -286,6 +286,7 @@ def changing_release(release, host):
 
 
 @pytest.mark.timeout(600)  # most of a minute on an idle machine
+@pytest.mark.needs("tracing")
 def test_programs_go_on_while_each_member_and_client_is_restarted(release):
     """One client is upgraded before its member, and one after it."""
     with Cluster(2, network=usable_network(4)) as cluster, ExitStack() as stack:

@@ -14,9 +14,11 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from tests.support.machine import lacking
+
 VARIABLE: Final = "ASPEN_TEST_CALLERS"
 MODES: Final = ("hidden", "untraced")
-CALLERS: Final = os.environ.get(VARIABLE, "")
+CALLERS: Final = os.environ.get(VARIABLE) or ("untraced" if "tracing" in lacking() else "")
 IS_HIDDEN: Final = CALLERS == "hidden"
 assert CALLERS in ("", *MODES), f"{VARIABLE} must be one of {MODES}"
 
@@ -25,7 +27,8 @@ def confined() -> list[str]:
     """Returns what a command begins with to be confined."""
     if IS_HIDDEN:
         return ["nsenter", f"--target={_namespace()[1]}", "--pid", "--mount"]
-    return ["setpriv", "--bounding-set=-sys_ptrace", "--inh-caps=-sys_ptrace"] if CALLERS else []
+    must_drop = CALLERS and "tracing" not in lacking()
+    return ["setpriv", "--bounding-set=-sys_ptrace", "--inh-caps=-sys_ptrace"] if must_drop else []
 
 
 def outer_pid(pid: int) -> int:
