@@ -51,7 +51,7 @@ NO_ENTRANCES = """
     access/core/router access/core/logins/cert/method client_mounts/service/rpc
     forge/service/import_rpc forge/service/rpc hooks/service/handlers secrets/tree/system
     forge/web/rights hooks/tree/files secrets/core/pki/renewal setup/service/requests forge/tree/unfinished
-    access/service/revocation
+    access/service/revocation access/service/config
 """
 
 

@@ -129,7 +129,7 @@ class ClientCall:
         self._watched = watched
 
     @property
-    def subjects(self) -> Sequence[Known | Opened]:
+    def targets(self) -> Sequence[Known | Opened]:
         """The inodes or open files that the call has named, in that order, as far as it has got."""
         return [self._found[id(one)] for one in self._call.arguments if id(one) in self._found] or self._used
 

@@ -32,7 +32,7 @@ def end(session: Session, request: EntranceRequest, wire: WireCall, call: Client
     entrances, arguments = session.member.entrances, wire.arguments
     if entrances.observer is not None:
         names = [arguments[index] or b"" for index in _NAMES.get(wire.name, ())] or [b""]
-        request.places = tuple(zip((_place(session, one) for one in call.subjects), names, strict=False))
+        request.places = tuple(zip((_place(session, one) for one in call.targets), names, strict=False))
         if wire.name in ("lookup", "create", "mkdir") and call.entries:
             request.entry = entry if isinstance(entry := _place(session, call.entries[0][0]), int) else 0
         data = arguments[2] if wire.name in ("write", "write_behind") else wire.name == "read" and outcome
@@ -40,8 +40,8 @@ def end(session: Session, request: EntranceRequest, wire: WireCall, call: Client
     entrances.end(request, outcome)
 
 
-def _place(session: Session, subject: Known | Opened) -> int | bytes:
-    scope = session.scopes[subject.path.tree]
-    if subject.path.tree == SECRETS:  # each session has a tree of its own
-        return b"secrets/" + scope.describe(subject.ino)
-    return session.member.filesystem.inodes.inode_of(scope.tree, subject.ino)
+def _place(session: Session, target: Known | Opened) -> int | bytes:
+    scope = session.scopes[target.path.tree]
+    if target.path.tree == SECRETS:  # each session has a tree of its own
+        return b"secrets/" + scope.describe(target.ino)
+    return session.member.filesystem.inodes.inode_of(scope.tree, target.ino)
