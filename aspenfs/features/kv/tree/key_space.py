@@ -28,6 +28,7 @@ from aspenfs.features.kv.tree.attributes import (
     stamp,
     times,
 )
+from aspenfs.features.kv.tree.copied_moves import CopiedMoves
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.mode_age import same_mode
@@ -125,6 +126,7 @@ class KeySpace:
         self.displaced: set[bytes] = set()  # the prefixes whose inodes the current events have removed
         self.watched = WatchedDirectories()
         self.moves: list[PendingRename] = []
+        self.copied_moves = CopiedMoves(store)
         self.origin: object = self
         self.started_ns = clock.time_ns()
         # counts applied changes of keys and markers from any source, and this mount's attempts

@@ -187,7 +187,8 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
         change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
         start = key[len(KEYS) :]
         stays = space.leaving(directory, start, start + b"\0", space.clock.time_ns())
-        if await space.commit(together(change, stays, guarding_locks())) is not None:
+        moved = TxnPart(*space.copied_moves.with_deletion(key, record))
+        if await space.commit(together(change, moved, stays, guarding_locks())) is not None:
             # What it held is kept as long as the kernel knows the inode: it may be open.
             if space.inodes.files.get(key) is inode:
                 space.inodes.orphan(key, record)

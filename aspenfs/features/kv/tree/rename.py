@@ -112,6 +112,7 @@ async def _rename(
             _replacing(space, found, victim, new, space.child(new_parent, new_name).directory),
         )
     if sum(len(source.items) for source in sources) > RENAME_KEYS_MAX:
+        space.copied_moves.expect(old, new)
         raise errors.CrossTree(f"more than {RENAME_KEYS_MAX} keys do not move at once")
     now, store = space.clock.time_ns(), space.store
     replaced = None if flags & RENAME_EXCHANGE else victim
@@ -135,6 +136,7 @@ async def _rename(
                 return False
             move.follow()
     except errors.TxnTooLarge as error:
+        space.copied_moves.expect(old, new)
         raise errors.CrossTree(f"too much to move at once: {error}") from None
     finally:
         space.moves.remove(move)
