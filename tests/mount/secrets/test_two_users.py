@@ -163,8 +163,9 @@ def test_a_user_lists_the_way_and_gets_nothing_else_from_the_kernel(hosts, top):
 
 
 @pytest.mark.parametrize("number", [1, 2], ids=["member", "client"])
-def test_a_moved_folder_vanishes_everywhere_and_leaves_its_versions(hosts, top, number):
+def test_a_moved_folder_vanishes_everywhere_and_leaves_only_earlier_versions(hosts, top, number):
     old, names = f"old{next(_numbers)}", ("db", "db/user", "tls/key")
+    hosts[1].aspen("secrets", "put", f"secret/{old}/tls/key", "value=earlier")
     for name in names:
         hosts[1].aspen("secrets", "put", f"secret/{old}/{name}", f"value={name}")
     hosts[1].aspen("secrets", "put", f"secret/{old}/json", 'value={"a": 1}')
@@ -175,8 +176,8 @@ def test_a_moved_folder_vanishes_everywhere_and_leaves_its_versions(hosts, top, 
         assert old not in os.listdir(one)
         assert sh(one / f"{old}-new", "cat db/%value db/user tls/key") == "".join(names)
         assert os.listdir(one / f"{old}-new/json.d") == ["value"]
-    hosts[1].aspen("secrets", "undelete", f"secret/{old}/tls/key", "-v", "1")
-    assert sh(top, f"find {old} -type f") == f"{old}/tls/key\n"
+    assert b"restored" not in hosts[1].aspen("secrets", "rollback", f"secret/{old}/", check=False)
+    assert sh(top, f"grep -rh '' ../.versions/secret/{old}") == "earlier\n"
 
 
 def test_a_secret_below_a_secret_is_announced_and_its_removal_mends_the_file(hosts, top):

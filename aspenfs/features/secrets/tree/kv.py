@@ -18,7 +18,7 @@ from aspenfs.access.core.request import NO_DATA, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.core.kv.engine import KvEngine
-from aspenfs.features.secrets.core.kv.rows import FIELDS, METADATA, SecretValue, Source
+from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, Source
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.tree.empty_directories import stores_directories
 from aspenfs.features.secrets.tree.engine_view import (
@@ -38,6 +38,7 @@ from aspenfs.features.secrets.tree.locks import number_of
 from aspenfs.features.secrets.tree.readers import Repetition, VersionFile
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.host import exact_json
+from aspenfs.lru import Lru
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.shared import SMALL_BYTES
@@ -45,6 +46,7 @@ from aspenfs.vfs.values.shared import SMALL_BYTES
 FIELDS_END: Final = ".d"  # a.d/user is the field `user` of the secret `a`
 _NAMES_A_STEP: Final = 256  # of a listing; each takes a seek
 _MOVES_MAX: Final = 16  # folders that mv(1) may be copying at once
+_COPIES_MAX: Final = 100_000  # secrets that it has copied, and not yet removed
 SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
 _NAME: Final = re.compile(r"[^/\0\ud800-\udfff]+")  # JSON may have lone surrogates, which UTF-8 has not
 
@@ -61,6 +63,7 @@ class KvSecretsView(EngineView, WrittenView):
         self._writers, self._shows_fields = place.writers, shows_fields
         self._fence, self._core, self._stored = place.fence, place.core, self._versions.directories
         self._moves = deque[tuple[str, str]](maxlen=_MOVES_MAX)  # the old and the new path of each
+        self._copies: Lru[str, tuple[Source, Source]] = Lru(_COPIES_MAX)  # original and copy, by old path
 
     def _data(self, secret: str) -> str:
         """Returns the API path of a secret, which is the path that policies name."""
@@ -121,23 +124,25 @@ class KvSecretsView(EngineView, WrittenView):
     async def store(
         self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
     ) -> int:
-        return await self.write(
-            who, name, await self._value_of(who, name, content), seen, sends_cas=sends_cas
-        )
+        value, source = await self._original(who, name, content) or (SecretValue.of_file(content), None)
+        stamp = await self.write(who, name, value, seen, sends_cas=sends_cas)
+        if source is not None and self._is_versioned:
+            self._copies.keep(source[0], (source, (name, stamp)))
+        return stamp
 
-    async def _value_of(self, who: Authorizer, name: str, content: bytes) -> SecretValue:
-        """A JSON object becomes fields, unless mv(1) copies it from a single `value` in a folder."""
-        value = SecretValue.of_file(content)
-        for old, new in list(self._moves) if value.kind == FIELDS else ():
+    async def _original(
+        self, who: Authorizer, name: str, content: bytes
+    ) -> tuple[SecretValue, Source] | None:
+        """Returns the secret that mv(1) is copying to `name`, whose single `value` must not become fields."""
+        for old, new in list(self._moves):
             source = old + name.removeprefix(new)
             if f"{name}/".startswith(f"{new}/") and self.may_read(who, source):
                 with suppress(errors.NotFound, errors.NameTooLong):
-                    if (
-                        await self.exists(source)
-                        and (moved := (await self.read(who, source))[0]).content == content
-                    ):
-                        return moved
-        return value
+                    if await self.exists(source):
+                        value, stamp = await self._read_stamped(who, source)
+                        if value.content == content:
+                            return value, (source, stamp)
+        return None
 
     def check_write(self, who: Authorizer, name: str) -> None:
         if not who.may(SecretsOperation.CREATE, self._data(name)):
@@ -500,14 +505,25 @@ class KvSecretsView(EngineView, WrittenView):
         elif has_history:
             self._directories.hide(path)
         self._empty.pop(path, None)
+        self._moves = deque((move for move in self._moves if move[0] != path), _MOVES_MAX)
         await self._keep_above(path)
 
     async def remove(self, who: Authorizer, path: str) -> None:
         secret = await self._changeable(who, path)
         async with self._writers.changing(self._mount, secret):
-            await who.request(SecretsOperation.DELETE, self._data(secret))
+            await self._delete(who, secret)
             self._writers.removed(self._mount, secret)
             await self._keep_above(path)
+
+    async def _delete(self, who: Authorizer, secret: str) -> None:
+        """A version that mv(1) has copied leaves as by a rename, or the old path could undelete it."""
+        data = self._data(secret)
+        if (copied := self._copies.get(secret)) is not None:
+            who.require(SecretsOperation.DELETE, data)
+            self._copies.drop(secret)
+            with suppress(errors.Conflict), who.record(SecretsOperation.DELETE, data):
+                return await self._versions.finish_move(*copied)
+        await who.request(SecretsOperation.DELETE, data)
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         await self._keep_fields(new_path)

@@ -170,6 +170,19 @@ class VersionStore:
         self._saves.note(path, data.new_stamp, data.value)
         return number, metadata
 
+    async def finish_move(self, source: Source, copy: Source) -> None:
+        """Takes the newest version from a secret as a rename does. Raises Conflict unless the secret and its
+        copy still have these stamps, and the copy can be read.
+        """
+        target, stamp = copy
+        revision, kept = await self._with_revision(target)
+        newest = kept.versions.get(kept.current) if kept and kept.stamp == stamp else None
+        if newest is None or not newest.is_readable(self.clock.time_ns()):
+            raise errors.Conflict("the copy has changed during the move")
+        changes, expected = await self._without_source(source, target, keeps_history=True)
+        with slots.completing():
+            await self.storage.commit(changes, {**expected, METADATA + target: revision})
+
     async def _without_source(self, source: Source, target: str, keeps_history: bool) -> GuardedChanges:
         """Returns the changes that take the newest version from the source of a rename.
 
