@@ -63,6 +63,7 @@ PIJUL: Final = (
 )
 LATE_ACKS: Final = 7  # a late acknowledgement withdraws a dead letter, which older releases would redrive
 CHAT_HOOKS: Final = 7  # a webhook with a line of text, whose declaration older releases could not read
+CONDITION_HOOKS: Final = 7  # a hook on `condition.*`, which older releases neither log nor deliver
 VALUE_ENDINGS: Final = 7  # tombstones have a time, and compaction notes when and how a spared value has ended
 
 KNOWN: Final = 7  # the highest level that this release supports

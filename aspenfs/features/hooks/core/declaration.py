@@ -152,6 +152,8 @@ def parse(text: str) -> HookDeclaration:
     is_new = "jitter" in given.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
     webhook = table.table("webhook").values
     level = levels.HOOK_SETTINGS if is_new or _has_new_webhook_fields(webhook) else levels.FIRST
+    if any(map(_matches_only_conditions, table.texts("events"))):
+        level = levels.CONDITION_HOOKS
     return HookDeclaration(
         _selection(table),
         dict(_filters(table.table("where"), "")),
@@ -172,6 +174,10 @@ def _has_new_webhook_fields(webhook: Mapping[str, object]) -> bool:
 
 
 # --- which events ---
+
+
+def _matches_only_conditions(pattern: str) -> bool:
+    return all(name.startswith("condition.") for name in EventSelection([pattern]).types)
 
 
 def _selection(table: TomlTable) -> EventSelection:

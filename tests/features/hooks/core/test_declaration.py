@@ -9,6 +9,7 @@ from aspenfs import errors
 from aspenfs.events.core.envelope import GAP, StreamEvent
 from aspenfs.features.hooks.core import allowlist
 from aspenfs.features.hooks.core.declaration import RetryPolicy, parse
+from aspenfs.state_machine import levels
 
 ON = 'events = ["kv.*"]\n'
 GOOD = ON + 'topic.name = "t"\n'
@@ -160,3 +161,8 @@ def test_a_sealed_node_drops_no_event_for_want_of_the_mounts_name(where: str) ->
     assert wants(None, "db")
     assert not wants(None, "other")
     assert not wants("other", "db")
+
+
+@pytest.mark.parametrize(("pattern", "level"), [("condition.*", 7), ("*.raise", 7), ("*", levels.FIRST)])
+def test_a_hook_on_conditions_waits_until_all_members_know_them(pattern, level):
+    assert parse(f'events = ["kv.*", "{pattern}"]\ntopic.name = "t"').level == level
