@@ -5,6 +5,7 @@ part. The outcomes belong to the running trio loop, so no part needs a reference
 `tests/host/test_recurring.py` fails for an endless loop that neither reports here nor is exempted.
 """
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -19,6 +20,8 @@ from aspenfs.host.display import utc
 from aspenfs.host.shared_timer import Check
 
 PATIENCE_S: Final = 30.0  # a transient error must recur for so long to become a condition
+RUN_S_MAX: Final = 3600.0  # a longer run counts as hanging; the gc of a large repository takes minutes
+_HANGS: Final = f"a run has not ended within {RUN_S_MAX / 60:g} minutes"
 _WITH_CONDITIONS: Final = (errors.ClusterError, errors.Sealed)  # all tasks would repeat those
 _CAUSE_CHARS_MAX: Final = 300
 
@@ -33,6 +36,13 @@ class _Failure(NamedTuple):
 class _Outcomes:
     succeeded_ns: int = 0
     failures: dict[object, _Failure] = field(default_factory=dict)  # by part
+    deadlines_s: dict[object, float] = field(default_factory=dict)  # of the parts that are running
+
+    def hangs(self) -> bool:
+        return bool(self.deadlines_s) and min(self.deadlines_s.values()) < trio.current_time()
+
+    def failure(self) -> str | None:
+        return _HANGS if self.hangs() else next((one.cause for one in self.failures.values()), None)
 
 
 _of_loop: Final = trio.lowlevel.RunVar[defaultdict[str, _Outcomes]]("outcomes of tasks")
@@ -74,21 +84,29 @@ class RecurringTask(NamedTuple):
             del failures[gone]
 
     async def repeat(
-        self, period_s: float, work: Callable[[], Awaitable[float | None]], when: Check | None = None
+        self,
+        period_s: float,
+        work: Callable[[], Awaitable[float | None]],
+        when: Check | None = None,
+        *,
+        run_s_max: float = RUN_S_MAX,
     ) -> None:
         """Runs `periodic.repeat`, and records each outcome. `work` may call `failed` in place of raising."""
         own, part = _outcomes()[self.name], trio.lowlevel.current_task()
 
         async def attempt() -> float | None:
             earlier = own.failures.get(part)
+            own.deadlines_s[part] = trio.current_time() + run_s_max
             try:
                 pause_s = await work()
             except Exception as error:
                 self.failed(error)
                 raise
+            finally:
+                del own.deadlines_s[part]
             if own.failures.get(part) is earlier:
                 own.failures.pop(part, None)
-            if not own.failures:
+            if not own.failures and not own.hangs():
                 own.succeeded_ns = time.time_ns()
             return pause_s
 
@@ -97,13 +115,26 @@ class RecurringTask(NamedTuple):
         finally:
             own.failures.pop(part, None)
 
+    async def repeat_unbounded(self, period_s: float, work: Callable[[], Awaitable[float | None]]) -> None:
+        """Like `repeat`, for work that may last for ever, for example because it waits for a change."""
+        await self.repeat(period_s, work, run_s_max=math.inf)
+
 
 def last_success(time_ns: int) -> str:
     return f"last success: {utc(time_ns)[:19]}Z" if time_ns else "no success yet"
 
 
 def warnings() -> list[conditions.Finding]:
-    return [
+    hanging = [
+        conditions.TASK_FAILING(
+            f"the task {name} seems to hang: {_HANGS}",
+            "check the disks and the object store; `aspen restart` starts the task anew",
+            subject=conditions.HOST,
+        )
+        for name, own in _outcomes().items()
+        if own.hangs()
+    ]
+    return hanging + [
         conditions.TASK_FAILING(
             f"the task {name} fails ({last_success(own.succeeded_ns)}): {causes[0]}",
             "fix that cause, of which daemon.log may have more; the task is tried again by itself",
@@ -120,19 +151,19 @@ def for_status() -> list[dict[str, Any]]:
         {
             "name": name,
             "last_success": utc(own.succeeded_ns) if own.succeeded_ns else None,
-            "failure": next((one.cause for one in own.failures.values()), None),
+            "failure": own.failure(),
         }
         for name, own in sorted(_outcomes().items())
-        if own.succeeded_ns or own.failures
+        if own.succeeded_ns or own.failure()
     ]
 
 
 def series() -> Mapping[str, int]:
     found = {}
     for name, own in sorted(_outcomes().items()):
-        if own.succeeded_ns or own.failures:
+        if own.succeeded_ns or own.failure():
             found[f'task_last_success_timestamp_seconds{{task="{name}"}}'] = own.succeeded_ns // 10**9
-            found[f'task_failing{{task="{name}"}}'] = int(bool(own.failures))
+            found[f'task_failing{{task="{name}"}}'] = int(bool(own.failure()))
     return found
 
 

@@ -126,3 +126,24 @@ def test_a_failure_is_reported_until_its_own_part_succeeds(error, warns, caplog)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
     caplog.clear()
+
+
+def test_a_run_that_hangs_is_reported_until_it_ends():
+    async def main():
+        answer = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(recurring.FILES.repeat, 60, answer.wait)
+            nursery.start_soon(recurring.RENEWALS.repeat_unbounded, 60, answer.wait)
+            await trio.sleep(recurring.RUN_S_MAX)
+            assert recurring.warnings() == []
+            await trio.sleep(120)
+            (found,) = recurring.warnings()
+            assert "task files" in found.cause
+            assert "has not ended" in recurring.for_status()[0]["failure"]
+            assert recurring.series()['task_failing{task="files"}'] == 1
+            answer.set()
+            await trio.sleep(1)
+            assert recurring.warnings() == []
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))

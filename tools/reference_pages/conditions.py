@@ -27,7 +27,8 @@ def blocks() -> Iterator[str]:
         yield table(("name", "severity", "meaning"), rows)
     yield "## Recurring tasks"
     yield prose(f"""`aspen status --verbose` shows the last success and the failure of each task that this
-        daemon has run. A failure that has no condition of its own raises `task_failing`; a conflict or a lack
+        daemon has run. A failure that has no condition of its own raises `task_failing`, and so does a run
+        of more than {recurring.RUN_S_MAX / 60:g} minutes. A conflict or a lack
         of space must first recur for {recurring.PATIENCE_S:g} seconds.""")
     tasks = (one for one in vars(recurring).values() if isinstance(one, recurring.RecurringTask))
     yield table(("task", "what it does"), ((f"`{one.name}`", one.summary) for one in tasks))

@@ -86,7 +86,8 @@ class BucketTier:
         nursery.start_soon(self.uploader.run)
         nursery.start_soon(recurring.OBJECTS.repeat, IDLE_S, self.cache.step)
         nursery.start_soon(recurring.OBJECTS.repeat, 3 * OBJECT_GRACE_S, self._sweep)
-        for step in (self.backlog.step, self.collector.step, self.collector.sample, self.reader.spill):
+        nursery.start_soon(recurring.OBJECTS.repeat_unbounded, PERIOD_S, self.backlog.step)  # a whole move
+        for step in (self.collector.step, self.collector.sample, self.reader.spill):
             nursery.start_soon(recurring.OBJECTS.repeat, PERIOD_S, step)
         nursery.start_soon(recurring.OBJECTS.repeat, PERIOD_S, self._unborrow)
         nursery.start_soon(recurring.OBJECTS.repeat, PERIOD_S, self._keep_stream_ends)

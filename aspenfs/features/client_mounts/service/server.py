@@ -157,8 +157,8 @@ class ClientServer:
                 PERIOD_S,
                 Confirmations(self.member, self._channels.values()).round,
             )
-            self._tasks.start_soon(recurring.CLIENT_SESSIONS.repeat, 0, self.member.changes.round)
-            await recurring.CLIENT_SESSIONS.repeat(0, self._check_certificates)
+            self._tasks.start_soon(recurring.CLIENT_SESSIONS.repeat_unbounded, 0, self.member.changes.round)
+            await recurring.CLIENT_SESSIONS.repeat_unbounded(0, self._check_certificates)
 
     # --- admission ---
 

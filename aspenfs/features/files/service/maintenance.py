@@ -86,7 +86,9 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         for work in (tree.trash.expire, tree.quotas.maintain):
             nursery.start_soon(recurring.FILES.repeat, CARE_S, partial(_on_maintenance_node, tree, work))
         period_s = PUBLISH_S if resources.has_network else ROUND_S
-        nursery.start_soon(recurring.FILES.repeat, period_s, partial(poll, period_s, tree.gate.update_ledger))
+        nursery.start_soon(
+            recurring.FILES.repeat_unbounded, period_s, partial(poll, period_s, tree.gate.update_ledger)
+        )
         if resources.has_network:
             nursery.start_soon(
                 recurring.FILES.repeat, PUBLISH_S, tree.locks.publish, tree.locks.tables.must_move_to_rows

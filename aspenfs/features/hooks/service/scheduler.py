@@ -83,7 +83,7 @@ class HookScheduler:
 
     async def _attend(self, name: str) -> None:
         with self._tasks[name]:
-            await recurring.HOOK_SCHEDULING.repeat(_TICK_S, partial(self._step, name))
+            await recurring.HOOK_SCHEDULING.repeat_unbounded(_TICK_S, partial(self._step, name))
         del self._tasks[name]
         self._checked.pop(name, None)
         self._refusals.pop(name, None)

@@ -88,7 +88,7 @@ class CertificateRenewer:
         return self._core.clock.time_ns() / 1e9
 
     async def run(self) -> None:
-        await recurring.RENEWALS.repeat(PAUSE_S, self._renew_and_wait)
+        await recurring.RENEWALS.repeat_unbounded(PAUSE_S, self._renew_and_wait)
 
     async def _renew_and_wait(self) -> None:
         self._changed, next_s = trio.Event(), math.inf
