@@ -382,7 +382,7 @@ class Client:
                 f"this client cannot write through its member {link.attached.member}: {link.write_refusal}"
             )
             advice = "free some space; `aspen status` on a member names the full disks"
-            problems.append(conditions.CLIENT_CANNOT_WRITE(cause, advice))
+            warnings.append(conditions.CLIENT_CANNOT_WRITE(cause, advice))
         if link.is_file_outdated:
             cause = (
                 f"{options.client} names only a replaced CA and cannot be updated, so a new mount may fail"

@@ -84,6 +84,11 @@ class Condition(NamedTuple):
 KINDS: Final[dict[str, ConditionKind]] = {}
 
 
+def fails_health(one: Condition | ConditionKind) -> bool:
+    """Whether it fails `/health` and `cluster/health`. With a nearly full disk, everything still works."""
+    return one.severity == PROBLEM and one.name != DISK_NEARLY_FULL.name
+
+
 def _problem(name: str, summary: str, *, shared: bool = False) -> ConditionKind:
     return KINDS.setdefault(name, ConditionKind(name, PROBLEM, summary, shared))
 
@@ -174,7 +179,7 @@ DAEMON_UNREACHABLE = _problem("daemon_unreachable", "the daemon does not run, or
 DAEMON_CRASHED = _warning("daemon_crashed", "a successor has replaced a crashed daemon")
 KEEPER_GONE = _warning("keeper_gone", "the keeper has ended, so a crash would end the mount")
 NEXT_START_AT_RISK = _warning("next_start_at_risk", "something that the next start needs has changed")
-TASK_FAILING = _warning("task_failing", "a recurring task keeps failing")
+TASK_FAILING = _warning("task_failing", "a recurring task keeps failing, or hangs")
 MOUNT_FAILED = _problem("mount_failed", "the mount is gone, or does not answer")
 FILES_COVERED = _warning("files_covered", "a mount covers files that were saved while it was absent")
 MOUNT_WITHOUT_LOCKS = _problem("mount_without_locks", "other hosts do not see the locks of a mount")
@@ -185,7 +190,7 @@ INOTIFY_INCOMPLETE = _warning("inotify_incomplete", "inotify does not report all
 LISTENER_DOWN = _problem("listener_down", "an address is not served")
 HTTP_CROWDED = _warning("http_crowded", "HTTP clients have had to wait for a connection")
 EXPORT_MISSING = _warning("export_missing", "an exported directory is missing")
-CLIENT_CANNOT_WRITE = _problem("client_cannot_write", "the member of this client refuses writes")
+CLIENT_CANNOT_WRITE = _warning("client_cannot_write", "the member of this client refuses writes")
 CLIENT_DISCONNECTED = _problem("client_disconnected", "no member serves this client")
 CLIENT_LOGIN_FAILING = _warning("client_login_failing", "this client cannot renew its login")
 CLIENT_OUTDATED = _warning("client_outdated", "this client has not followed a change of its export or CA")

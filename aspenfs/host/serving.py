@@ -18,6 +18,7 @@ CHECKS: Final = {
     "state": ServingCheck("quarantine", False, "its state is being replaced"),
     "unsealed": ServingCheck("secrets_sealed", False, "it is sealed"),
     "space": ServingCheck("disk_full", False, "its disk is full"),
+    "keys": ServingCheck("keys_refused", False, "it has no space even for keys"),
     "copies": ServingCheck("majority_full", False, "no majority of the voters has space for files"),
     # If all members are full, this one passes, so that people can still read and delete.
     "writes": ServingCheck("writes_elsewhere", False, "its disk is full, and another member takes writes"),
@@ -25,8 +26,8 @@ CHECKS: Final = {
 
 READINESS: Final = "leader", "state", "unsealed", "writes"
 # etcd's probes and the rechecks of clients also try a read or a token, which covers the first three checks.
-ETCD_READINESS: Final = ("writes",)
-ETCD_ALARMS: Final = {"space": "NOSPACE"}  # they fail its /health
+ETCD_READINESS: Final = ("writes",)  # only during an alarm, since etcd's clients write no files
+ETCD_ALARMS: Final = {"keys": "NOSPACE"}  # they fail its /health
 CLIENTS_MOVE: Final = ("writes",)
 CLIENTS_WRITE: Final = "space", "copies"
 

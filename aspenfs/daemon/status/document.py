@@ -37,7 +37,7 @@ from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.host import installation_guard, process_usage, recurring
-from aspenfs.host.conditions import PROBLEM
+from aspenfs.host.conditions import Condition, fails_health
 from aspenfs.vfs.filesystem import FileSystem
 
 _IDS: Final = ("node", "leader")  # node ids, which are not metrics
@@ -77,8 +77,8 @@ class NodeStatus:
         found = [one if with_paths else one.public() for one in others.conditions]
         detailed = condition_list.status_fields(others.conditions, self._store.node_id)
         listed = condition_list.status_fields(found, self._store.node_id)
-        problems = listed["problems"]
-        worst = {one.node: one.cause for one in reversed(found) if one.severity == PROBLEM}
+        problems = self._failing_health(found)
+        worst = {one.node: one.cause for one in reversed(found) if fails_health(one)}
         members = [{**row, "cause": worst.get(row["id"], row["cause"])} for row in others.fields["members"]]
         state = str(figures.pop("state"))
         name = str(figures["cluster"])
@@ -93,7 +93,7 @@ class NodeStatus:
             "blob_damaged": chunks.damaged,
             "invalidations": notified.calls,
             "invalidations_pending": notified.pending + filesystem.coherence.inodes.held_count,
-            "problems": len(detailed["problems"]),
+            "problems": len(self._failing_health(others.conditions)),
             "warnings": len(detailed["warnings"]),
             **_disk_metrics(options.state_dir),
             **process_usage.figures(),
@@ -122,6 +122,9 @@ class NodeStatus:
             "losses": self._losses.rows(with_paths=with_paths),
             "events": self._events.for_status(),
         }
+
+    def _failing_health(self, found: Iterable[Condition]) -> list[dict[str, Any]]:
+        return condition_list.status_fields([*filter(fails_health, found)], self._store.node_id)["problems"]
 
     def metrics(self) -> Metrics:
         """Returns all metrics, for Prometheus."""

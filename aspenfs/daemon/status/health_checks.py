@@ -106,7 +106,8 @@ class HealthChecks:
         return found
 
     def __call__(self) -> list[ClusterProblem]:
-        return [one for one in self.findings() if one.kind.severity == conditions.PROBLEM]
+        """Returns the problems for members of older releases, whose `/health` each of them fails."""
+        return [one for one in self.findings() if conditions.fails_health(one.kind)]
 
     def _space(self) -> list[conditions.Finding]:
         return [] if self._store.condition == "full" else disk.check_space(self._directory)

@@ -5,7 +5,7 @@ from typing import Final
 HELP: Final = {
     # --- the node ---
     "build_info": "Always 1; the label names the release.",
-    "problems": "Problems in aspen status. With any, the node is not healthy.",
+    "problems": "Problems in aspen status, except nearly full disks. With any, the node is not healthy.",
     "warnings": "Warnings in aspen status.",
     "condition": "Conditions of all members. A series exists while its condition lasts.",
     "task_last_success_timestamp_seconds": "When a recurring task last succeeded on this node.",
@@ -18,7 +18,8 @@ HELP: Final = {
     "backup_overdue": "1 if a scheduled backup failed, is late or lost its host, or the last is 8 days old.",
     "disk_bytes": "Size of the file system that holds the state directory.",
     "disk_free_bytes": "Free space of the file system that holds the state directory.",
-    "disk_full": "1 while this member refuses writes for lack of space.",
+    "disk_full": "1 while this member lacks the space for files or keys.",
+    "keys_refused": "1 while this member refuses even keys for lack of space.",
     "majority_full": "1 while too few voters have space to store the content of new files.",
     "writes_elsewhere": "1 while this member's disk is full and another member takes writes.",
     "cpu_seconds_total": "CPU time of the daemon, without its child processes.",

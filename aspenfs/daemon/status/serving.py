@@ -35,6 +35,7 @@ class ServingState:
             "quarantine": int(store.quarantine is not None),
             "secrets_sealed": int(is_sealed),
             "disk_full": int(is_full),
+            "keys_refused": int(store.space.is_full),
             "majority_full": int(2 * full_count >= len(voters) > 0),
             "writes_elsewhere": int(is_full and self._has_substitute(is_sealed)),
         }

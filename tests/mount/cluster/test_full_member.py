@@ -39,6 +39,10 @@ def inodes(node: Node) -> int:
     return -1 if status is None else int(status["figures"]["inodes"])
 
 
+def warnings(node: Node) -> str:
+    return str((node.status() or {}).get("warnings"))
+
+
 def problems(node: Node) -> str:
     return str((node.status() or {}).get("problems"))
 
@@ -103,25 +107,28 @@ def test_probes_and_clients_avoid_a_full_member_only_while_another_takes_writes(
         other.aspen("secrets", "seal")
         cluster.wait_for(lambda: "secrets_sealed" in str(full.call("status")["conditions"]))
         other.run("fallocate", "-l", str(shutil.disk_usage(disk).free - 900_000), str(disk / "filler"))
-        cluster.wait_for(lambda: probes() == [200, 200, 503, 200])  # keys would still fit
+        cluster.wait_for(lambda: "cannot write through its member n2" in warnings(free))
+        assert probes() == [200, 200, 200, 200], "keys still fit"
         cluster.wait_for(is_full)
-        cluster.wait_for(lambda: "cannot write through its member n2" in problems(free))
+        cluster.wait_for(lambda: probes() == [200, 200, 503, 200])
         assert free.figure("connections_total") == 1
 
         open_secrets(cluster)
         cluster.wait_for(lambda: probes() == [503, 503, 503, 200])
         free.wait_connected(but=full)
         free.sh("echo moved | dd of=files/new conv=fsync")
-        cluster.wait_for(lambda: "no majority of the voters has space" in problems(free))
+        cluster.wait_for(lambda: "no majority of the voters has space" in warnings(free))
         assert "No space" in free.sh("! dd if=/dev/urandom of=files/large bs=1M count=1 conv=fsync 2>&1")
         cluster.wait_for(
-            lambda: pinned.figure("connections_total") > 1 and "cannot write" in problems(pinned)
+            lambda: pinned.figure("connections_total") > 1 and "cannot write" in warnings(pinned)
         )
         assert pinned.sh("rm files/old; cat files/kept") == "1\n"
 
         os.unlink(disk / "filler")
         cluster.wait_for(
-            lambda: probes() == [200, 200, 200, 200] and problems(pinned) == problems(free) == "[]"
+            lambda: (
+                probes() == [200, 200, 200, 200] and "cannot write" not in warnings(pinned) + warnings(free)
+            )
         )
         assert other.sh("flock -n files/3 true || flock -n files/4 true || echo held") == "held\n"
         for file in held:

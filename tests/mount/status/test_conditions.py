@@ -1,10 +1,12 @@
 """Each condition is caused on one member, seen from another, and ended by its printed remedy."""
 
 import json
+import os
 import re
 import shutil
+import string
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
 from urllib.parse import urlencode
 
@@ -12,8 +14,9 @@ import pytest
 
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.limits import MIB
+from tests.support.mount.clients import ClientHost, add_client, make_export
 from tests.support.mount.clusters import WAIT_S, Cluster
-from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.networks import ProxyNetwork, free_port
 from tests.support.mount.smart_http import Server
 from tests.support.mount.storing import assert_reads, wait_moved, write
 from tests.support.object_store.servers import Rclone
@@ -26,16 +29,24 @@ PRIVATE = "payroll"  # in the name of each subject
 
 
 @pytest.fixture(scope="module")
-def site():
+def site(tmp_path_factory):
     """The faults happen on `there`, and are observed from `here`."""
-    with Rclone() as store, Cluster(2, network=ProxyNetwork(2)) as cluster:
+    with (
+        mounted(tmp_path_factory.mktemp("site") / "disk", "-t", "tmpfs", "-o", "size=800M,mode=755") as disk,
+        Rclone() as store,
+        Cluster(2, network=ProxyNetwork(3)) as cluster,
+    ):
         here, there = cluster
+        there.state = disk / "state"
+        there.environment["ASPEN_STATE_DIR"] = str(there.state)
         web, their_web = Server(here), Server(there)
         for node, server in (here, web), (there, their_web):
             node.extra.update(store.environment)
             (hooks := node.base / "hooks.toml").write_text(ALLOWED)
             hooks.chmod(0o600)
             node.options = f"allow_other,hooks={hooks},cache_bytes=16M,{server.options}"
+        metrics, etcd = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        there.options += f",metrics={metrics},etcd={etcd}"
         here.init("--chunks", "s3://chunks/demo")
         there.join(cluster.ticket())
         cluster.wait_healthy()
@@ -90,6 +101,17 @@ def volume(tmp_path):
     """A directory that is in no container's layer, wherever the tests run."""
     with mounted(tmp_path / PRIVATE, "-t", "tmpfs") as directory:
         yield directory
+
+
+def fill(disk, *, left_bytes):
+    with open(disk / "filler", "ab") as file, suppress(OSError):
+        while (more := shutil.disk_usage(disk).free - left_bytes) > 0:  # the member writes meanwhile
+            os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), min(more, MIB))
+
+
+def probes(site, address):
+    curl = "curl", "-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}"
+    return [int(site.there.run(*curl, f"{address}/{path}").stdout) for path in ("readyz", "health")]
 
 
 # Each case causes its condition and yields. It gets the commands of the advice, applies it, and yields again.
@@ -189,6 +211,43 @@ def file_is_covered(site, volume):
     assert (there.mountpoint.with_suffix(".covered") / PRIVATE).exists()
 
 
+def disk_is_nearly_full(site, volume):
+    fill(site.disk, left_bytes=37 * MIB)  # under 5%, but enough for the audit trail
+    yield
+    assert probes(site, site.metrics) == [200, 200]
+    assert [node.sh("cat cluster/health") for node in site.cluster] == ["ok\n", "ok\n"]
+    fill(site.disk, left_bytes=3 * MIB // 2)
+    assert wait_for(lambda: probes(site, site.metrics) == [503, 503], WAIT_S), "files no longer fit"
+    site.there.call("topic.create", topic="fits")
+    assert probes(site, site.etcd) == [200, 200]
+    (site.disk / "filler").unlink()
+    yield
+
+
+def client_cannot_write(site, volume):
+    """Only the client reports its own condition. The members report the cause."""
+
+    def is_full():
+        site.here.sh("head -c 200k /dev/urandom >kv/traffic")
+        was_released = not (site.there.state / "reserve").stat().st_size
+        fill(site.disk, left_bytes=0)  # also the space of the reserve, with which the member would recover
+        return was_released and not (site.there.state / "reserve").stat().st_size
+
+    make_export(site.here)
+    with closing(ClientHost(3, site.cluster.network)) as client:
+        client.attach(add_client(site.here, "all", "pinned", site.there))
+        assert wait_for(is_full, WAIT_S)
+        yield
+        shown = rb"healthy\n  \d+ warning.*\(client_cannot_write on pinned"
+        assert wait_for(lambda: re.match(shown, client.aspen("status", check=False), re.DOTALL), WAIT_S)
+        assert wait_for(lambda: probes(site, site.etcd) == [503, 503], WAIT_S)
+        (site.disk / "filler").unlink()
+        yield
+        assert wait_for(lambda: not listed(client, "client_cannot_write"), WAIT_S)
+        client.sh("echo 1 | dd of=files/again conv=fsync")
+    site.cluster.wait_healthy()
+
+
 def objects_are_deleted(site, volume):
     write(site.there, "large", 40 * MIB)
     wait_moved(site.there)
@@ -222,6 +281,8 @@ def objects_are_deleted(site, volume):
         (backup_in_a_layer, "backup_in_container", "n2", "warning", f"/{PRIVATE}"),
         (certificate_is_garbled, "task_failing", "n2", "warning", "tls.crt"),
         (file_is_covered, "files_covered", "n2", "warning", "mnt is not empty"),
+        (disk_is_nearly_full, "disk_nearly_full", "n2", "problem", None),
+        (client_cannot_write, "disk_full", "n2", "problem", None),
         (objects_are_deleted, "objects_lost", "n2", "problem", None),
     ],
 )
@@ -240,7 +301,7 @@ def test_another_member_reports_a_condition_until_its_remedy(
 
         text = here.aspen("status", check=False).decode()
         assert re.match(r"healthy\n  \d+ warning" if severity == "warning" else "not healthy\n", text), text
-        assert found["advice"] in text
+        assert found["advice"].lstrip(string.digits) in text  # the free space varies
         assert f"({name} on {member or 'the cluster'}, since 20" in text
         files = here.sh("setpriv --reuid=65534 --regid=65534 --clear-groups cat cluster/*")
         assert re.search(rf"^{name} +{member or '-'} +{severity} ", files, re.MULTILINE)

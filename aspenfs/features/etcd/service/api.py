@@ -99,7 +99,8 @@ class EtcdApi:
                     is_sealed = self.is_checked and not await self._link.call("etcd.unsealed", {})
                     return "this node is sealed, so it cannot check logins" if is_sealed else ""
                 if check in serving.CHECKS:
-                    return serving.cause_of((await self._link.refresh_view())["failing"], [check])
+                    failed = (await self._link.refresh_view())["failing"]
+                    return serving.cause_of(failed, [check]) if self.alarms else ""
                 is_local = check != "linearizable_read"
                 await self._handlers["Range"](pb.RangeRequest(key=b"\0", serializable=is_local))
         except TimeoutError:
@@ -310,7 +311,7 @@ class EtcdApi:
         if request.action != pb.AlarmAction.GET:
             raise unimplemented("changing an alarm")
         header, view = await self._header(), self._link.view
-        is_shown = "space" in view["failing"] and request.alarm in (pb.AlarmType.NONE, pb.AlarmType.NOSPACE)
+        is_shown = "NOSPACE" in self.alarms and request.alarm in (pb.AlarmType.NONE, pb.AlarmType.NOSPACE)
         alarms = [pb.AlarmMember(memberID=view["node"], alarm=pb.AlarmType.NOSPACE)] if is_shown else []
         return pb.AlarmResponse(header=header, alarms=alarms)
 
