@@ -88,7 +88,8 @@ class DescribedOption(NamedTuple):
     name: str
     value: Any
     is_given: bool  # or remembered
-    usage: str  # the words that set it, such as ro|rw
+    usage: str  # the word that sets it
+    opposite: str = ""  # the word that turns a switch off
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,8 +199,8 @@ class MountOptions(_FeatureFields):
         for field in {field for field, _ in _SWITCHES.values()} - foreign:
             words = [word for word, (its_field, _) in _SWITCHES.items() if its_field == field]
             opposite = next((word for word in words if _SWITCHES[word] != _SWITCHES[words[0]]), "")
-            usage = f"{words[0]}|{opposite}".rstrip("|")
-            yield DescribedOption(words[0], getattr(self, field), not keys.isdisjoint(words), usage)
+            is_given = not keys.isdisjoint(words)
+            yield DescribedOption(words[0], getattr(self, field), is_given, words[0], opposite)
         word = "bg" if self.client else FORGET
         yield DescribedOption(word, word in self.words, word in self.words, word)
 

@@ -36,15 +36,17 @@ async def mount_settings(options: MountOptions) -> list[Setting]:
     found = settings_of("mount", place, anew, source="command line")
     flags = _kernel_flags(options.mountpoint)
     for option in options.described():
-        name, value, change = option.name, option.value, option.usage
+        name, value = option.name, option.value
         lasts = FORGET not in words and is_remembered(name)
         source = DEFAULT if not option.is_given else "remembered option" if lasts else "mount option"
         if flags.get(name, value) != value:
             value, source = flags[name], "remount"
         elif name == "spin_us" and value is None:
             value = idle.SPIN_US
+        change = option.opposite if option.opposite and value in (True, "relatime") else option.usage
         if name in (*FIXED_FIELDS, FORGET, "bg") or not options.keeper:
-            command = anew if unit else f"{anew} with -o {change}"
+            how = "without" if name in (FORGET, "bg") and value else "with"
+            command = anew if unit else f"{anew} {how} -o {change}"
         elif unit and not lasts:
             command = f"put {change} into ASPEN_OPTIONS in {conf}; systemctl reload {unit}"
         else:

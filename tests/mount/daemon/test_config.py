@@ -87,6 +87,8 @@ def test_it_shows_each_change_and_no_secret(node):
     assert values == {name: value for _, name, value in CHANGES}
     sources = [found[f"host.option.{name}"]["source"] for name in ("etcd", "atime", "sync", "upload")]
     assert sources == ["remembered option", "mount option", "default", "cluster"]
+    switches = [found[f"host.option.{name}"]["command"] for name in ("ro", "exec", "atime")]
+    assert switches == [f"aspen restart -o {word}" for word in ("ro", "noexec", "atime")]
     assert not re.findall(f".*(?:{SECRET}|PRIVATE KEY).*", node.aspen("config").decode())
 
 
