@@ -99,7 +99,7 @@ With --json: {{"seconds", "requests", "callers", "waiting"}} for each interval.
   requests  {{"kind", "group", "detail", "count", "errors", "seconds", "p99_seconds"}}
   callers   {{"pid", "uid", "command", "children", "address", "count", "errors", "seconds", "groups"}}
   waiting   {{"pid", "uid", "command", "address", "group", "operation", "seconds"}}
-A kind is fuse, client, control, http, etcd, commit or sync. Its group is a tree, an API or a method.
+A kind is fuse, client, control, http, ssh, etcd, commit or sync. Its group is a tree, an API or a method.
 
 {EXIT_CODES_HELP}"""
 )
@@ -174,7 +174,7 @@ def _screen(report: Mapping[str, Any], rows_max: int | None = None) -> list[str]
 def _caller(row: Mapping[str, Any]) -> Row:
     """Returns the pid, the user and the name of a caller."""
     name = row["address"] or row["command"] or ("?" if row["pid"] else "(kernel, or another container)")
-    if row["address"] and row["command"] and not row["pid"]:  # a client mount
+    if row["address"] and row["command"] and not row["pid"]:  # a client mount, or a person over SSH
         name = f"{row['command']}@{name}"
     if children := row.get("children"):
         name += " > " + ",".join(children)

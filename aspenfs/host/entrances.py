@@ -1,4 +1,4 @@
-"""Counts and times the requests of client mounts, the control socket and etcd's API.
+"""Counts and times the requests of client mounts, the control socket, SSH and etcd's API.
 
 Each of these entrances reports to the daemon's one `Entrances`. `daemon/status/requests.py` shows the result,
 together with the requests of FUSE and HTTP.
@@ -16,7 +16,7 @@ _ROUTINE: Final = 0, errno.ENOENT, errno.ENODATA, errno.EOPNOTSUPP, errno.ESTALE
 
 
 class Requester(NamedTuple):
-    """A local process, or a host at `address`. `name` is that of a client mount."""
+    """A local process, or a host at `address`. `name` is that of a client mount, or of a person over SSH."""
 
     uid: int | None = None
     pid: int = 0

@@ -23,6 +23,7 @@ _LABELS = {  # by the beginning of a name; the last one that fits
     "http_request_duration": "{api}",
     "http_responses": "{api,code}",
     "secrets_certificate_": "{id,uid}",
+    "ssh_": "{command}",
     "task_": "{task}",
     "topics_group_": "{topic,group}",
     "topics_topic_": "{topic}",

@@ -45,6 +45,8 @@ HELP: Final = {
     "control_errors_total": "Requests of commands or the Python client that were refused or have failed.",
     "http_responses_total": "Responses at the HTTP addresses.",
     "http_request_duration_seconds": "Time from the head of a request to the head of its response.",
+    "ssh_request_duration_seconds": "Time that a command over SSH takes, or sshd's lookup of a key.",
+    "ssh_errors_total": "Commands over SSH that were refused or have failed.",
     "etcd_request_duration_seconds": "Time that a call of etcd's API takes, or the opening of a stream.",
     "etcd_errors_total": "Calls of etcd's API that were refused or have failed.",
     # --- log and state ---

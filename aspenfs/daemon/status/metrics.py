@@ -29,6 +29,7 @@ _TIMED: Final = {
     "http": ("http_request", "api", "http_responses_total", "code"),
     "client": ("client_request", "tree", "client_requests_total", "operation"),
     "control": ("control_request", "method", "", ""),
+    "ssh": ("ssh_request", "command", "", ""),
     "etcd": ("etcd_request", "method", "", ""),
     "commit": ("commit", "", "", ""),
     "sync": ("sync", "", "", ""),

@@ -21,6 +21,7 @@ from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.ssh_keys import read_key
 from aspenfs.access.service import rechecks
+from aspenfs.daemon.status.metrics import timing_series
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.refs import reflog
@@ -29,6 +30,7 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
+from aspenfs.host.entrances import Entrances
 from tests.support.forge.gits import commit, git, new_key, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.pijul import ADD, EDIT, ROOT
@@ -50,9 +52,8 @@ class Host:
     def __init__(self, team, home):
         self.home, self.secrets, self.key, self.ids = home, Secrets(team.store), new_key(), {}
         people = PrincipalResolver(team.forge.clock.monotonic_ns, str, IdentityIndex(team.store))
-        self.service = ForgeService(
-            team.forge, GitHost(home / "host"), people, self.secrets.core, SimpleNamespace()
-        )
+        resources = SimpleNamespace(entrances=Entrances())
+        self.service = ForgeService(team.forge, GitHost(home / "host"), people, self.secrets.core, resources)
         self.socket = self.service.host.ssh
 
     async def write(self, path, **data):
@@ -140,6 +141,26 @@ async def test_git_clones_pushes_and_reads_the_reason_of_a_refusal(team, tmp_pat
         assert "top/f" in await host.git(work, "archive", "--remote=origin", "--prefix=top/", "b")
         await host.git(work, "push", "origin", ":b")
         assert not team.ref("refs/heads/b")
+
+
+@in_team
+async def test_sessions_are_observed_under_known_names_only(team, tmp_path):
+    async with serving(team, tmp_path) as host:
+        entrances, seen = host.service.resources.entrances, []
+        entrances.observer = lambda one, _, has_failed, __: seen.append(
+            (one.key[1], has_failed, one.requester)
+        )
+        await host.git(tmp_path, "ls-remote", "git@host:r.git")
+        await host.ask(verb="lookup")
+        await host.ask("gti-upload-pack r")
+        await host.ask("git-upload-pack r", key=new_key())
+    assert [(command, has_failed, who.name, who.address) for command, has_failed, who in seen] == [
+        ("git-upload-pack", False, "ann", "192.0.2.1"),
+        ("lookup", False, "", "sshd"),
+        ("other", False, "ann", "sshd"),
+        ("other", True, "", "sshd"),
+    ]
+    assert timing_series(entrances.timings)['ssh_errors_total{command="other"}'] == 1
 
 
 @in_team

@@ -24,6 +24,7 @@ from aspenfs.features.forge.web.ssh import lfs_transfer
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.features.forge.web.ssh.transfers import GitTransfers
 from aspenfs.host import descriptors
+from aspenfs.host.entrances import EntranceRequest, Requester
 
 log = logging.getLogger(__name__)
 
@@ -62,12 +63,27 @@ class SshCommands:
         with suppress(errors.Closed):
             try:
                 await session.begin()
-                await (self._look_up(session) if session.is_lookup else self._run(session))
+                with self._observed(session) as request:
+                    await (self._look_up(session) if session.is_lookup else self._run(session, request))
             except errors.AspenError as error:
                 await session.say(f"aspenfs: {reason(error)}")
                 await session.exit(1)
             else:
                 await session.exit(0)
+
+    @contextmanager
+    def _observed(self, session: SshSession) -> Iterator[EntranceRequest]:
+        """Times a session for the metrics and `aspen top`. `_run` adds its person and its command."""
+        entrances, failure = self._service.resources.entrances, None
+        key = "ssh", "lookup" if session.is_lookup else "other", ""
+        request = entrances.begin(key, Requester(address=session.remote or "sshd"))
+        try:
+            yield request
+        except Exception as error:
+            failure = error
+            raise
+        finally:
+            entrances.end(request, failure)
 
     async def _look_up(self, session: SshSession) -> None:
         """Prints the line of authorized_keys for a key, or nothing, so that ssh offers its next key.
@@ -92,15 +108,17 @@ class SshCommands:
                 b"restrict %b %b\n" % (session.key_type.encode(), base64.b64encode(session.key))
             )
 
-    async def _run(self, session: SshSession) -> None:
+    async def _run(self, session: SshSession, request: EntranceRequest) -> None:
         visitor = await session.visitor()
+        request.requester = request.requester._replace(name=reason(visitor.who.name))
         if not session.command:
             await session.say(
                 f"Hello {reason(visitor.who.name)}! You have signed in with {visitor.who.token}. "
                 "This account serves git, and has no shell."
             )
             return
-        command, name, more = self._parse(session.command)
+        verb, name, more = self._parse(session.command)
+        command, request.key = self._commands[verb], ("ssh", verb, "")
         with self._counted(visitor.who.name):
             repository = visitor.find(name)
             repository.settings.check_kind(command.kind)
@@ -109,13 +127,13 @@ class SshCommands:
             async with nullcontext() if command.checks_itself else visitor.lasting(repository):
                 await command.run(session, visitor, repository, *more)
 
-    def _parse(self, text: str) -> tuple[SshCommand, str, list[str]]:
+    def _parse(self, text: str) -> tuple[str, str, list[str]]:
         """Returns the command, the name of the repository, and the other words. No shell ever sees them."""
         text = remote.COMMAND.sub("pijul ", text[:COMMAND_CHARS_MAX])
         with suppress(ValueError, KeyError):
             verb, path, *more = shlex.split(re.sub("^git ", "git-", text))
-            if len(more) == (command := self._commands[verb]).words:
-                return command, check_repository(path.removeprefix("~/").strip("/")), more
+            if len(more) == self._commands[verb].words:
+                return verb, check_repository(path.removeprefix("~/").strip("/")), more
         raise errors.NotSupported(f"this account has no shell; it runs only {', '.join(self._commands)}")
 
     @contextmanager
