@@ -1,16 +1,18 @@
-"""Chooses the inode that the name `secrets` leads to, so that no user's lookup meets another user's names.
+"""Chooses the inode that the name `secrets` leads to, so that working directories outlast others' lookups.
 
 The kernel has one entry for each name. If a lookup gives another inode, or ENOENT, it drops that entry: then
 getcwd(2) fails in that directory, though not below it, and the mounts at and below it are detached. Users
 cannot share the inodes of secrets (docs/dev/decisions.md), so one entry on the way must alternate between
-them. That is the tree's own name: each user has a *root* of their own, with all their other inodes below it.
+them.
 
-A root shows only the engines, which all users may know. So all can *share* one, and then the entries of the
-engines alternate instead. They do so while the tree's own entry is needed:
+A *root* shows only the engines, which all users may know. So they usually *share* one, and the entries of the
+engines alternate. While a process works at the top of an engine, each user has a root of their own, and the
+tree's own entry alternates instead, unless that one may be needed too:
 
-- for a mount at or below it, or a bind mount of it;
-- for a working directory, unless another one is at the top of an engine;
+- for a working directory, a mount at or below it, or a bind mount of it;
 - whenever the daemon cannot see the processes.
+
+Sharing comes first because no search sees a mount(2) that is under way, and a detached mount does not return.
 
 The choice never affects what a user may see. It is checked when another user follows, by searching the
 *walkers*, which are the threads that have got a root since. All processes are searched if a walker may have
@@ -34,7 +36,7 @@ User = tuple[int, int]  # uid and gid
 FindUses = Callable[[int, bytes, Sequence[int] | None], Awaitable[Uses | None]]
 
 _WALK_NS: Final = 25 * 10**7  # from the last LOOKUP of chdir(2) or mount(2) to its effect
-_SEARCHED_NS: Final = 10**9  # for which a mount, or a thread that only passes through, is not searched again
+_SEARCHED_NS: Final = 10**9  # for which a mount is not searched again
 _WALKERS_MAX: Final = 64
 _OWNERS_MAX: Final = 4096  # the oldest one gets another root
 _LAST: Final = -1, -1  # in place of an owner: the root that the kernel's entry has
@@ -56,8 +58,7 @@ class UserRoots:
         self._user: User | None = None  # who has got the last one
         self._walkers: dict[int, bool] = {}  # whether each has passed on into an engine
         self._stopped: dict[int, int] = {}  # those that had not at a search, with the end of their walks
-        self._searched: dict[int, int] = {}  # the others, with the time of their next search
-        self._working: dict[int, int] = {}  # in roots and engines, by process; empty if none is in a root
+        self._working: dict[int, int] = {}  # in roots and engines, by process
         self._mounting, self._mounted_until_ns = 0, 0
         self._shared, self._needs_all = 0, True
         self._searching: Signal | None = None
@@ -165,10 +166,7 @@ class UserRoots:
         stopped = {thread: end_ns for thread, end_ns in self._stopped.items() if end_ns > now_ns} | new
         self._needs_all |= bool(self._stopped.keys() - stopped.keys())
         self._stopped = stopped
-        self._searched = {thread: end_ns for thread, end_ns in self._searched.items() if end_ns > now_ns}
-        due = walkers.keys() - self._searched.keys() - new.keys()
-        self._searched |= dict.fromkeys(due, now_ns + _SEARCHED_NS)
-        return [*{*due, *stopped, *self._working}]
+        return [*{*walkers, *stopped, *self._working}]
 
     async def _find(self, threads: Sequence[int] | None) -> Uses | None:
         if self._inodes.coherence.has_hidden_callers or (device := self._host.device()) is None:
@@ -181,8 +179,7 @@ class UserRoots:
 
     def _near(self, uses: Uses) -> dict[int, int]:
         """Returns the kernel's inodes for `_working`."""
-        near = {one: at for one, (at, _) in uses.working.items() if self._depth(at) in (_ROOT, _ENGINE)}
-        return near if _ROOT in map(self._depth, near.values()) else {}
+        return {one: at for one, (at, _) in uses.working.items() if self._depth(at) in (_ROOT, _ENGINE)}
 
     def _choose(self, uses: Uses | None) -> None:
         """Decides by the uses of all processes whether the users share a root."""
@@ -194,8 +191,8 @@ class UserRoots:
             return
         self._working = self._near(uses)
         inos = {self._inodes.locate(inode)[1] for inode in self._working.values()}
-        if inos and all(map(self._exists, inos)):
-            self._shared = self._last if self._last in inos else max(inos)
+        if (roots := set(filter(self._exists, inos))) or not inos:
+            self._shared = self._last if self._last in roots else max(roots, default=self._last)
             return
         was_shared, self._shared = self._shared, 0
         for inode, is_dropped in set(uses.working.values()):

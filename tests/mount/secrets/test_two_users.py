@@ -4,6 +4,7 @@ import ctypes
 import itertools
 import os
 import subprocess
+import time
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
@@ -118,23 +119,46 @@ def test_a_takeover_from_a_release_with_one_root_restores_a_working_directory():
             check_undisturbed(top, lambda: None)
 
 
-def test_secrets_itself_is_a_working_directory_except_beside_one_at_the_top_of_an_engine(top):
+def test_secrets_itself_is_a_working_directory_also_beside_one_at_the_top_of_an_engine(top):
     with standing(top.parent) as is_valid, standing(top.parent, ANN) as is_also_valid:
         look_around(top)
         assert is_valid()
         assert is_also_valid()
-        with standing(top, ANN) as is_valid_below:
+        with standing(top, ANN):
             look_around(top)
-            assert is_valid_below()
+            assert is_valid()
+            assert is_also_valid()
+
+
+def test_secrets_keeps_its_entry_for_a_mount_that_is_under_way(top):
+    """Programs such as systemd open the path first, and mount on the descriptor."""
+    look_around(top)
+    with ExitStack() as stack:
+        stack.callback(os.close, place := os.open(top.parent, os.O_PATH))
         look_around(top)
-        assert is_valid()
+        assert os.readlink(f"/proc/self/fd/{place}") == str(top.parent)
+
+
+def test_a_program_that_reads_before_and_after_it_enters_an_engine_keeps_that_directory(top, monkeypatch):
+    def read_in_turns():
+        for uid in (ANN, BOB):
+            with acting_as(uid):
+                (top / "team/app/db").read_bytes()
+
+    for _ in range(5):  # until the walks of earlier tests no longer cause a search
+        time.sleep(0.1)
+        read_in_turns()
+    monkeypatch.chdir(top)
+    (top / "team/app/db").read_bytes()
+    read_in_turns()
+    assert os.readlink("/proc/self/cwd") == str(top)
 
 
 @pytest.mark.needs("mounts")
 def test_a_mount_that_covers_the_secrets_of_a_service_stays(top):
     script = f"mount -t tmpfs none {top.parent}; echo; read _; ls {top.parent}"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(["unshare", "-m", "sh", "-ec", script], **pipes) as service:
+    with standing(top), subprocess.Popen(["unshare", "-m", "sh", "-ec", script], **pipes) as service:
         assert service.stdout.readline()
         look_around(top)
         assert service.communicate(b"\n")[0] == b""

@@ -18,8 +18,8 @@ For the daemon's successor, the ledger gets each inode's path and user, and neve
 
 Each user has separate inodes below `secrets/`, one for each path, uid and gid. The kernel compares the mode
 of an inode with the caller, so two users who open one secret at the same moment must not share an inode.
-They lie below a root of that user (`vfs/user_roots.py`). Another user can still reach one, as through a bind
-mount, so each request goes by its caller and not by its inode (`vfs/guests.py`).
+`vfs/user_roots.py` chooses the root above them. Another user can still reach one, as through a bind mount, so
+each request goes by its caller and not by its inode (`vfs/guests.py`).
 
 An inode stands for its path, unless this tree renames it while it is open for writing or locking. Then it
 moves, as on a disk, so that a program which checks its inode after a lock does not take the next file of that
