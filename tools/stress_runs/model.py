@@ -3,6 +3,8 @@
     tools/stress model                          2,000 fresh seeds
     tools/stress model --seeds 1-300 --jobs 2   those seeds; a single number is a count of fresh ones
     tools/stress model --seed 7                 one run, with its whole transcript
+    tools/stress model --scenarios              the scripts of tests/coherence/scenarios/
+    tools/stress model --scenarios WORD...      those with these words in their names, with transcripts
 
 The same seed gives the same run. The model is in tests/support/model/. Exit code 1: a run has failed.
 """
@@ -18,7 +20,7 @@ from contextlib import ExitStack
 from functools import partial
 from multiprocessing import Pool
 
-from tests.support.model import runs
+from tests.support.model import runs, scenarios
 from tests.support.model.known_faults import KNOWN_FAULTS
 
 QUICK = "--seeds 1-3"
@@ -28,6 +30,7 @@ _LAST_LINES = 40
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int)
     parser.add_argument("--seeds", type=parse_seeds, default="2000", metavar="N|A-B")
+    parser.add_argument("--scenarios", nargs="*", metavar="WORD", help="run scripts in place of seeds")
     parser.add_argument("--workload", choices=runs.WORKLOADS, help="skip the seeds that choose another")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--keep-going", action="store_true", help="after a failure")
@@ -40,9 +43,28 @@ def parse_seeds(text: str) -> range:
     return range(start, int(last) + 1 if is_range else start + int(first))
 
 
+def run_scenarios(words: list[str], seed: int) -> int:
+    chosen = [one for one in scenarios.read_all() if all(word in one.name for word in words)]
+    if not chosen:
+        sys.exit(f"no scenario in {scenarios.DIRECTORY} has all of these words in its name")
+    failed = 0
+    for scenario in chosen:
+        result = scenarios.run(scenario, seed)
+        if words:
+            print(*result.transcript, sep="\n")
+        print(
+            f"FAILED {scenario.name}\n    {result.message}" if result.promise else f"passed {scenario.name}"
+        )
+        failed += bool(result.promise)
+    print(f"{len(chosen) - failed} passed, {failed} failed")
+    return bool(failed)
+
+
 def run(arguments: argparse.Namespace) -> int:
     if sys.flags.hash_randomization:
         os.execve(sys.executable, [sys.executable, *sys.argv], os.environ | {"PYTHONHASHSEED": "0"})
+    if arguments.scenarios is not None:
+        return run_scenarios(arguments.scenarios, arguments.seed or 0)
     job = partial(runs.run, excused=() if arguments.all_checks else KNOWN_FAULTS)
     if arguments.seed is not None:
         result = job(arguments.seed, wants_transcript=True)

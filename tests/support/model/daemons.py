@@ -70,7 +70,7 @@ class Keeper:
     """Keeps a daemon running on one host. A client has no `node_id`."""
 
     daemon: "Daemon | None" = None
-    is_busy = is_offline = False  # a fault is under way; a client reaches no member
+    is_busy = is_offline = False  # a fault is under way; the host reaches no other
     pause_s = 0.0  # between two daemons
 
     def __init__(self, cluster: Cluster, name: str, node_id: int = 0) -> None:
@@ -79,7 +79,25 @@ class Keeper:
         self.left: dict[str, int] = {}
         self.is_serving = trio.Event()
 
-    async def run(self) -> None:
+    async def start(self) -> None:
+        self.host.world.nursery.start_soon(self._run)
+        await self.is_serving.wait()
+
+    def cut(self) -> None:
+        """Takes the host off the network. The log goes on without it, so its session and locks can expire."""
+        self.host.world.note(self.host.name, "IS CUT OFF")
+        self.is_offline = True
+        for stream in self.daemon.streams:
+            stream.reset()
+        if self.node_id:
+            self.daemon.store.cut = True
+
+    def reconnect(self) -> None:
+        self.is_offline = False
+        if self.node_id:
+            self.daemon.store.go_on()
+
+    async def _run(self) -> None:
         try:
             self.copy_memory()
             struct.pack_into("=I", head := bytearray(8), 4, SLOT_BYTES)
@@ -234,7 +252,7 @@ class Client(Daemon):
     async def exchange(self, address: str, _: object, ask: Callable[[Stream], Awaitable[Any]]) -> Any:
         """Stands for `dial._exchange`."""
         keeper = self.cluster.members[int(address[1:])]
-        if self.keeper.is_offline or not keeper.is_serving.is_set():
+        if self.keeper.is_offline or keeper.is_offline or not keeper.is_serving.is_set():
             raise errors.PeerUnreachable("connection refused")
         near, far = Stream.pair(self.world)
         self.streams.append(near)
@@ -292,6 +310,7 @@ class Member(Daemon):
         cluster, world, takeover, nursery = self.cluster, self.world, self.takeover, self.nursery
         self.store = store = _Store(cluster, self.keeper.node_id, lambda: world.delay(world.plan.network_s))
         store.catch_up()
+        store.cut = self.keeper.is_offline
         self.tap.has_lease = store.is_current
         nursery.start_soon(store.pump)
         tasks, stop, table = node.BackgroundTasks(), trio.Event(), takeover.ledger.table
@@ -402,7 +421,9 @@ class Member(Daemon):
         self.handlers[kind] = handler
 
     def connected(self) -> set[int]:
-        others = (one for one in self.cluster.members.values() if one is not self.keeper)
+        if self.keeper.is_offline:
+            return set()
+        others = (one for one in self.cluster.members.values() if not (one is self.keeper or one.is_offline))
         return {one.node_id for one in others if one.daemon and not one.daemon.tap.is_dead}
 
     async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:

@@ -16,8 +16,8 @@ from tests.support.model.world import World
 class Op(enum.IntEnum):
     LOOKUP, FORGET, GETATTR, SETATTR, READLINK, SYMLINK = 1, 2, 3, 4, 5, 6
     MKDIR, UNLINK, RMDIR, RENAME, OPEN, READ, WRITE = 9, 10, 11, 12, 14, 15, 16
-    RELEASE, FSYNC, FLUSH, OPENDIR, RELEASEDIR, SETLKW, CREATE = 18, 20, 25, 27, 29, 33, 35
-    READDIRPLUS, COPY_FILE_RANGE = 44, 47
+    RELEASE, FSYNC, FLUSH, OPENDIR, RELEASEDIR = 18, 20, 25, 27, 29
+    GETLK, SETLK, SETLKW, CREATE, READDIRPLUS, COPY_FILE_RANGE = 31, 32, 33, 35, 44, 47
 
 
 U64 = struct.Struct("=Q")
@@ -31,6 +31,8 @@ READ_LOCKOWNER, WRITE_CACHE = 2, 1
 RELEASE_IN = struct.Struct("=QIIQ")  # handle, flags, flags of the release, owner; a FLUSH has the same layout
 FSYNC_IN = struct.Struct("=Q8x")
 LOCK_IN = struct.Struct("=QQQQIII4x")  # handle, owner, start, end, type, pid, flags
+LOCK_OUT = struct.Struct("=QQII")  # start, end, type, pid
+OFFSET_MAX = (1 << 63) - 1
 COPY_IN = struct.Struct("=7Q")  # handle, offset; inode, handle, offset; length, flags
 OPEN_OUT = struct.Struct("=QI4x")  # handle, flags
 DIRECT_IO, KEEP_CACHE, CACHE_DIR, NOFLUSH = 1, 2, 8, 32

@@ -32,6 +32,7 @@ class Denial(PermissionError):
 class Thread(Protocol):
     """`shown_pid` is its id in requests. `asked_s` is when its system call sent the first of them."""
 
+    name: str
     pid: int
     shown_pid: int
     uid: int
@@ -95,9 +96,11 @@ class Kernel:
 
     async def _ask(self, thread: Thread, opcode: Op, inode: Inode, arguments: bytes = b"") -> bytes:
         await self._world.preempt()
+        await self._world.reach(thread.name, f"before {opcode.name}")
         thread.asked_s = thread.asked_s or trio.current_time()
         request = self.device.send(opcode, inode.number, arguments, thread.uid, thread.shown_pid)
         await request.is_answered.wait()
+        await self._world.reach(thread.name, f"after {opcode.name}")
         await self._world.preempt()
         if request.failure is not None:
             raise request.failure
@@ -534,9 +537,25 @@ class Kernel:
 
     async def flock(self, thread: Thread, file: File, operation: int) -> None:
         kind = {fcntl.LOCK_SH: 0, fcntl.LOCK_EX: 1, fcntl.LOCK_UN: 2}[operation]
-        arguments = device.LOCK_IN.pack(file.handle, file.handle, 0, (1 << 63) - 1, kind, thread.shown_pid, 1)
+        arguments = device.LOCK_IN.pack(
+            file.handle, file.handle, 0, device.OFFSET_MAX, kind, thread.shown_pid, 1
+        )
         await self._ask(thread, Op.SETLKW, file.inode, arguments)
         file.has_flock = True
+
+    async def fcntl(
+        self, thread: Thread, file: File, command: int, kind: int, start: int, length: int
+    ) -> int | None:
+        """fuse_setlk and fuse_getlk. The kernel keeps no record, so close(2) unlocks only by its FLUSH."""
+        opcode = {fcntl.F_GETLK: Op.GETLK, fcntl.F_SETLK: Op.SETLK, fcntl.F_SETLKW: Op.SETLKW}[command]
+        wrong_mode = {fcntl.F_RDLCK: os.O_WRONLY, fcntl.F_WRLCK: os.O_RDONLY}.get(kind)
+        if opcode != Op.GETLK and file.flags & os.O_ACCMODE == wrong_mode:  # check_fmode_for_setlk
+            raise error(errno.EBADF)
+        end = start + length - 1 if length else device.OFFSET_MAX
+        pid = 0 if opcode == Op.GETLK or kind == fcntl.F_UNLCK else thread.shown_pid
+        arguments = device.LOCK_IN.pack(file.handle, thread.pid, start, end, kind, pid, 0)
+        reply = await self._ask(thread, opcode, file.inode, arguments)
+        return device.LOCK_OUT.unpack(reply)[2] if opcode == Op.GETLK else None
 
     async def list(self, thread: Thread, file: File) -> list[str]:
         """fuse_readdir, to the end"""

@@ -23,6 +23,7 @@ class Stream:
 
     socket, flushing, bytes_sent, bytes_received = _NoSocket(), False, 0, 0
     other: "Stream"
+    is_mute = False  # what it sends is lost
 
     def __init__(self, world: World) -> None:
         self._world, self.received_at, self._is_closed = world, trio.current_time(), False
@@ -45,7 +46,8 @@ class Stream:
     def send_now(self, data: bytes) -> bool:
         if self._is_closed:
             raise Broken("closed")
-        self._put(data)
+        if not self.is_mute:
+            self._put(data)
         return True
 
     async def send(self, parts: Iterable[bytes]) -> None:

@@ -164,6 +164,7 @@ class _Notifier(notifier.Notifier):
                 continue
             TAKEN_S.set(trio.current_time())
             await trio.sleep(world.delay(world.plan.notifier_s))
+            await world.reach(CURRENT.get().host.name, "notifications")
             for _ in self._tell(work):
                 await _unblock()
             with self._changed:

@@ -184,6 +184,11 @@ class Process:
         await self._kernel.flock(self, self.files[number], operation)
 
     @_system_call
+    async def fcntl(self, number: int, command: int, kind: int, start: int, length: int) -> int | None:
+        """Sets or tests a lock. F_GETLK returns the type of a lock that is in the way, or F_UNLCK."""
+        return await self._kernel.fcntl(self, self.files[number], command, kind, start, length)
+
+    @_system_call
     async def getdents(self, number: int) -> list[str]:
         return await self._kernel.list(self, self.files[number])
 

@@ -7,6 +7,7 @@
     patches.py              connects the product's code to these
     reference.py            the results that the product promises
     files.py, values.py     the programs with their checks, based on workload.py; also deploys.py
+    scenarios.py, steps.py  runs that follow a script in place of a seed
     known_faults.py         the checks that are switched off
 
 The order of Python's sets depends on PYTHONHASHSEED, so only a process with the same one repeats a run.
@@ -17,7 +18,7 @@ import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from random import Random
 from typing import Any, NamedTuple
 
@@ -182,7 +183,16 @@ async def _check_end(cluster: Cluster) -> None:
         raise Broken("the rows are sound", str(problems))
 
 
-async def _main(world: World, excused: Collection[str]) -> None:
+async def _run_workload(excused: Collection[str], cluster: Cluster) -> None:
+    for keeper in cluster.keepers:
+        await keeper.start()
+    await trio.sleep(cluster.random.random() * 2)
+    workload = WORKLOADS[cluster.world.plan.workload](cluster, excused)
+    async with trio.open_nursery() as workload.faults:
+        await workload.run()
+
+
+async def _main(world: World, work: Callable[[Cluster], Awaitable[None]]) -> None:
     first, share, token = _first_state()
     cluster = Cluster(world)
     cluster.log, cluster.share, cluster.token = list(first.log), share, token
@@ -190,13 +200,7 @@ async def _main(world: World, excused: Collection[str]) -> None:
     async with trio.open_nursery() as world.nursery:
         world.nursery.start_soon(cluster.end_leases)
         with trio.move_on_after(_RUN_S_MAX) as waiting:
-            for keeper in cluster.keepers:
-                world.nursery.start_soon(keeper.run)
-                await keeper.is_serving.wait()
-            await trio.sleep(world.random.random() * 2)
-            workload = WORKLOADS[world.plan.workload](cluster, excused)
-            async with trio.open_nursery() as workload.faults:
-                await workload.run()
+            await work(cluster)
             await _check_end(cluster)
         if waiting.cancelled_caught:
             unanswered = [
@@ -213,12 +217,19 @@ async def _main(world: World, excused: Collection[str]) -> None:
 
 def run(seed: int, excused: Collection[str] = KNOWN_FAULTS, *, wants_transcript: bool = False) -> Result:
     """The result has a transcript if it is wanted or the run has failed."""
-    _first_state()
     random = Random(seed)
     world = World(replace(choose_plan(seed, random), changes_directory=seed in RELATIVE_SEEDS), random)
+    return play(seed, world, partial(_run_workload, excused), wants_transcript=wants_transcript)
+
+
+def play(
+    seed: int, world: World, work: Callable[[Cluster], Awaitable[None]], *, wants_transcript: bool
+) -> Result:
+    """Runs `work` on a new cluster, whose hosts it has to start."""
+    _first_state()
     logging.root.addHandler(handler := _Log(world))
     try:
-        _in_virtual_time(seed, lambda: _main(world, excused))
+        _in_virtual_time(seed, lambda: _main(world, work))
     except Exception as error:
         found = error
         while isinstance(found, ExceptionGroup):

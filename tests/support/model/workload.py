@@ -225,9 +225,6 @@ class Workload:
         span[1] = self.world.now()
 
     async def _cut(self, keeper: Keeper) -> None:
-        self.world.note(keeper.host.name, "IS CUT OFF")
-        keeper.is_offline = True
-        for stream in keeper.daemon.streams:
-            stream.reset()
+        keeper.cut()
         await trio.sleep(keeper.pause_s)
-        keeper.is_offline = False
+        keeper.reconnect()

@@ -63,6 +63,9 @@ class World:
         if self.random.random() < 0.4:
             await trio.sleep(self.delay(self.plan.thread_s))
 
+    async def reach(self, who: str, point: str) -> None:
+        """Stands where a scenario can stop a process or a host's notifications. A seed stops nothing."""
+
     def fail(self, failure: Broken) -> None:
         """Ends the run."""
         self.failure = self.failure or failure
