@@ -24,7 +24,7 @@ from typing import Final
 
 import pytest
 
-from aspenfs.host import mount_table, paths
+from aspenfs.host import accounts, mount_table, paths
 
 # Settings of aspenfs, of the programs that the tests run, and of the user's session.
 _DROPPED: Final = re.compile(
@@ -33,6 +33,7 @@ _DROPPED: Final = re.compile(
 )
 _SETTINGS_OF_TESTS: Final = re.compile(r"ASPEN_(TEST_.*|FLIPS|MOUNTED_FLIPS|LIVES|REPAIRS)")
 _FOR_DOWNLOADS: Final = re.compile(r"HOME|(?i:.*_proxy)")
+_NAMESAKE: Final = re.compile(rb"(?m)^(alice|ann|bob|carol|cy|eve):.*\n")
 _SAVED: Final = "ASPEN_TEST_HOST_VARIABLES"  # workers inherit an environment that is plain already
 
 # Each gets an empty file system on top, as do the directories that other users have in /tmp.
@@ -69,6 +70,7 @@ def isolate(scratch: Path) -> None:
     scratch.chmod(0o755)
     (scratch / "home").mkdir()
     _use_plain_environment(scratch / "home")
+    _hide_namesakes(scratch)
     # Until the mounts are private, every change would reach the host.
     if _libc.unshare(_CLONE_NEWNS) == 0 and _libc.mount(None, b"/", None, _MS_REC | _MS_PRIVATE, None) == 0:
         _open_way_to(Path(__file__).resolve())
@@ -91,6 +93,14 @@ def _use_plain_environment(home: Path) -> None:
             del os.environ[name]
     os.environ.update(HOME=str(home), LANG="C.UTF-8", TZ="UTC", GIT_CONFIG_NOSYSTEM="1")
     time.tzset()
+
+
+def _hide_namesakes(scratch: Path) -> None:
+    """Hides from aspenfs the host's accounts that are called like the people in the tests."""
+    if _NAMESAKE.search(Path("/etc/passwd").read_bytes()):
+        for name in ("passwd", "group"):
+            (scratch / name).write_bytes(_NAMESAKE.sub(b"", Path("/etc", name).read_bytes()))
+        os.environ[accounts.DIRECTORY_VARIABLE] = str(scratch)
 
 
 def _open_way_to(path: Path) -> None:

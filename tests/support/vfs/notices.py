@@ -31,6 +31,9 @@ class Noted:
     def drop_attributes(self, inode: int) -> None:
         self.dropped.append(inode)
 
+    async def extend(self, inode: int, content: bytes, *, offset: int = 0, is_open: bool = True) -> None:
+        pass
+
     def mark(self) -> int:
         return 0
 
