@@ -140,7 +140,6 @@ def test_no_test_asserts_that_little_real_time_has_passed() -> None:
 
 READERS_OF_PROC = {
     "host/callers.py",
-    "host/directory_uses.py",  # a child process, whose answer may be unknown
     "host/echo.py",  # in a process of its own
     "host/descendants.py",  # the children of a supervisor or a command
     "daemon/state_lock.py",  # who keeps an earlier daemon alive

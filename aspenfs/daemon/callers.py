@@ -1,6 +1,5 @@
 """The daemon's port for questions about callers (`host/callers.py`), and warnings of missing privileges."""
 
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -9,7 +8,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.fuse.waiting import own_abandoned
-from aspenfs.host import callers, children, conditions, directory_uses, python_child
+from aspenfs.host import callers, children, conditions, python_child
 from aspenfs.host.callers import Callers, Search
 
 _SEARCH_S: Final = 2.0
@@ -48,24 +47,6 @@ class DaemonCallers(Callers):
             async with self._turn:
                 found: list[str] | None = await self._child.request(tuple(search))
                 return found
-        return None
-
-
-class DirectoryUses:
-    """Runs `directory_uses.find` in a child process, which starts at the first call. Calls do not overlap."""
-
-    def __init__(self) -> None:
-        modules = directory_uses.__name__, callers.__name__
-        self._child = children.Answerer(partial(python_child.prepare_bare, modules[0], imports=modules))
-        self._able = callers.abilities()
-
-    async def find(
-        self, device: int, name: bytes, threads: Sequence[int] | None
-    ) -> directory_uses.Uses | None:
-        if self._able.has_proc and self._able.may_trace:
-            with trio.move_on_after(_SEARCH_S), suppress(OSError, errors.Unavailable):
-                if found := await self._child.request((device, name, threads)):
-                    return directory_uses.Uses(*found)
         return None
 
 

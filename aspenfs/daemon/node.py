@@ -467,7 +467,6 @@ class Node:
         fast_paths = lock_fast_paths(self.filesystem)
         echo, initialised = Echo(operations, options.mountpoint), self._handshake().initialised
         self.filesystem.guests.refresh = None if os.geteuid() else echo.refresh
-        self.filesystem.separate_users(callers.DirectoryUses().find)
         if not self._is_kept:
             self._facts["covered"] = first_names(options.mountpoint)
 

@@ -160,9 +160,7 @@ class Echo:
             if inode != ROOT_INODE and await source.entry(ino, ITSELF) is None:
                 return [self._hidden, self._hide(inode, stat.S_IFDIR)], inode, name
             attr, path = await tree.getattr(ino), list(source.path_of(ino))
-            roots = self._operations.fs.roots.get(tree)
-            uid, gid = (roots and roots.owner_of(ino)) or (attr.uid, attr.gid)
-            self._user = RawCaller(uid, gid, 0, 0)  # each user has other inodes in secrets/
+            self._user = RawCaller(attr.uid, attr.gid, 0, 0)  # each user has other inodes in secrets/
             if tree is not top:
                 return [tree.name.encode(), *path], inode, name
             if path[: len(above := list(source.path_of(top_ino)))] == above:
@@ -217,7 +215,7 @@ class Echo:
     async def _child(self, parent: int, name: bytes) -> tuple[int, Attr]:
         tree, ino = self._inodes.locate(parent)
         if tree is self._inodes.root_tree:
-            tree, attr = await self._operations.fs.enter(ino, name, self._user)
+            tree, attr = await self._inodes.walk(tree, ino, name)
         else:
             attr = await tree.lookup_by(ino, name, self._user)
         return self._inodes.inode_of(tree, attr.ino), attr

@@ -476,7 +476,7 @@ class Operations(pyfuse3.Operations):
         False if there are none.
         """
         fs, reply, attributes = self.fs, pyfuse3.readdir_reply, self.attributes
-        given, header = False, tap.header()
+        given = False
         for at, (child, tree, name, attr) in enumerate(
             await fs.directories.dots(inode) if start_id < DOTS else ()
         ):
@@ -490,7 +490,7 @@ class Operations(pyfuse3.Operations):
         if not owner.is_remote:  # there, each step costs a round trip
             limit = min(limit, ENTRIES_A_STEP)
         while listed := await fs.directories.names(inode, position, limit):
-            found = await fs.lookup_listed(inode, [name for name, _ in listed], header.uid, header.gid)
+            found = await fs.directories.lookup_all(inode, [name for name, _ in listed])
             if abandoned and own_abandoned():  # the kernel would count no lookups
                 return True
             for (name, position), entry in zip(listed, found, strict=True):

@@ -18,10 +18,10 @@ import signal
 import struct
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 LENGTH_BYTES: Final = 4  # before each answer of the child process
 _READS_MAX: Final = 4096  # descriptors and threads of one search, which then takes some 15 ms
@@ -362,18 +362,12 @@ class Search(NamedTuple):
                     yield number, int(info[1], 8)
 
     def _is_at(self, link: str) -> bool:
-        inode, major, minor = cached_identity(link)
+        """Sends no request to a FUSE daemon. It would to a server of NFS, so it is only for likely files."""
+        result = ctypes.create_string_buffer(_STATX.size)
+        if _libc.statx(_AT_FDCWD, link.encode(), _AT_STATX_DONT_SYNC, _STATX_INO, result):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        inode, major, minor = _STATX.unpack(result.raw)
         return inode == self.inode and (self.device is None or (major, minor) == (0, self.device))
-
-
-def cached_identity(link: str) -> tuple[int, ...]:
-    """Returns a file's inode, and its device's major and minor number. It sends no request to a FUSE daemon.
-    It would to a server of NFS, so it is only for likely files.
-    """
-    result = ctypes.create_string_buffer(_STATX.size)
-    if _libc.statx(_AT_FDCWD, link.encode(), _AT_STATX_DONT_SYNC, _STATX_INO, result):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return _STATX.unpack(result.raw)
 
 
 def _numbers(mask: int) -> set[int]:
@@ -396,17 +390,13 @@ def _read(path: str, *, is_long: bool = False) -> bytes:
 
 
 def main() -> None:
-    answer_requests(lambda *request: Search(*request).run())
-
-
-def answer_requests(search: Callable[..., Any]) -> None:
     """Runs the daemon's searches one at a time, and answers None for one that has failed."""
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     with suppress(EOFError, ConnectionError):
         while True:
-            request, found = marshal.load(sys.stdin.buffer), None
+            search, found = Search(*marshal.load(sys.stdin.buffer)), None
             with suppress(OSError):
-                found = search(*request)
+                found = search.run()
             answer = marshal.dumps(found)
             sys.stdout.buffer.write(len(answer).to_bytes(LENGTH_BYTES) + answer)
             sys.stdout.buffer.flush()

@@ -27,7 +27,6 @@ from aspenfs.vfs.coherence import STALE, STRICT, CacheTimeouts
 from aspenfs.vfs.kernel_names import CACHED
 from aspenfs.vfs.path_tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, QuickReader, Step, Tree
-from aspenfs.vfs.user_roots import UserRoots
 from aspenfs.vfs.values.files import Value, ValueFile
 from aspenfs.vfs.values.reader import Reader
 from aspenfs.vfs.values.shared import SMALL_BYTES
@@ -84,7 +83,7 @@ def _fields(inode: int, attr: Attr, timeout_s: float) -> tuple[int, ...]:
 
 class Answers:
     """The table of one mount, and its quick opens. `gives_attr` means that no mount option changes the
-    attributes. `for_kernel` and `roots` are those of the `FileSystem`.
+    attributes. `for_kernel` is that of the `FileSystem`.
 
     `look_up` and `open` fill the table's next place. They return for how many nanoseconds the tap may repeat
     that answer, or NO_ANSWER if the request must take the ordinary way.
@@ -93,7 +92,6 @@ class Answers:
     gives_attr = False
 
     def __init__(self, values: WholeValues, paths: PathTracker, for_kernel: ForKernel) -> None:
-        self.roots: dict[Tree, UserRoots] = {}
         self._values, self._inodes, self._paths, self._for_kernel = values, values.inodes, paths, for_kernel
         self._coherence, self._ledger, table = values.inodes.coherence, values.inodes.ledger, Answer * ANSWERS
         at = ENTRIES * ENTRY_BYTES
@@ -131,11 +129,6 @@ class Answers:
             return NO_ANSWER
         if self._coherence.opendir_omitted and not self._coherence.may_cache_listings():
             return NO_ANSWER
-        if (roots := self.roots.get(tree)) is not None:
-            if name:
-                roots.note_lookup(ino, caller)
-            elif not (ino := roots.enter_now(caller) or 0):
-                return NO_ANSWER
         lasts_ns = self._pass_barrier(tree, ino, caller.pid)
         if lasts_ns < 0 or (attr := tree.quick_attr(ino, name, caller)) is None:
             return NO_ANSWER

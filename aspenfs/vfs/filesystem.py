@@ -43,7 +43,6 @@ from aspenfs.vfs.tree import (
     Attr,
     Caller,
     Invalidation,
-    NumberedCaller,
     OpenFile,
     PathChanged,
     SetAttr,
@@ -51,7 +50,6 @@ from aspenfs.vfs.tree import (
     Usage,
     must_append_whole,
 )
-from aspenfs.vfs.user_roots import FindUses, UserRoots
 from aspenfs.vfs.values.files import ValueFile
 from aspenfs.vfs.values.handle import ValueHandle
 from aspenfs.vfs.values.host import ValueHost, host_without_loop
@@ -133,7 +131,7 @@ class FileSystem:
         self.values, self.callers = WholeValues(self.inodes, host), host.callers
         self._yield_to_loop, self._is_taking_over = yield_to_loop, False
         self.answers = Answers(self.values, self.paths, self.for_kernel)
-        self.guests, self.roots = Guests(self.inodes, self.values), self.answers.roots
+        self.guests = Guests(self.inodes, self.values)
         self.lock_guards, self.journals = LockGuards(self.inodes), self.inodes.journals
         self.lost_pages = LostPages(self.inodes.table, page_bytes)
         self.generated = GeneratedFiles(self.inodes)
@@ -154,12 +152,6 @@ class FileSystem:
         if tree.origin is not None:
             self._origins.append(tree.origin)
         return tree
-
-    def separate_users(self, find_uses: FindUses) -> None:
-        """Gives each user a root of their own in the trees with `user_inodes`."""
-        for tree in self.inodes.trees:
-            if tree.user_inodes is not None:
-                self.roots[tree] = UserRoots(self.inodes, tree, self.values.host, self.guests, find_uses)
 
     @property
     def keyspaces(self) -> tuple[bytes, ...]:
@@ -187,8 +179,6 @@ class FileSystem:
             self.coherence.note_hidden_caller()
         if self.paths.calls:
             await self.paths.before_walk(thread)
-        if caller is not None and tree in self.roots:
-            self.roots[tree].note_lookup(ino, caller)
         if tree.shows_store:
             if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name, caller)):
                 return kept
@@ -200,7 +190,7 @@ class FileSystem:
                 raise
         try:
             if tree is self.inodes.root_tree:
-                tree, attr = await self.enter(ino, name, caller)
+                tree, attr = await self.inodes.walk(tree, ino, name)
             elif tree.is_remote:
                 attr = await self._lookup_remote((parent, name), partial(tree.lookup_by, ino, name, caller))
             else:
@@ -258,34 +248,6 @@ class FileSystem:
         self.inodes.remember(inode)
         self.journals.given(parent, name, inode)
         return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
-
-    async def enter(self, ino: int, name: bytes, caller: Caller | None) -> tuple[Tree, Attr]:
-        """Looks a tree up in the root directory."""
-        tree, attr = await self.inodes.walk(self.inodes.root_tree, ino, name)
-        return tree, await self.roots[tree].enter(caller) if caller and tree in self.roots else attr
-
-    async def lookup_listed(
-        self, inode: int, names: Sequence[bytes], uid: int, gid: int
-    ) -> list[tuple[int, CacheTimeouts, Attr] | None]:
-        """Like `Directories.lookup_all`, for a user's READDIR. The kernel takes its entries like those of
-        LOOKUPs, so a directory that has no user of its own must give this one's inodes.
-        """
-        found, (above, ino) = await self.directories.lookup_all(inode, names), self.inodes.locate(inode)
-        if above is not self.inodes.root_tree and not (
-            above.user_inodes and above.user_inodes.depth(ino) == 0
-        ):
-            return found
-        caller = NumberedCaller(uid, gid, 0, 0, 0)
-        if above in self.roots:
-            self.roots[above].note_lookup(ino, caller)
-        for at, entry in enumerate(found):
-            if entry and (users := (tree := self.inodes.locate(entry[0])[0]).user_inodes):
-                if tree is above:
-                    attr = await users.for_user(entry[2], uid, gid)
-                else:
-                    _, attr = await self.enter(ino, names[at], caller)
-                found[at] = self.inodes.inode_of(tree, attr.ino), entry[1], attr
-        return found
 
     async def _revalidated(
         self, tree: Tree, directory: Entry, moves: int

@@ -26,14 +26,9 @@ class InodeTable(Generic[T]):
         key = self._key(item)
         ino = self._numbers.get(key)
         if ino is None:
-            ino = self._numbers[key] = self.add(item)
+            ino = self._numbers[key] = self._last = self._last + 1
+            self._items[ino] = item
         return ino
-
-    def add(self, item: T) -> int:
-        """Returns a new inode number for `item`, to which its key does not lead."""
-        self._last += 1
-        self._items[self._last] = item
-        return self._last
 
     def adopt(self, items: Mapping[int, T], last_ino: int) -> None:
         """Takes over the previous daemon's numbers, for `Tree.adopt`. New numbers are above `last_ino`.

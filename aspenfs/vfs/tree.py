@@ -289,25 +289,13 @@ class ReadGate(Protocol):
 
 
 class UserInodes(Protocol):
-    """What a tree in which each user has other inodes offers to `guests.py` and `user_roots.py`."""
-
-    def depth(self, ino: int) -> int | None:
-        """Returns the number of names between a root and an inode, or None if that is forgotten."""
-
-    def add_root(self, uid: int, gid: int) -> int:
-        """Returns a new inode for the tree's root."""
-
-    def has_only(self, uid: int, gid: int) -> bool:
-        """Whether no other user has an inode."""
+    """What a tree in which each user has other inodes offers to the others who reach one (`guests.py`)."""
 
     def is_guest(self, ino: int, caller: Caller) -> bool:
         """Whether an inode was looked up for another user."""
 
     async def for_guest(self, attr: Attr, caller: Caller, *, is_audited: bool) -> Attr | None:
         """Returns the attributes of an inode as a guest sees its path, or None if it may not see that."""
-
-    async def for_user(self, attr: Attr, uid: int, gid: int) -> Attr:
-        """Returns a user's own inode and attributes for an entry of the root."""
 
     def own_inode(self, ino: int, uid: int, gid: int) -> int:
         """Returns a user's own inode for the path of `ino`."""

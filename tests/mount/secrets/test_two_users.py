@@ -4,7 +4,6 @@ import ctypes
 import itertools
 import os
 import subprocess
-import time
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
@@ -88,7 +87,7 @@ def check_undisturbed(top, event):
         ]
 
     with ExitStack() as stack:
-        places = itertools.product((top, top / "team", top / "team/closed"), (0, ANN))
+        places = itertools.product((top / "team", top / "team/closed"), (0, ANN))
         checks, before = [stack.enter_context(standing(*one)) for one in places], attributes()
         assert [one.split()[-3:-1] for one in before] == [["0", "600"], [str(ANN), "600"]]
         for step in (lambda: None, event):
@@ -102,19 +101,19 @@ def test_numbers_and_working_directories_outlast_the_lookups_of_others_and_a_res
     check_undisturbed(top, hosts[1].restart)
 
 
-def test_a_takeover_from_a_release_with_one_root_restores_a_working_directory():
+def test_a_takeover_from_release_0_5_0_keeps_numbers_and_working_directories():
     with closing(releases.FIFTH()) as release, closing(Mount()) as node:
         release.used_by(node)
         node.start().aspen("secrets", "init")
         fill(node)
-        with standing(top := node.mountpoint / "secrets/secret") as is_valid:
+        top = node.mountpoint / "secrets/secret"
+        with standing(top / "team") as is_valid:
             with (top / "team/app/db").open() as file:
                 sh("/", f"cat {top}/team/app/db", BOB)
-                assert not is_valid()
                 releases.upgrade(node)
                 node.restart()
                 assert sh("/", f"cat {top}/team/app/db", BOB) == file.read() == "hunter2"
-                assert wait_for(is_valid, DEADLINE_S)
+                assert is_valid()
                 assert os.path.samestat(os.fstat(file.fileno()), (top / "team/app/db").stat())
             check_undisturbed(top, lambda: None)
 
@@ -133,25 +132,10 @@ def test_secrets_itself_is_a_working_directory_also_beside_one_at_the_top_of_an_
 def test_secrets_keeps_its_entry_for_a_mount_that_is_under_way(top):
     """Programs such as systemd open the path first, and mount on the descriptor."""
     look_around(top)
-    with ExitStack() as stack:
+    with standing(top), ExitStack() as stack:
         stack.callback(os.close, place := os.open(top.parent, os.O_PATH))
         look_around(top)
         assert os.readlink(f"/proc/self/fd/{place}") == str(top.parent)
-
-
-def test_a_program_that_reads_before_and_after_it_enters_an_engine_keeps_that_directory(top, monkeypatch):
-    def read_in_turns():
-        for uid in (ANN, BOB):
-            with acting_as(uid):
-                (top / "team/app/db").read_bytes()
-
-    for _ in range(5):  # until the walks of earlier tests no longer cause a search
-        time.sleep(0.1)
-        read_in_turns()
-    monkeypatch.chdir(top)
-    (top / "team/app/db").read_bytes()
-    read_in_turns()
-    assert os.readlink("/proc/self/cwd") == str(top)
 
 
 @pytest.mark.needs("mounts")
@@ -162,8 +146,6 @@ def test_a_mount_that_covers_the_secrets_of_a_service_stays(top):
         assert service.stdout.readline()
         look_around(top)
         assert service.communicate(b"\n")[0] == b""
-    with standing(top) as is_valid:
-        assert wait_for(lambda: look_around(top) or is_valid(), DEADLINE_S)
 
 
 def test_a_user_lists_the_way_and_gets_nothing_else_from_the_kernel(hosts, top):

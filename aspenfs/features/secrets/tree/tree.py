@@ -18,8 +18,8 @@ For the daemon's successor, the ledger gets each inode's path and user, and neve
 
 Each user has separate inodes below `secrets/`, one for each path, uid and gid. The kernel compares the mode
 of an inode with the caller, so two users who open one secret at the same moment must not share an inode.
-`vfs/user_roots.py` chooses the root above them. Another user can still reach one, as through a bind mount, so
-each request goes by its caller and not by its inode (`vfs/guests.py`).
+Another user can still reach one, as through a bind mount, so each request goes by its caller and not by its
+inode (`vfs/guests.py`).
 
 An inode stands for its path, unless this tree renames it while it is open for writing or locking. Then it
 moves, as on a disk, so that a program which checks its inode after a lock does not take the next file of that
@@ -143,7 +143,7 @@ class SecretsTree(Tree):
         self._report_move: Callable[[int], None] | None = None
         self._field_prefixes: tuple[str, ...] = ()
         self.core, self._makes, self._usage, self._table = core, makes, usage, table
-        # The empty path leads to the first root, whatever its user.
+        # All users share the root's inode.
         self._inodes = InodeTable(UserPath("", 0, 0), lambda place: place if place.path else None)
         self._groups = {beside for beside, _ in makes if beside}
         # By directory above, storage, path and type of a mount.
@@ -237,7 +237,7 @@ class SecretsTree(Tree):
         another user.
         """
         above = self._inodes.item(parent)
-        uid, gid = (caller.uid, caller.gid) if caller is not None else above[1:] if above.path else (0, 0)
+        uid, gid = (caller.uid, caller.gid) if caller is not None else above[1:]
         if above.path.partition("/")[0] != KEYS.path:  # a key's name may be any bytes
             _require_utf8(name)
         return UserPath(_below(above.path, name), uid, gid)
@@ -346,8 +346,8 @@ class SecretsTree(Tree):
             ino,
             mode,
             2 if is_directory else 1,
-            place.uid if place.path else 0,
-            place.gid if place.path else 0,
+            place.uid,
+            place.gid,
             0,
             found.size,
             -(-found.size // 512),
@@ -389,14 +389,14 @@ class SecretsTree(Tree):
         return attr
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        user = caller or self._child(parent, name, None)
+        user = caller or self._inodes.item(parent)
         if attr := self._cached(key := (self.core.period(), parent, name, user.uid, user.gid)):
             return attr
         place, revision = self._child(parent, name, caller), self.core.store.revision
         try:
             return self._keep(key, revision, place, await self._find(place, _pid(caller)))
         except errors.Sealed:
-            if "/" in place.path or self._inodes.known(place) is None:
+            if parent != ROOT_INO or self._inodes.known(place) is None:
                 raise
             # After an error the kernel would drop the name, which ends getcwd(2) and detaches the mounts
             # below it. It gets the error from GETATTR instead, which precedes each use of a directory.
@@ -473,29 +473,10 @@ class SecretsTree(Tree):
     async def statfs(self) -> Usage:
         return self._usage()
 
-    # --- the users' roots ---
-
-    def depth(self, ino: int) -> int | None:
-        place = self._inodes.items().get(ino)
-        return None if place is None else place.path.count("/") + bool(place.path)
-
-    def add_root(self, uid: int, gid: int) -> int:
-        return self._inodes.add(UserPath("", uid, gid))
-
-    def has_only(self, uid: int, gid: int) -> bool:
-        return all(place[1:] == (uid, gid) for place in self._inodes.items().values() if place.path)
-
-    async def for_user(self, attr: Attr, uid: int, gid: int) -> Attr:
-        place, found = self._inodes.item(attr.ino)._replace(uid=uid, gid=gid), ViewStat(stat.S_IFDIR)
-        with suppress(errors.NotFound, errors.AccessDenied):
-            found = await self._find(place, _WATCHER)
-        return self._attr(place, found)
-
     # --- for the users who reach another one's inode ---
 
     def is_guest(self, ino: int, caller: Caller) -> bool:
-        place = self._inodes.item(ino)
-        return bool(place.path) and place[1:] != (caller.uid, caller.gid)
+        return ino != ROOT_INO and self._inodes.item(ino)[1:] != (caller.uid, caller.gid)
 
     async def for_guest(self, attr: Attr, caller: Caller, *, is_audited: bool) -> Attr | None:
         place = self._inodes.item(attr.ino)._replace(uid=caller.uid, gid=caller.gid)
