@@ -34,7 +34,7 @@ def test_upkeep_outlives_a_failure(
 ) -> None:
     began_s: list[float] = []
 
-    async def fail_once(_: object) -> None:
+    async def fail_once(*_: object) -> None:
         began_s.append(trio.current_time())
         if len(began_s) == 1:
             raise error
