@@ -132,7 +132,8 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "spec", metavar="NAME[:/SUBTREE]", help="the cluster (. is that of the node), and what of it to mount"
     )
-    parser.add_argument("mountpoint", metavar="DIR", nargs="?", help="where")
+    count = "?" if "--no-mount" in arguments else None
+    parser.add_argument("mountpoint", metavar="DIR", nargs=count, help="where")
     parser.add_argument(
         "--no-mount", action="store_true", help="in place of DIR: run a member without a mount"
     )
@@ -161,8 +162,6 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("-t", dest="type", metavar="TYPE", help="ignored: there is one type")
     parser.add_argument("-v", "--verbose", action="store_true", help="say what is done")
     parsed = parser.parse_intermixed_args(arguments)
-    if parsed.mountpoint is None and not parsed.no_mount:
-        parser.error("the following arguments are required: DIR")
     if parsed.no_mount and (parsed.mountpoint is not None or remount.is_requested(parsed.options)):
         parser.error("--no-mount takes neither DIR nor -o remount")
     parsed.mountpoint = NO_MOUNT if parsed.no_mount else os.path.abspath(parsed.mountpoint)
