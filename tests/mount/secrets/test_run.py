@@ -108,7 +108,8 @@ def test_a_user_runs_the_commands_with_the_rights_and_records_of_the_files(membe
     assert aspen(member, "secrets", "status").stdout == "open\n"
     assert aspen(member, "secrets", "rm", "secret/app/own").returncode == 0
     assert "deleted" in aspen(member, "secrets", "history", "secret/app/own").stdout
-    for words in ("get", "secret/closed"), ("put", "secret/closed", "A=b"), ("ls", "secret"):
+    assert aspen(member, "secrets", "ls", "secret").stdout == "app/\n"  # only the way to its grant
+    for words in ("get", "secret/closed"), ("put", "secret/closed", "A=b"), ("ls", "secret/closed"):
         assert "permission denied" in aspen(member, "secrets", *words).stderr
         assert records(member)[-1]["result"] == "AccessDenied"
 

@@ -18,7 +18,7 @@ from aspenfs.features.etcd.service.gateway import GatewayConnection
     ],
 )
 def test_a_serializable_check_needs_only_this_member(query, failure, status):
-    api = Mock(is_leaderless=True, probe=AsyncMock(return_value=failure))
+    api = Mock(is_leaderless=True, alarms=[], probe=AsyncMock(return_value=failure))
     writer = Mock(drain=AsyncMock())
 
     async def ask():
