@@ -20,7 +20,7 @@ def test_half_a_reserve_is_given_back_and_writes_are_refused_until_there_is_room
         raise OSError(errno.ENOSPC, "full")
 
     monkeypatch.setattr(disk_space, "os", SimpleNamespace(**vars(os) | {"posix_fallocate": allocate}))
-    space = disk_space.DiskSpace(Mock(), disk_space.DiskReserve(tmp_path, 65_536), (), int)
+    space = disk_space.DiskSpace(Mock(refusal=None), disk_space.DiskReserve(tmp_path, 65_536), (), int)
     space.refill_reserve()
     assert [path.stat().st_size for path in tmp_path.iterdir()] == [0]
     assert "full" in str(space.refusal)

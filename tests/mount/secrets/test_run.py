@@ -111,7 +111,8 @@ def test_a_user_runs_the_commands_with_the_rights_and_records_of_the_files(membe
     assert aspen(member, "secrets", "ls", "secret").stdout == "app/\n"  # only the way to its grant
     for words in ("get", "secret/closed"), ("put", "secret/closed", "A=b"), ("ls", "secret/closed"):
         assert "permission denied" in aspen(member, "secrets", *words).stderr
-        assert records(member)[-1]["result"] == "AccessDenied"
+        refused = records(member)[-2 if words[0] == "ls" else -1]  # ls then asks for the way
+        assert refused["result"] == "AccessDenied"
 
 
 def test_no_policy_lets_a_user_administer_through_the_socket(member):
