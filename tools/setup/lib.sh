@@ -29,6 +29,7 @@ DEBIAN_QUICK=( # for the quick tier of the tests
     "procps         command -v pgrep"
     "rsync          command -v rsync"
     "sqlite3        command -v sqlite3"
+    "util-linux-extra command -v fincore"
     "vim            command -v vim"
     "xz-utils       command -v xz"
 )

@@ -242,7 +242,7 @@ def test_a_directory_is_a_certificate(mount: Mount, here: Path) -> None:
 
 
 def test_a_request_that_is_dropped_in_is_signed(mount: Mount, here: Path) -> None:
-    mount.aspen("secrets", "write", "pki/roles/any", "allow_any_name=true", "key_type=ec")
+    mount.aspen("secrets", "write", "pki/roles/any", "allow_any_name=true", "key_type=ec", "ttl=1h")
     request = (
         "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null"
         " -subj /CN=a.example.net > pki/roles/any/csr/a.csr"
