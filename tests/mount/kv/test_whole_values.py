@@ -22,6 +22,7 @@ import pytest
 from aspenfs.client import Client, Op
 from aspenfs.limits import MIB
 from aspenfs.state_machine.levels import SHARED_VALUES
+from tests.support.machine import require
 from tests.support.mount import whole_readers
 from tests.support.mount.calls import error
 from tests.support.mount.clients import ClientHost, add_client, open_secrets
@@ -221,6 +222,8 @@ _ALL = [
 
 @pytest.mark.parametrize(("site", "shell", "uid", "which"), cases(*_USUAL, long=_ALL[1:]), indirect=["site"])
 def test_a_command_has_stored_one_whole_value_or_none_when_it_returns(site, shell, uid, which):
+    if site.top != "kv":  # otherwise the daemon sees some callers, and drops the empty secrets of the others
+        require("tracing")
     work, wrong, expected = site.host.base / "work", {}, {}
     work.mkdir(exist_ok=True)
     work.chmod(0o777)

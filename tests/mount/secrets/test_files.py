@@ -61,6 +61,7 @@ def test_what_a_shell_writes_by_several_programs_is_one_version(mount: Mount, he
     assert versions(mount, "secret/several") == 1
 
 
+@pytest.mark.needs("tracing")
 def test_appending_changing_in_place_and_cutting_make_versions(mount: Mount, here: Path) -> None:
     path = here / "secret/parts"
     path.write_text("a")
@@ -87,6 +88,7 @@ def test_a_reader_keeps_the_version_that_it_opened(here: Path) -> None:
     assert path.read_text() == "new new"
 
 
+@pytest.mark.needs("tracing")
 def test_who_changes_a_version_that_is_not_the_newest_any_more_is_told(mount: Mount, here: Path) -> None:
     path = here / "secret/race"
     path.write_text("a")
@@ -212,6 +214,7 @@ def test_a_directory_is_a_certificate(mount: Mount, here: Path) -> None:
         "pki/roles/web",
         "allowed_domains=example.com",
         "allow_subdomains=true",
+        "ttl=1h",
         "key_type=ec",
     )
     issued = here / "pki/roles/web/www.example.com"
