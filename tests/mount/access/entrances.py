@@ -300,7 +300,7 @@ ENTRANCES = [
             request("/api/v1/audit/search", {"count": 1}),
         ),
         ("aspen audit search", "uid with policies", "", call("audit.search", name="root", count=1)),
-        ("secrets/", "uid with policies", "secrets/tree/tree", file("secrets/secret/app")),
+        ("secrets/", "uid with policies", "secrets/tree/views", file("secrets/secret/app")),
         (
             "secrets by socket",
             "uid with policies",

@@ -3,15 +3,14 @@
 import stat
 from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core.mounts import STORAGE_BYTES
-from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.storage import ENTRIES
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.features.secrets.core.plain_keys import MOUNT as PLAIN
-from aspenfs.features.secrets.tree.engine_view import NamePager, ViewStat
+from aspenfs.features.secrets.tree.inodes import SecretInodes
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.kv import FIELDS_END
 from aspenfs.state_machine.keys import KEYS
@@ -22,29 +21,18 @@ _ROW_AT: Final = len(ENTRIES) + STORAGE_BYTES
 _WAY: Final = (0,)  # the content of a directory that lists only some of its names
 
 
-class WatchedSecrets(Protocol):
-    """The part of `SecretsTree` that `SecretChanges` uses."""
-
-    core: AccessCore
-    directories: set[int]
-
-    def describe(self, ino: int) -> tuple[str, int, int] | None: ...
-    async def find_unaudited(self, ino: int, path: str) -> ViewStat: ...
-    async def list_unaudited(self, ino: int) -> NamePager: ...
-
-
 class SecretChanges(ChangeSource):
-    def __init__(self, tree: WatchedSecrets) -> None:
-        self._tree = tree
+    def __init__(self, inodes: SecretInodes) -> None:
+        self._inodes = inodes
 
     def _path(self, ino: int, name: bytes = ITSELF) -> str:
-        if (place := self._tree.describe(ino)) is None:
+        if (place := self._inodes.describe(ino)) is None:
             raise errors.NotFound(f"inode {ino} is forgotten")
         return f"{place[0]}/{as_text(name)}".strip("/")
 
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         try:
-            found = await self._tree.find_unaudited(ino, self._path(ino, name))
+            found = await self._inodes.find_unaudited(ino, self._path(ino, name))
         except (errors.NotFound, errors.NameTooLong):
             return None
         if found.is_way:
@@ -52,14 +40,14 @@ class SecretChanges(ChangeSource):
         return Entry(0, found.mode, () if stat.S_ISDIR(found.mode) else found[1:4])
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
-        pager = await self._tree.list_unaudited(ino)
+        pager = await self._inodes.list_unaudited(ino)
         after: str | None = ""
         while after is not None:
             names, after = pager(after, PAGE_NAMES)
             yield [as_bytes(name) for name in names]
 
     def is_directory(self, ino: int) -> bool:
-        return ino in self._tree.directories
+        return ino in self._inodes.directories
 
     def path_of(self, ino: int) -> Sequence[bytes]:
         return [as_bytes(name) for name in self._path(ino).split("/") if name]
@@ -96,7 +84,7 @@ class SecretChanges(ChangeSource):
 
     def _paths(self, events: Iterable[Event]) -> Iterator[tuple[str, Event]]:
         """Yields the path of each changed secret or key, and for other engines that of their mount."""
-        core = self._tree.core
+        core = self._inodes.core
         mounts = {one.storage: one for one in core.opened().mounts.known} if core.seal.is_open else {}
         for event in events:
             key = event.key

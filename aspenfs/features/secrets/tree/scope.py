@@ -3,7 +3,8 @@
 from contextlib import suppress
 
 from aspenfs import errors
-from aspenfs.features.secrets.tree.tree import SecretsTree, UserPath
+from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.secrets.tree.views import UserPath
 from aspenfs.vfs.scopes import Exported, ExportedPath
 from aspenfs.vfs.tree import Attr, Caller, Step
 
@@ -40,5 +41,5 @@ class SecretsScope:
 
     def resolve(self, description: bytes) -> int:
         with suppress(UnicodeDecodeError):
-            return self.tree.inode_at(UserPath(description.decode(), self._export.uid, self._export.gid))
+            return self.tree.inodes.number(UserPath(description.decode(), self._export.uid, self._export.gid))
         raise errors.Stale("not the path of a secret")

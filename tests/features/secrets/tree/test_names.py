@@ -89,7 +89,7 @@ def test_a_listing_of_fields_is_audited_as_a_read():
     async def main(root):
         await root.write("secret/db", b'{"user": "ann"}')
         trail = root.api.core.audit = Trail()
-        await root.tree.list_unaudited((await root.stat("secret/db.d")).ino)
+        await root.tree.inodes.list_unaudited((await root.stat("secret/db.d")).ino)
         assert await root.names("secret/db.d") == ["user"]
         assert trail.take() == [("read", "ok", 0)]
 

@@ -95,7 +95,7 @@ def test_an_append_stays_one_under_another_daemon(event):
         if event == "restart":
             file = root.tree.reopen(ino, file.describe_privately())
         else:
-            file = await root.tree.restore_draft(ino, DraftCopy(*kept.fields()))
+            file = await root.tree.files.restore_draft(ino, DraftCopy(*kept.fields()))
         await append(root, "secret/a", b"1")
         await file.release()
         assert await root.read("secret/a") == b"012"
@@ -182,7 +182,7 @@ def test_an_edit_does_not_replace_a_later_secret_of_the_same_name_and_version(mo
         if event == "renamed after":
             await root.rename(path, path := f"{mount}/b")
         if event == "another member":
-            editor = await root.tree.restore_draft((await root.stat(path)).ino, editor.for_client())
+            editor = await root.tree.files.restore_draft((await root.stat(path)).ino, editor.for_client())
         with pytest.raises(errors.Conflict):
             await editor.release()
         assert await root.read(path) == b"new"

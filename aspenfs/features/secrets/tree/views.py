@@ -1,0 +1,210 @@
+"""Finds the engine that a path below secrets/ belongs to, and the rights of whoever asks.
+
+For `.env/team/kv/app`, `Views.at` returns the view of environment files for the engine at team/kv, the user's
+`Authorizer`, and the name `app`. In a client's tree, every caller has the client's token.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+from aspenfs import errors
+from aspenfs.access.core.policies.policy import Acl
+from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
+from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
+from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
+from aspenfs.features.secrets.core.kv.mount_options import kind_of
+from aspenfs.features.secrets.tree import engine_view as areas
+from aspenfs.features.secrets.tree.empty_directories import EmptyDirectories
+from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
+from aspenfs.features.secrets.tree.kv import KvSecretsView
+from aspenfs.features.secrets.tree.locks import SecretLocks
+from aspenfs.features.secrets.tree.system import SystemView
+from aspenfs.features.secrets.tree.writers import (
+    OpenWriters,
+)
+from aspenfs.state_machine.retry import Retry
+from aspenfs.vfs.ledger import Tables
+from aspenfs.vfs.tree import Caller
+
+SYSTEM: Final = "sys"
+WATCHER: Final = -1  # in place of a pid: no process asks, so a refusal is not audited
+_NO_RIGHTS: Final = Acl([])
+ViewFactory = Callable[[areas.ViewContext], EngineView]
+# Takes a client's token that is no longer valid, and returns whether a login has replaced it in time.
+LoginWait = Callable[[str | None], Awaitable[bool]]
+_Result = TypeVar("_Result")
+
+
+class UserPath(NamedTuple):
+    """A path below secrets/ ("" for the root), with the uid and gid of the process that sees it.
+
+    Each has an inode of its own. So the kernel checks permissions against mode bits computed for that user,
+    and two users who stat one secret at once never see each other's attributes.
+    """
+
+    path: str
+    uid: int
+    gid: int
+
+
+def pid_of(caller: Caller | None) -> int:
+    return caller.pid if caller is not None else 0
+
+
+class Views:
+    """`makes` holds the view factories by (parent directory, mount type). The directory is "" for secrets/
+    itself, and the type of KV version 1 is `kv-v1`.
+    """
+
+    def __init__(
+        self,
+        core: AccessCore,
+        makes: Mapping[tuple[str, str], ViewFactory],
+        table: Tables,
+        client: CallerCredentials | None,
+        writers: OpenWriters,
+        locks: SecretLocks | None,
+    ) -> None:
+        self.core, self.makes, self.client = core, makes, client
+        self._table, self._writers, self._locks = table, writers, locks
+        self.system = SystemView(core)
+        self._wait_for_login: LoginWait | None = None
+        self._field_prefixes: tuple[str, ...] = ()
+        self._groups = {beside for beside, _ in makes if beside}
+        # By directory above, storage, path and type of a mount.
+        self._areas: dict[tuple[str, ...], EngineView] = {}
+        self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.rules)
+
+    def limit_to_fields(self, paths: Iterable[str]) -> None:
+        """Hides the secrets at and below these paths NAME.d, which may show only the fields of NAME."""
+        self._field_prefixes = tuple(f"{path}/" for path in paths)
+
+    def has_only_fields(self, path: str) -> bool:
+        return f"{path}/".startswith(self._field_prefixes)
+
+    def set_client(self, client: CallerCredentials) -> None:
+        """Replaces the token or address of a client's tree, also for its open files."""
+        self.client = client
+
+    def set_login_wait(self, wait: LoginWait | None) -> None:
+        self._wait_for_login = wait
+
+    async def _as_client(self, action: Callable[[CallerCredentials], Awaitable[_Result]]) -> _Result:
+        """Runs `action` with the client's token, and again with the next one if that was spent or had ended.
+
+        One call can need several uses of a token, so the client could not simply repeat it.
+        """
+        retry = Retry(UNKNOWN_TOKEN, error=errors.AccessDenied)
+        while retry.attempt():
+            client = self.client
+            assert client is not None
+            try:
+                return await action(client)
+            except errors.AccessDenied as error:
+                wait = self._wait_for_login
+                if str(error) != UNKNOWN_TOKEN or wait is None or not await wait(client.token):
+                    raise
+
+    async def _request_as_client(self, operation: SecretsOperation, path: str, data: JSON) -> SecretsResponse:
+        return await self._as_client(lambda one: self.core.request(one, operation, path, data, barrier=False))
+
+    async def at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
+        """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
+        area, below = await self.area(place.path)
+        is_limited = self.has_only_fields(place.path)
+        if is_limited and not (isinstance(area, KvSecretsView) and await area.is_field(below)):
+            raise errors.NotFound(place.path)
+        caller = self.client or CallerCredentials(uid=place.uid, gid=place.gid, pid=max(pid, 0))
+        if area is self.system:
+            return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
+        if self.client and pid != WATCHER:
+            authorizer = await self._as_client(self.core.authorizer)
+            return area, authorizer.through(self._request_as_client), below
+        authorizer = await self.core.authorizer(caller)
+        if pid == WATCHER:
+            authorizer = Authorizer(authorizer.identity, authorizer.subject.acl, send=authorizer.request)
+        return area, authorizer, below
+
+    async def area(self, path: str) -> tuple[EngineView, str]:
+        """Returns the view for `path` and the path relative to it. Raises Sealed, or NotFound if no mount
+        contains it.
+        """
+        if path.split("/", 1)[0] == SYSTEM:
+            return self.system, path[len(SYSTEM) + 1 :]
+        if not self.core.seal.is_open:
+            self._routes.clear()
+            self._areas.clear()  # with engines that may have keys
+            raise errors.Sealed
+        known, revision = self._routes.get(path), self.core.store.revision
+        if known is not None:
+            return known
+        opened = self.core.opened()
+        beside, _, rest = path.partition("/")
+        await opened.mounts.table()
+        beside, rest = (beside, rest) if beside in self._groups and not self._is_taken(beside) else ("", path)
+        found = await opened.mounts.find(rest)
+        if found is None or (beside, kind_of(found[0])) not in self.makes:
+            raise errors.NotFound(path)
+        mount, below = found
+        key = beside, mount.storage, mount.path, kind_of(mount)  # sys/remount and tuning change the last two
+        area = self._areas.get(key)
+        if area is None:
+            context = areas.ViewContext(
+                mount.path,
+                opened.mounts.engine(mount),
+                opened.storage(bytes.fromhex(mount.storage)),
+                self.core.clock,
+                EmptyDirectories(
+                    self._table(f"secrets directories {mount.storage}"),
+                    self._table(f"secrets removed directories {mount.storage}"),
+                    is_client=self.client is not None,
+                ),
+                self._writers,
+                self.core,
+            )
+            if self._locks is not None:
+                context = context._replace(fence=self._locks.fence, moving_number=self._locks.moving_number)
+            area = self.makes[beside, kind_of(mount)](context)
+            self._areas[key] = area
+        return self._routes.keep(path, (area, below), revision)
+
+    def _is_taken(self, group: str) -> bool:
+        """Whether an engine is mounted at or below .env/. It keeps that name, as in release 0.3.0, but
+        not for a client with environment files, whose export does not include that engine.
+        """
+        known = () if self.client else self.core.opened().mounts.known
+        return group == ".env" and any(mount.path.partition("/")[0] == group for mount in known)
+
+    def is_above_mounts(self, path: str) -> bool:
+        """Whether `path` is a parent directory of a mount, such as secrets/team for the mount team/kv."""
+        return any(name.startswith(f"{path}/") for name in self.mounts())
+
+    def mounts(self) -> Sequence[str]:
+        if not self.core.seal.is_open:
+            return ()
+        known = self.core.opened().mounts.known
+        return [
+            f"{beside}/{mount.path}" if beside else mount.path
+            for beside, kind in self.makes
+            if not self._is_taken(beside)
+            for mount in known
+            if kind_of(mount) == kind
+        ]
+
+    async def find(self, place: UserPath, pid: int = 0) -> ViewStat:
+        if not place.path:
+            return directory(listed=True)._replace(lasts=True)
+        try:
+            area, who, below = await self.at(place, pid)
+        except errors.NotFound:
+            if self.is_above_mounts(place.path) and not self.has_only_fields(place.path):
+                return directory(listed=True)
+            raise
+        return await area.find(who, below)
+
+    async def value_at(self, path: str) -> tuple[EngineView, str, str]:
+        """Returns the view of the value that a file shows, its name there, and its path below secrets/."""
+        area, below = await self.area(path)
+        name = await area.value_name(below)
+        return area, name, path.removesuffix(below) + name
