@@ -1,7 +1,7 @@
 """The queued changes to one file's locks: requests, releases, deadlock checks, ends of delegations.
 
 Each defines its effect on the lock table, and what replaces it after a failed commit. The queue is in
-`queues.py`, the conflict rules in `vfs/lock_table.py`.
+`queues.py`, the conflict rules in `vfs/locks/table.py`.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -13,7 +13,7 @@ from aspenfs.file_locks.parking import includes, parked, tag_of, with_tag
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_table import (
+from aspenfs.vfs.locks.table import (
     Lock,
     Table,
     blocking_locks,

@@ -1,7 +1,7 @@
 """Lock delegations: a node that locks a file again and again keeps a lock on all of it, and grants the locks
 of its processes from memory.
 
-In the rows a delegation is a lock of the owner NODE, so the rules of `vfs/lock_table.py` hold for it. It is
+In the rows a delegation is a lock of the owner NODE, so the rules of `vfs/locks/table.py` hold for it. It is
 exclusive, or shared with other nodes. This module decides when a node takes one and gives it back. A wrong
 choice costs a recall, never correctness. `holder.py` acts on it.
 
@@ -21,7 +21,7 @@ from typing import Final
 
 from aspenfs import limits
 from aspenfs.file_locks.parking import tag_of
-from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks
+from aspenfs.vfs.locks.table import END_MAX, Lock, Table, blocking_locks
 
 # The owners of a delegation, before and after its recall through the log. The kernel's are never negative.
 NODE: Final = -1

@@ -13,7 +13,7 @@ from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from aspenfs.state_machine.types import Event
-from aspenfs.vfs.lock_table import Lock, Table
+from aspenfs.vfs.locks.table import Lock, Table
 
 
 class DelegationHolder:

@@ -5,7 +5,7 @@ descriptors that were open then fail with EIO, until the descriptor is closed or
 through it. If a lost lock was exclusive, the file is also *forfeited* until the owner has released that lock
 or taken a new one: writes and truncations through any descriptor or path on this node fail, unless the node
 holds a new exclusive lock on the file. This covers the children of flock(1), and calls that were still
-looking up their path at the loss. `vfs/lock_guards.py` has the rule for renames and removals.
+looking up their path at the loss. `vfs/locks/guards.py` has the rule for renames and removals.
 
 Until its owner releases it, a lost lock still excludes the other processes of this node, since they may share
 memory and further files with the owner. A client applies that rule to its own processes.
@@ -19,7 +19,7 @@ from aspenfs import errors
 from aspenfs.file_locks.parking import tag_of
 from aspenfs.file_locks.ports import LockHost
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, check_lost_locks
+from aspenfs.vfs.locks.table import Lock, Table, blocking_locks, check_lost_locks
 
 
 class LostLocks:

@@ -25,7 +25,7 @@ from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_table import Table, with_waiters_granted
+from aspenfs.vfs.locks.table import Table, with_waiters_granted
 
 _AGAIN_PAUSES: Final = 100  # before a failed change is retried
 

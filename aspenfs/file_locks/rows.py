@@ -37,7 +37,7 @@ from aspenfs.state_machine.types import (
     put,
     range_empty,
 )
-from aspenfs.vfs.lock_table import Lock, Table
+from aspenfs.vfs.locks.table import Lock, Table
 
 FORMAT: Final = 1
 _HEAD: Final = struct.Struct("<BBq")  # format, whether anybody waits, revision that made the session

@@ -14,7 +14,7 @@ from aspenfs.file_locks.parking import shown
 from aspenfs.file_locks.ports import LockHost, LockSession
 from aspenfs.state_machine.levels import SHARED_LOCKS
 from aspenfs.state_machine.types import delete, put
-from aspenfs.vfs.lock_table import Lock, Table, is_request, with_waiters_granted
+from aspenfs.vfs.locks.table import Lock, Table, is_request, with_waiters_granted
 
 
 class LockTables:

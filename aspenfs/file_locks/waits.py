@@ -18,7 +18,7 @@ from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.patience import is_patient
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS, SHARED_LOCKS
 from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision
-from aspenfs.vfs.lock_table import Lock, Table, deadlock_cycle, is_request
+from aspenfs.vfs.locks.table import Lock, Table, deadlock_cycle, is_request
 
 _POLL_S: Final = 0.02  # for the end of a delegation whose holder does not answer
 

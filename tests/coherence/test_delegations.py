@@ -12,7 +12,7 @@ from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations import ids as marks
 from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL
 from aspenfs.state_machine.types import add, merge, patch, put
-from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.locks.table import Lock
 from tests.coherence.holding import QUIET_S, workers
 from tests.support.coherence.hosts import Hosts, run, together
 

@@ -13,7 +13,7 @@ from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.file_locks import rows as lock_rows
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import put
-from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.locks.table import Lock
 from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, with_hosts
 from tests.support.coherence.locks import (
     CUT_OFF_S,

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aspenfs.vfs.lock_table import (
+from aspenfs.vfs.locks.table import (
     Lock,
     Table,
     blocking_locks,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aspenfs.vfs.lock_table import (
+from aspenfs.vfs.locks.table import (
     END_MAX,
     Lock,
     Table,

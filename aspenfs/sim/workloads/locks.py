@@ -24,7 +24,7 @@ from aspenfs.sim.workloads.file_nodes import SimFilesMount
 from aspenfs.sim.workloads.files import FAILURES, FileWorkload, RootCaller
 from aspenfs.state_machine.levels import SHARED_LOCKS
 from aspenfs.state_machine.types import Event
-from aspenfs.vfs.lock_table import END_MAX, Lock, conflict
+from aspenfs.vfs.locks.table import END_MAX, Lock, conflict
 
 _FILES: Final = 3  # the first is locked with flock(2), the others with fcntl(2)
 _RANGES: Final = ((0, END_MAX), (0, 9), (10, END_MAX))  # of the last file; byte 0 protects its number

@@ -28,7 +28,7 @@ from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMO
 from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, HANDLES_MAX, LOCKS_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
-from aspenfs.vfs.lock_table import END_MAX
+from aspenfs.vfs.locks.table import END_MAX
 from aspenfs.vfs.permissions import O_EXEC
 from tests.support.mount import forking
 from tests.support.mount.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top

@@ -6,7 +6,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.limits import SESSION_TTL_MS
-from aspenfs.vfs.lock_table import END_MAX, Lock
+from aspenfs.vfs.locks.table import END_MAX, Lock
 from tests.support.coherence.hosts import Host, Hosts, together
 
 CUT_OFF_S = 2 * SESSION_TTL_MS / 1000

@@ -70,7 +70,7 @@ from aspenfs.state_machine.types import (
     range_empty,
 )
 from aspenfs.vfs import acl
-from aspenfs.vfs.lock_check import LOCK_CHECK
+from aspenfs.vfs.locks.check import LOCK_CHECK
 
 SYMLINK: Final = stat.S_IFLNK >> 12
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from aspenfs.vfs import journal_names
+from aspenfs.vfs.locks import journal_names
 
 TEMPORARY: Final = b".aspen-restore-"  # and the number of its inode: what a restore has not completed
 JOURNALS: Final = journal_names.SUFFIXES

@@ -6,7 +6,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.locks.table import Lock
 from aspenfs.vfs.tree import Tree
 
 _LONE: Final = 1 << 62  # above the numbers of files, keys and secrets

@@ -22,8 +22,8 @@ from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare, Record
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.lock_check import LockCheck
-from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.locks.check import LockCheck
+from aspenfs.vfs.locks.table import Lock
 from aspenfs.vfs.mount import Mount
 
 KEYS: Final = 2 << 48  # above the numbers of inodes of files/
@@ -38,7 +38,7 @@ class KeyLocks:
         self.locks, self._mount = locks, mount
         # By inode: the numbers before `locked_as` under which it may still have locks.
         self.former: dict[int, tuple[int, ...]] = mount.table("kv.former locks", tuple)
-        # By the inode of a journal: the number of its database; see `vfs/journals.py`.
+        # By the inode of a journal: the number of its database; see `vfs/locks/journals.py`.
         self.databases: dict[int, int] = mount.table("kv.databases")
 
     @property

@@ -22,8 +22,8 @@ from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.journal_names import database_of
-from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.locks.journal_names import database_of
+from aspenfs.vfs.locks.table import Lock
 from aspenfs.vfs.mount import Mount
 
 _SECRETS: Final = 4 << 48  # above the numbers of files and keys
@@ -211,7 +211,7 @@ class SecretLocks:
 
     def fence(self, path: str) -> Callable[[], list[Compare]]:
         """Returns the source of the compares for a write that begins now. A journal also has those of its
-        database (`vfs/journals.py`). Both this and the source raise LockLost.
+        database (`vfs/locks/journals.py`). Both this and the source raise LockLost.
         """
         numbers = [file.number for file in self._all() if file.path == path]
         if self.files and (stem := database_of(as_bytes(path))):

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from aspenfs import errors
 from aspenfs.file_locks.manager import Locks
 from aspenfs.file_locks.parking import with_tag
-from aspenfs.vfs.lock_table import END_MAX, Lock
+from aspenfs.vfs.locks.table import END_MAX, Lock
 
 
 class Reservation(NamedTuple):

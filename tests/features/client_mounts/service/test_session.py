@@ -11,7 +11,7 @@ from aspenfs import errors, limits
 from aspenfs.features.client_mounts.core.export import ExportPath
 from aspenfs.features.client_mounts.service.calls import ClientCall
 from aspenfs.features.client_mounts.service.session import HANDLES_MAX, LOCKS_MAX, Opened, Session
-from aspenfs.vfs.lock_table import Lock, without_range
+from aspenfs.vfs.locks.table import Lock, without_range
 from aspenfs.vfs.tree import OpenFile
 
 

@@ -1,0 +1,1 @@
+"""The rules of file locks that members and clients share."""
