@@ -3,7 +3,7 @@
 The fields are those of the control methods, and the answer has their `items` and their `result`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -11,8 +11,8 @@ import trio
 from starlette.routing import BaseRoute, Route
 
 from aspenfs.access.core.decision import Subject
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.service.audit.paths import RECORDS_PATH
 from aspenfs.access.service.inquiry import Inquiry, Report, require_auditor
 from aspenfs.access.service.rights.rpc import POLICY_PATH
@@ -23,23 +23,37 @@ _POLICY_PATHS: Final = {"access": POLICY_PATH, "audit": RECORDS_PATH}
 
 def routes(core: AccessCore, reports: Mapping[str, Report]) -> list[BaseRoute]:
     return [
-        Route(f"{PREFIX}/{name.replace('.', '/')}", TokenApi(core, "POST", partial(_answer, report)))
+        Route(
+            f"{PREFIX}/{name.replace('.', '/')}", TokenApi(core, "POST", partial(_answer, core, name, report))
+        )
         for name, report in reports.items()
     ]
 
 
-async def _answer(report: Report, exchange: ApiExchange) -> None:
-    path = _POLICY_PATHS[exchange.path.partition("/")[0]]
+async def inquire(
+    core: AccessCore,
+    who: CallerCredentials,
+    method: str,
+    params: JSON,
+    item: Callable[[Any], Awaitable[None]],
+) -> Inquiry:
+    """Checks and audits the caller of a report. Raises AccessDenied."""
+    path = _POLICY_PATHS[method.partition(".")[0]]
 
-    def allows(who: Authorizer) -> bool:
-        require_auditor(who.subject, path)
+    def allows(known: Authorizer) -> bool:
+        require_auditor(known.subject, path)
         return True
 
-    caller = (await exchange.permit(SecretsOperation.READ, path, allows)).authorizer.subject
-    separator, writing = b"", trio.Lock()  # several members' records arrive at once
+    caller = (await core.permit(who, SecretsOperation.READ, path, allows)).subject
 
     async def rights() -> Subject:
         return caller
+
+    return Inquiry(params, item, caller, rights)
+
+
+async def _answer(core: AccessCore, method: str, report: Report, exchange: ApiExchange) -> None:
+    separator, writing = b"", trio.Lock()  # several members' records arrive at once
 
     async def write(item: Any) -> None:
         nonlocal separator
@@ -47,6 +61,7 @@ async def _answer(report: Report, exchange: ApiExchange) -> None:
             await exchange.write(separator + encode(item))
             separator = b","
 
+    inquiry = await inquire(core, exchange.credentials, method, exchange.fields, write)
     await exchange.write(b'{"items":[')
-    result = await report(Inquiry(exchange.fields, write, caller, rights))
+    result = await report(inquiry)
     await exchange.write(b'],"result":%b}\n' % encode(result))

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from aspenfs.features.site.web.route import SectionRoute as SectionRoute
     from aspenfs.features.site.web.site import Site as Site
     from aspenfs.features.site.web.site import SiteSection as SiteSection
+    from aspenfs.features.site.web.visit import ROWS as ROWS
     from aspenfs.features.site.web.visit import Visit as Visit
     from aspenfs.features.site.web.visit import WebPage as WebPage
     from aspenfs.features.site.web.visit import no_page as no_page
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 else:
     _OFFERS = {
         "route": "SectionRoute",
-        "visit": "Visit WebPage no_page number redirect status_of",
+        "visit": "ROWS Visit WebPage no_page number redirect status_of",
         "site": "Site SiteSection",
         "filters": "text",
         "markup": "CpuBudget highlight revealed",

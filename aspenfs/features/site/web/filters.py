@@ -43,7 +43,11 @@ def breakable(path: bytes) -> Markup:
 def changed(query: Mapping[str, str], **fields: object) -> str:
     """Returns a relative URL with `fields` replaced in the query. Paging is reset unless `fields` set it."""
     return "?" + urlencode(
-        {name: value for name, value in {**query, "page": "", "before": "", **fields}.items() if value}
+        {
+            name: value
+            for name, value in {**query, "page": "", "before": "", "after": "", **fields}.items()
+            if value
+        }
     )
 
 

@@ -4,10 +4,13 @@ Browsers send a cookie to every port of a host, and a token may give access to s
 valid only for the pages. Every unsealed node can decrypt it, so nothing is stored, and sessions survive
 restarts.
 
-The cookie's value is base64url of the keyring's term (u32), a random salt (24 bytes), the expiry in seconds
+The cookie's value is base64url of the keyring's term (u32), a salt (24 bytes), the expiry in seconds
 (u64), and the token under AES-256-GCM. Integers are big-endian; the first three fields are the associated
 data. The key is HMAC-SHA256 of `aspenfs pages session 1` and the salt, under the current term's row key for a
 salt of zeros. It encrypts one text, so the nonce is zero.
+
+The salt is `reveals1` and 16 random bytes. Releases up to 0.5.0 accept such a cookie, but their own lack that
+mark, and never count as a recent sign-in.
 
 If the sign-in has made the token by a login, a zero byte precedes it, and signing out revokes it.
 
@@ -29,6 +32,8 @@ from aspenfs.access.core.seal.keyring import SALT_BYTES, RowKeys
 from aspenfs.seams import Clock, Entropy
 
 SESSION_S: Final = 7 * 24 * 3600  # unless the token ends earlier
+RECENT_S: Final = 15 * 60  # after a sign-in, in which a session may reveal and change secrets
+_MARK: Final = b"reveals1"
 _HEAD: Final = struct.Struct(f">I{SALT_BYTES}sQ")  # term, salt, end in seconds since 1970
 _PURPOSE: Final = b"aspenfs pages session 1"
 _NONCE: Final = bytes(12)  # each key seals one text
@@ -40,7 +45,7 @@ class SessionCookies:
 
     async def seal(self, token: str) -> str:
         """Encrypts a token into a cookie value. Raises Sealed if this node is sealed."""
-        term, salt = self._keys.term, self._entropy.random_bytes(SALT_BYTES)
+        term, salt = self._keys.term, _MARK + self._entropy.random_bytes(SALT_BYTES - len(_MARK))
         head = _HEAD.pack(term, salt, self._clock.time_ns() // 10**9 + SESSION_S)
         sealed = (await self._cipher(term, salt)).encrypt(_NONCE, token.encode(), head)
         return base64.urlsafe_b64encode(head + sealed).decode().rstrip("=")
@@ -61,6 +66,11 @@ class SessionCookies:
         except (ValueError, struct.error, InvalidTag):
             return None
         return token.decode() if self._clock.time_ns() < end_s * 10**9 else None
+
+    def is_recent(self, cookie: str) -> bool:
+        """Whether a cookie that `open` has accepted was made in the last RECENT_S."""
+        _, salt, end_s = _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))
+        return bool(salt.startswith(_MARK) and self._clock.time_ns() < (end_s - SESSION_S + RECENT_S) * 10**9)
 
     async def _cipher(self, term: int, salt: bytes) -> AESGCM:
         # A fixed salt, so that made-up cookies do not push the keys of rows out of their cache.

@@ -3,8 +3,10 @@
 Visitors are authenticated in `site.py` and in each section.
 """
 
+import html
 import re
-from collections.abc import Mapping
+import secrets
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_to_bytes
@@ -17,6 +19,7 @@ from aspenfs.limits import HTTP_QUERY_FIELDS_MAX
 from aspenfs.web.connection import HttpPeer
 from aspenfs.web.worker import client_of
 
+ROWS: Final = 50  # on one page of a list
 PAGES_MAX: Final = 2000  # of one list: a late page costs as much as all pages before it
 _STATUS: Final = (
     ((errors.InvalidArgument, errors.NameTooLong, errors.IsADirectory), 400),
@@ -47,11 +50,32 @@ class WebPage:
         return WebPage(self.template, {**self.values, "refusal": str(error)}, status_of(error))
 
 
+class ConcealedTexts:
+    """The texts of one page that no renderer may get. Its template prints a placeholder for each."""
+
+    def __init__(self) -> None:
+        self._mark = secrets.token_hex(16)  # so that no name on the page can pose as a placeholder
+        self._texts: list[bytes] = []
+
+    def add(self, text: str) -> str:
+        """Returns the placeholder of a text, for an element's content or a quoted attribute."""
+        self._texts.append(html.escape(text).encode(errors="backslashreplace"))
+        return f"{self._mark}{len(self._texts) - 1}."
+
+    def insert_into(self, page: bytes) -> bytes:
+        if not self._texts:
+            return page
+        first, *rest = page.split(self._mark.encode())
+        parts = (one.partition(b".") for one in rest)
+        return first + b"".join(self._texts[int(index)] + after for index, _, after in parts)
+
+
 @dataclass(slots=True)
 class Visit:
     """One request for a page. It is filled in step by step, so an error page can show what is known by then.
 
     `token` is not verified yet; `name` is its holder, for display. `form` is set only after the origin check.
+    `is_recent`: the visitor has signed in within the last minutes. `is_admitted`: `Site.admit` has passed.
     """
 
     request: Request
@@ -59,6 +83,13 @@ class Visit:
     form: dict[str, str] = field(default_factory=dict)
     token: str | None = None
     name: str = ""
+    is_recent: bool = False
+    is_admitted: bool = False
+    concealed: ConcealedTexts = field(default_factory=ConcealedTexts)
+
+    @property
+    def section(self) -> str:
+        return self.path.partition(b"/")[0].decode(errors="replace")
 
     @property
     def path(self) -> bytes:
@@ -106,6 +137,11 @@ class Visit:
         if not 1 <= found <= PAGES_MAX:
             raise errors.InvalidArgument(f"page: a number from 1 to {PAGES_MAX}")
         return found
+
+    def paged(self, rows: Sequence[Any]) -> dict[str, Any]:
+        """Returns this page's `rows` of a list, with `page` and `has_more` for the macro `pager`."""
+        end = (page := self.page_number) * ROWS
+        return {"rows": rows[end - ROWS : end], "page": page, "has_more": len(rows) > end}
 
     def check_origin(self) -> None:
         """Raises NotPermitted unless the browser reports that a page of this origin sent the request.

@@ -20,11 +20,8 @@ ROWS: Final = 50
 
 
 def add_to(site: Site, catalog: TopicCatalog, secrets: AccessCore) -> None:
-    site.add(
-        SiteSection(
-            "topics", "Topics", "aspenfs.features.topics.web", partial(_answer, site, catalog, secrets)
-        )
-    )
+    package, answer = "aspenfs.features.topics.web", partial(_answer, site, catalog, secrets)
+    site.add(SiteSection("topics", "Topics", package, answer, shows=lambda who: who.may_reach("topics")))
 
 
 async def _answer(site: Site, catalog: TopicCatalog, secrets: AccessCore, visit: Visit) -> WebPage:

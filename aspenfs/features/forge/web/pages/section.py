@@ -55,9 +55,12 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
 
 def add_to(site: Site, service: ForgeService) -> None:
     answer, identify = partial(_answer, service), partial(_identify, service)
-    site.add(SiteSection("forge", "Repositories", "aspenfs.features.forge.web.pages", answer, identify))
-    site.add(SiteSection("waiting", "For me", "aspenfs.features.forge.web.pages", partial(_waiting, service)))
-    site.add(SiteSection("account", "", "aspenfs.features.forge.web.pages", partial(_account, service)))
+    package, for_me = "aspenfs.features.forge.web.pages", partial(_waiting, service)
+    site.add(SiteSection("forge", "Repositories", package, answer, identify, rank=10))  # some may be public
+    site.add(
+        SiteSection("waiting", "For me", package, for_me, shows=lambda who: who.may_reach("forge"), rank=20)
+    )
+    site.add(SiteSection("account", "", package, partial(_account, service)))
 
 
 async def _account(service: ForgeService, visit: Visit) -> WebPage | Response:

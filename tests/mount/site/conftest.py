@@ -1,0 +1,25 @@
+"""The fixture `team`, whose mount the tests of one file share."""
+
+import pytest
+
+from tests.mount.site.team import Team
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
+
+
+@pytest.fixture(scope="module")
+def shared_team():
+    address = f"127.0.0.1:{free_port()}"
+    mount = Mount(f"http={address}", deadline_s=230)
+    try:
+        yield Team(mount.start(), f"http://{address}")
+    finally:
+        mount.close()
+
+
+@pytest.fixture
+def team(shared_team):
+    shared_team.mount.extend()
+    yield shared_team
+    shared_team.mount.rest()
+    shared_team.mount.assert_healthy()

@@ -1,0 +1,57 @@
+"""One mount with web pages, its administrator, and people with the rights that a test gives them."""
+
+import itertools
+import json
+
+from aspenfs.client.connection import ControlClient
+from tests.support.mount.visitors import Visitor
+
+MARKUP = "\"'><i id=leak onclick=x>&amp;"
+
+
+class Person(Visitor):
+    """A signed-in visitor, who can also use the API with the same token."""
+
+    def __init__(self, url, name, token):
+        super().__init__(url)
+        self.name, self.token = name, token
+        self.post("/sign-in", {"token": token}, allow_redirects=False)
+
+    def post(self, address, form, **options):
+        return self.request("POST", address, data=form, headers={"origin": self.url}, **options)
+
+    def api(self, method, address, body=None):
+        return self.request(method, address, json=body, headers={"x-vault-token": self.token}).response
+
+
+class Team:
+    def __init__(self, mount, url):
+        self.mount, self.url, self._numbers = mount, url, itertools.count()
+        mount.aspen("secrets", "init")
+        self.write("auth/token/roles/people", allowed_entity_aliases="*")
+        self.admin = self.person({"*": "create read update patch delete list sudo"}, "admin")
+
+    def call(self, method, **params):
+        with ControlClient(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
+            return client.call(method, **params).result
+
+    def write(self, path, /, **data):
+        return self.call("secrets.request", operation="update", path=path, data=data)
+
+    def read(self, path, /, **data):
+        return self.call("secrets.request", operation="read", path=path, data=data)["data"]
+
+    def person(self, rights, name=""):
+        """`rights` has the capabilities by path, separated by spaces."""
+        name = name or f"person{next(self._numbers)}"
+        rules = {path: {"capabilities": some.split()} for path, some in rights.items()}
+        self.write(f"sys/policy/of-{name}", policy=json.dumps({"path": rules}))
+        self.write("identity/entity", name=name)
+        self.write(
+            "identity/entity-alias",
+            name=name,
+            canonical_id=self.read(f"identity/entity/name/{name}")["id"],
+            mount_accessor=self.read("sys/auth")["token/"]["accessor"],
+        )
+        auth = self.write("auth/token/create/people", policies=[f"of-{name}"], entity_alias=name)["auth"]
+        return Person(self.url, name, auth["client_token"])
