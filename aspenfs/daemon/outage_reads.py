@@ -33,7 +33,7 @@ _DISCONNECTED_POLLS: Final = 5  # without a leader, and without connections to e
 
 
 class OutageReads:
-    """Implements `vfs.coherence.Outage`. `connected` returns the nodes to which this one has a connection."""
+    """Implements `coherence.Outage`. `connected` returns the nodes to which this one has a connection."""
 
     def __init__(
         self,

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.daemon.outage_reads import OutageReads
-from aspenfs.vfs.coherence import Coherence
+from aspenfs.vfs.kernel.coherence import Coherence
 
 
 class Member:

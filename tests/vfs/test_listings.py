@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from aspenfs.vfs import listings
-from aspenfs.vfs.listings import DOTS_BYTES, FIRST, Listings, place_of, used_after
+from aspenfs.vfs.kernel import listings
+from aspenfs.vfs.kernel.listings import DOTS_BYTES, FIRST, Listings, place_of, used_after
 from aspenfs.vfs.tree import Tree
 from tests.support.sizes import sized
 

@@ -33,7 +33,7 @@ from aspenfs.histogram import Histogram, Timings
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
-from aspenfs.vfs.kernel_names import Name
+from aspenfs.vfs.kernel.names import Name
 from aspenfs.web.connection import HttpPeer
 
 _BACKLOG_MAX: Final = 20_000  # requests that a reader of the log may lag behind

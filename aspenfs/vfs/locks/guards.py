@@ -17,7 +17,7 @@ from aspenfs import errors
 from aspenfs.host import conditions
 from aspenfs.state_machine.types import Compare
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
-from aspenfs.vfs.kernel_names import Name
+from aspenfs.vfs.kernel.names import Name
 from aspenfs.vfs.locks.check import LockCheck
 from aspenfs.vfs.tree import Caller, Tree
 

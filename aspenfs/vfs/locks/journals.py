@@ -12,8 +12,8 @@ import os
 from collections.abc import Callable
 
 from aspenfs import errors
-from aspenfs.vfs.coherence import Coherence
-from aspenfs.vfs.kernel_names import Name
+from aspenfs.vfs.kernel.coherence import Coherence
+from aspenfs.vfs.kernel.names import Name
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.locks.journal_names import SUFFIXES, WAL_SUFFIXES, database_of
 from aspenfs.vfs.tree import Caller, Tree

@@ -30,7 +30,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.kernel_inodes import VALUE
+from aspenfs.vfs.kernel.inodes import VALUE
 from aspenfs.vfs.tree import Attr, Invalidation
 from aspenfs.vfs.values.shared import SMALL_BYTES, OpenValue, Shared
 

@@ -20,7 +20,7 @@ import trio
 
 from aspenfs.fuse import tap
 from aspenfs.fuse.extra_requests import RawCaller, entry_out
-from aspenfs.vfs.answers import ANSWERS, ENTRIES, ENTRY_BYTES, GAVE_ATTR, GAVE_END, GAVE_VALUE, Answer
+from aspenfs.vfs.kernel.answers import ANSWERS, ENTRIES, ENTRY_BYTES, GAVE_ATTR, GAVE_END, GAVE_VALUE, Answer
 from tests.support.model import device
 from tests.support.model.device import Device, Op
 from tests.support.model.world import World

@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import Event
-from aspenfs.vfs.listings import Listings
+from aspenfs.vfs.kernel.listings import Listings
 from aspenfs.vfs.tree import Attr, Invalidation, OpenFile, SetAttr, Tree
 
 SECONDS_MAX = 60

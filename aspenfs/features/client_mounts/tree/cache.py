@@ -23,7 +23,7 @@ from aspenfs.features.client_mounts.core.protocol import DESCRIPTION_AT, PATH_ID
 from aspenfs.features.client_mounts.tree.inodes import Listing, RemoteInode
 from aspenfs.limits import KIB, MIB
 from aspenfs.lru import Lru
-from aspenfs.vfs.coherence import SHARED_TIMEOUT_S
+from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S
 from aspenfs.vfs.tree import Attr
 
 SECRET_S: Final = 10.0  # after which a secret in use is fetched again, which the audit trail records

@@ -11,7 +11,7 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.state_machine.types import add, delete, merge, put
-from aspenfs.vfs.listings import Listings
+from aspenfs.vfs.kernel.listings import Listings
 from aspenfs.vfs.tree import SetAttr
 from tests.support.files.volumes import CALLER, Setup, run
 

@@ -11,7 +11,7 @@ if "ASPEN_MOUNT_OPTIONS" in os.environ and "daemon" in sys.orig_argv[-1]:
     from aspenfs.daemon import loop_steps
     from aspenfs.features.topics.core.catalog import TopicCatalog
     from aspenfs.fuse.extra_requests import ExtraRequests
-    from aspenfs.vfs.answers import Answers
+    from aspenfs.vfs.kernel.answers import Answers
 
     run, running = loop_steps.LoopSteps.run, []
 

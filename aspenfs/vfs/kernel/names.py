@@ -1,7 +1,8 @@
 """The names that the kernel has: one record for each, with its state and the transitions between states.
 
-docs/dev/design/coherence.md, "Names", has the table of them. `path_tracker.py` decides which requests a state
-refuses. Names of files are recorded only while other hosts can change them. Inode numbers are the kernel's.
+docs/dev/design/coherence.md, "Names", has the table of them. `paths/tracker.py` decides which requests a
+state refuses. Names of files are recorded only while other hosts can change them. Inode numbers are the
+kernel's.
 """
 
 from collections import Counter
@@ -12,8 +13,8 @@ from typing import Final
 
 from aspenfs.limits import ABSENT_NAMES_MAX
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
-from aspenfs.vfs.coherence import Coherence
+from aspenfs.vfs.kernel.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
+from aspenfs.vfs.kernel.coherence import Coherence
 from aspenfs.vfs.ledger import Tables
 
 Name = tuple[int, bytes]  # a directory, and a name in it

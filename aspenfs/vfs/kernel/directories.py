@@ -8,11 +8,11 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.vfs.coherence import CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
-from aspenfs.vfs.kernel_names import ABSENT
-from aspenfs.vfs.listings import Listings
-from aspenfs.vfs.path_tracker import PathTracker
+from aspenfs.vfs.kernel.coherence import CacheTimeouts, Coherence
+from aspenfs.vfs.kernel.listings import Listings
+from aspenfs.vfs.kernel.names import ABSENT
+from aspenfs.vfs.paths.tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
 
 HELD_NAMES_A_STEP: Final = 128

@@ -14,8 +14,8 @@ Keys and secrets have their own rules (`values/kernel_view.py`).
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.vfs.coherence import CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.kernel.coherence import CacheTimeouts
 from aspenfs.vfs.tree import Attr, OpenFile
 
 _UNKNOWN_BYTES: Final = 1 << 30  # beyond a reader's position; 32-bit programs cannot open a file of 2 GiB

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from aspenfs.vfs.ageing import SHORT_TICKS, Ageing, Record
+from aspenfs.vfs.kernel.ageing import SHORT_TICKS, Ageing, Record
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tasks import Tasks
 

@@ -24,8 +24,8 @@ from operator import or_
 from typing import Final
 
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.kernel.coherence import UNCACHED, CacheTimeouts
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, UserInodes
 from aspenfs.vfs.values.whole_values import WholeValues
 

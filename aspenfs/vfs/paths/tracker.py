@@ -5,7 +5,7 @@ request that may have relied on something outdated is refused with ESTALE, once:
 whole path again and repeats the call (`retry_estale` in fs/namei.c).
 
 This module has these checks and one record for each thread's call. The states that they read are in
-`kernel_names.py` and `kernel_inodes.py`. docs/dev/design/coherence.md, "Calls by path", has the rules.
+`kernel/names.py` and `kernel/inodes.py`. docs/dev/design/coherence.md, "Calls by path", has the rules.
 """
 
 import os
@@ -19,10 +19,10 @@ from typing import Any, Final, TypeVar
 from aspenfs import errors
 from aspenfs.host.callers import CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER
 from aspenfs.host.local_user import LocalUser
-from aspenfs.vfs.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
-from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STALE, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
-from aspenfs.vfs.kernel_names import CACHED, OUTDATED, Entry, Name
+from aspenfs.vfs.kernel.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
+from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S, STALE, CacheTimeouts
+from aspenfs.vfs.kernel.names import CACHED, OUTDATED, Entry, Name
 from aspenfs.vfs.ledger import REFUSED
 from aspenfs.vfs.permissions import chooses_times, seems_denied, shown_by
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, SetAttr, Step, Tree

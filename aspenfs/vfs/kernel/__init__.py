@@ -1,0 +1,1 @@
+"""What the kernel caches of the mount (names, attributes, listings, pages), and how that stays current."""
