@@ -2,7 +2,7 @@
 
 Each user of the trees is a *front*. A change by another node reaches all fronts from the store's events. A
 change through one front has the tree as its origin, like those of all the others, so the call that makes it
-announces it before it returns (`FileSystem.announce`). docs/dev/design/clients.md has the protocol.
+announces it before it returns (`MountChanges.announce`). docs/dev/design/clients.md has the protocol.
 """
 
 from collections.abc import Callable

@@ -1,0 +1,230 @@
+"""Answers GETATTR, SETATTR and the requests for extended attributes.
+
+The kernel judges permissions and ends reads by these replies, so the tree's answer is not always the right
+one. While a program rewrites a key, its fstat(2) must give the size of its draft, not the stored size.
+"""
+
+import os
+import stat
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from aspenfs import errors
+from aspenfs.vfs import acl
+from aspenfs.vfs.changes import MountChanges
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.kernel.coherence import (
+    STRICT,
+    UNCACHED,
+    CacheTimeouts,
+    retry_refusal,
+)
+from aspenfs.vfs.kernel.generated import GeneratedFiles
+from aspenfs.vfs.kernel.guests import Guests
+from aspenfs.vfs.paths.tracker import PathTracker
+from aspenfs.vfs.permissions import check_owner
+from aspenfs.vfs.requests.lookups import Lookups
+from aspenfs.vfs.requests.namespace import NameChanges
+from aspenfs.vfs.tree import (
+    Attr,
+    Caller,
+    SetAttr,
+)
+from aspenfs.vfs.values.whole_values import WholeValues
+from aspenfs.vfs.values.writer import WriterHandle
+
+
+class AttributeRequests:
+    def __init__(
+        self,
+        inodes: MountInodes,
+        paths: PathTracker,
+        values: WholeValues,
+        guests: Guests,
+        generated: GeneratedFiles,
+        lookups: Lookups,
+        namespace: NameChanges,
+        changes: MountChanges,
+    ) -> None:
+        self.inodes = inodes
+        self.paths = paths
+        self.values = values
+        self.guests = guests
+        self.generated = generated
+        self.lookups = lookups
+        self.namespace = namespace
+        self.changes = changes
+        self.coherence = inodes.coherence
+        self._changed = inodes.coherence.inodes
+        self.names = inodes.names
+        self.handles = inodes.handles
+
+    async def getattr(
+        self, inode: int, caller: Caller | None = None, fh: int = 0
+    ) -> tuple[CacheTimeouts, Attr]:
+        """`fh` is given if the kernel itself needs the size of that open file."""
+        if caller and self.paths.calls:
+            await self.paths.before_getattr(inode, caller.pid)
+        began = self._changed.begin_getattr(inode)
+        try:
+            reply = await self._getattr(inode, caller, fh)
+            if inode in self.generated.sizes:
+                self.generated.before_getattr_reply(inode, reply[1], is_for_seek=bool(fh))
+            return reply
+        finally:
+            self._changed.end_getattr(inode, began)
+
+    async def _getattr(self, inode: int, caller: Caller | None, fh: int) -> tuple[CacheTimeouts, Attr]:
+        if self.values.storing_late:
+            await self.values.wait_for_late()
+        tree, ino = self.inodes.locate(inode)
+        if self.inodes.doubtful:
+            await self.lookups.confirm(inode)
+        if tree.shows_store:
+            await self.coherence.strict_barrier(tree, ino)
+        is_checked = not fh and self.paths.covers(tree) and self.coherence.mode != STRICT
+        may_lag = is_checked and tree.may_lag(ino)
+        try:
+            attr = await tree.getattr_by(ino, caller)
+            if caller and (may_lag or (self.names.outdated and is_checked)):
+                await self.paths.before_denial(tree, attr, caller, may_lag=may_lag)
+                attr = await tree.getattr_by(ino, caller)
+        except errors.NotFound:
+            # A removed file is kept only for the connections and the daemon that knew it.
+            if (left := self.values.of_removed(inode)) is None and caller and self.paths.covers(tree):
+                left = await self.paths.check_gone(inode, caller)
+            if left is None:
+                raise
+            return UNCACHED, left
+        except errors.Stale:
+            if caller and not fh and self.paths.covers(tree):
+                self.paths.suspect_refusal(caller)  # it may be fstat(2), which is not repeated
+            raise
+        if tree.shows_store and self.forbids_attr_caching(attr.mode):
+            await self.coherence.before_listing(tree, ino)
+            attr = await tree.getattr_by(ino, caller)
+        timeouts = UNCACHED if self._changed.is_held(inode) else self.inodes.timeouts(tree, ino)
+        if caller and (tree.has_values or inode in self.values.views):
+            file = self.handles[fh].target if fh in self.handles else None
+            if (users := tree.user_inodes) and (
+                reply := await self.guests.getattr(users, inode, attr, caller, file)
+            ):
+                return reply
+            return await self.values.for_caller(inode, timeouts, attr, caller.pid, file)
+        return timeouts, attr
+
+    def forbids_attr_caching(self, mode: int) -> bool:
+        """Whether the attributes of an inode with this mode must not be cached. That applies to directories
+        when a kernel that sends no OPENDIR must not keep listings: it keeps one while the directory's times
+        are unchanged.
+        """
+        coherence = self.coherence
+        return coherence.opendir_omitted and not coherence.may_cache_listings() and stat.S_ISDIR(mode)
+
+    async def setattr(
+        self, inode: int, wanted: SetAttr, caller: Caller, *, by_path: bool = False, fh: int | None = None
+    ) -> tuple[CacheTimeouts, Attr]:
+        """Changes attributes and returns the new ones. `by_path` means that the request has no handle `fh`;
+        only for a size change does that prove that the system call took a path.
+        """
+        if self.values.storing_late:
+            await self.values.wait_for_late()
+        tree, ino = self.inodes.locate(inode)
+        await self.coherence.before_change()
+        if wanted.mode is not None and caller.uid and {wanted.size, wanted.uid, wanted.gid} == {None}:
+            await retry_refusal(self.coherence, partial(self._check_chmod, inode, caller))
+        if not tree.has_values:
+            await self.paths.check_touch(inode, wanted, caller)
+        change = partial(tree.setattr, ino, wanted, caller)
+        if inode in self.values.views:
+            file, size = None if fh is None else self.handles.file(fh), wanted.size
+            if size is not None and isinstance(file, WriterHandle) and await file.truncate(size, caller):
+                attr = await self._attr_of_open(inode, caller)
+                return self.guests.for_kernel(inode, UNCACHED, attr._replace(size=size))
+            if (at_once := await self.values.before_setattr(inode, wanted, caller)) is None:
+                return self.lookups.for_kernel(tree, inode, UNCACHED, await self._attr_of_open(inode, caller))
+            change = partial(tree.setattr, ino, at_once, caller)
+        try:
+            if by_path and wanted.size is not None:
+                attr = await self.namespace.changing(
+                    caller, partial(self._truncate, inode, caller, change), inode=inode
+                )
+            else:
+                attr = await retry_refusal(self.coherence, change)
+            return self.lookups.for_kernel(tree, inode, self.inodes.timeouts(tree, ino), attr)
+        except errors.AspenError as error:
+            is_gone = isinstance(error, errors.NotFound) and wanted.size is None
+            if is_gone and (left := self.values.of_removed(inode)):  # a secret keeps no attributes anyway
+                return UNCACHED, left
+            self.coherence.inode_changed(inode, True)  # some of it may have happened
+            raise
+        finally:
+            self.changes.announce_inode(
+                inode, wanted.size is not None, permissions=wanted.changes_permissions
+            )
+
+    async def _check_chmod(self, inode: int, caller: Caller) -> None:
+        """Raises NotPermitted for a former owner's chmod(2). The trees let anybody clear set-ID bits, because
+        the kernel requests that for a write. Without a writer it cannot be such a request.
+        """
+        tree, ino = self.inodes.locate(inode)
+        if tree.is_remote or not (self.paths.covers(tree) and self.inodes.view.shows_owners):
+            return
+        try:
+            with suppress(errors.NotFound):  # the change reports it
+                check_owner(await tree.getattr(ino), caller)
+        except errors.NotPermitted:
+            if not any(
+                one.inode == inode and one.target.may_clear_set_ids() for one in self.handles.values()
+            ):
+                raise
+
+    async def _truncate(self, inode: int, caller: Caller, change: Callable[[], Awaitable[Attr]]) -> Attr:
+        await self.paths.check_mode(inode, os.W_OK, caller)
+        return await change()
+
+    async def _attr_of_open(self, inode: int, caller: Caller) -> Attr:
+        tree, ino = self.inodes.locate(inode)
+        try:
+            return await tree.getattr_by(ino, caller)
+        except errors.NotFound:
+            return (await self.getattr(inode, caller))[1]  # which answers for a removed secret
+
+    def has_default_acl(self, inode: int) -> bool:
+        """Whether a directory has an access control list that new entries inherit."""
+        tree, ino = self.inodes.locate(inode)
+        return tree.has_default_acl(ino)
+
+    async def _check_xattr(self, inode: int, name: bytes, access: int, caller: Caller | None) -> None:
+        if caller is not None and name.startswith(b"user."):  # the mode does not govern the other namespaces
+            await self.paths.check_mode(inode, access, caller)
+
+    async def getxattr(self, inode: int, name: bytes, caller: Caller | None = None) -> bytes:
+        if self.values.storing_late:
+            await self.values.wait_for_late()
+        tree, ino = self.inodes.locate(inode)
+        await self.lookups.confirm(inode)
+        await self.coherence.strict_barrier(tree, ino)
+        await self._check_xattr(inode, name, os.R_OK, caller)
+        return await tree.getxattr(ino, name)
+
+    async def listxattr(self, inode: int) -> Sequence[bytes]:
+        tree, ino = self.inodes.locate(inode)
+        await self.lookups.confirm(inode)
+        await self.coherence.strict_barrier(tree, ino)
+        return await tree.listxattr(ino)
+
+    async def setxattr(self, inode: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
+        tree, ino = self.inodes.locate(inode)
+        await self.coherence.before_change()
+        await self._check_xattr(inode, name, os.W_OK, caller)
+        await retry_refusal(self.coherence, partial(tree.setxattr, ino, name, value, caller))
+        self.changes.announce_inode(inode, False, permissions=name == acl.ACCESS)
+
+    async def removexattr(self, inode: int, name: bytes, caller: Caller | None = None) -> None:
+        tree, ino = self.inodes.locate(inode)
+        await self.coherence.before_change()
+        await self._check_xattr(inode, name, os.W_OK, caller)
+        await retry_refusal(self.coherence, partial(tree.removexattr, ino, name, caller))
+        self.changes.announce_inode(inode, False, permissions=name == acl.ACCESS)
