@@ -261,7 +261,7 @@ def is_locked(path: Path) -> bool:
 def test_forged_and_foreign_tickets_and_guessed_numbers_reach_nothing(
     world: World, client: BareClient
 ) -> None:
-    assert {call[0] for call in all_calls((0, b""), (0, b""))} == set(list(protocol._CALLS)[:22])
+    assert {call[0] for call in all_calls((0, b""), (0, b""))} == set(list(protocol.CALLS)[:22])
     other = world.connect(
         world.export("other", *(world.path(tree) for tree in TREES), world.path("files", "out"))
     )

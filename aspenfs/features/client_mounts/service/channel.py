@@ -25,6 +25,7 @@ from aspenfs.features.client_mounts.core.protocol import Attach, Goodbye, Notice
 from aspenfs.features.client_mounts.service import observing
 from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
+from aspenfs.features.client_mounts.service.handlers import dispatch
 from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.features.client_mounts.service.throttle import Throttle
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
@@ -281,7 +282,7 @@ class ClientChannel(PeerChannel):
         table, token = self.session.slots, CURRENT.set(slot)
         try:
             with scope:
-                running = call.run()
+                running = dispatch.run(call)
                 result = await (running if wire.name in _DATA_CALLS else self._throttle.run(running))
                 outcome = frames.encode_answer(wire.number, "", (result, call.wire_entries()))
         except errors.AspenError as error:
@@ -301,7 +302,7 @@ class ClientChannel(PeerChannel):
         if table is not None and slot is not None:
             table.free(slot)
             if isinstance(outcome, errors.AspenError):
-                self._note_failure(slot)
+                self._note_failure(wire, slot)
         if self.session.writes_files and self.session.tag:
             self.session.member.reserve.report(self.session.key, self.notify)
         is_in_slot = slot is not None and (wire.name in WITH_INODE or slot.is_of_handle)
@@ -321,8 +322,8 @@ class ClientChannel(PeerChannel):
             self._answer(wire.number, call, outcome)
             self._check_memory()
 
-    def _note_failure(self, slot: Slot) -> None:
-        if slot.is_of_handle and (opened := self.session.handles.get(slot.result[0])) is not None:
+    def _note_failure(self, wire: WireCall, slot: Slot) -> None:
+        if slot.is_of_handle and (opened := self.session.handles.get(wire.arguments.handle)) is not None:
             opened.failed_write = slot.number
         with suppress(errors.AspenError):  # this node's state is bad, so its clients are sent away anyway
             if not slot.head.is_current:
@@ -339,12 +340,12 @@ class ClientChannel(PeerChannel):
         if wire.name == "lock":  # a grant waits for this member's kernel, and for ever after the unmount
             return True
         if wire.name in ("flush", "fsync"):
-            opened = self.session.handles.get(wire.arguments[0])
+            opened = self.session.handles.get(wire.arguments.handle)
             return opened is not None and opened.target.is_sync_repeatable
         if wire.name in ("allocate", "copy"):
-            opened = self.session.handles.get(wire.arguments[2 if wire.name == "copy" else 0])
+            opened = self.session.handles.get(wire.arguments.handle)
             return opened is not None and bool(opened.flags & os.O_DSYNC)
-        return wire.name in protocol.SLOW and not (wire.name == "open" and wire.arguments[2] & os.O_TRUNC)
+        return wire.name in protocol.SLOW and not (wire.name == "open" and wire.arguments.flags & os.O_TRUNC)
 
     def _answer(self, number: int, call: ClientCall, outcome: Any) -> None:
         weight = self._weights.pop(number)

@@ -9,11 +9,7 @@ from aspenfs.features.client_mounts.service.client_cache import Known
 from aspenfs.features.client_mounts.service.session import Opened, Session
 from aspenfs.host.entrances import EntranceRequest, Requester
 
-# For each inode of a call, the index of the argument that is a name below it.
-_NAMES: Final = {
-    **dict.fromkeys(("lookup", "mknod", "mkdir", "symlink", "unlink", "rmdir", "create"), (1,)),
-    "rename": (1, 3),
-}
+_BY_NAME: Final = frozenset({"lookup", "mknod", "mkdir", "symlink", "unlink", "rmdir", "create", "rename"})
 
 
 def begin(session: Session, address: str, wire: WireCall) -> EntranceRequest:
@@ -31,11 +27,12 @@ def end(session: Session, request: EntranceRequest, wire: WireCall, call: Client
     """`outcome` is the call's result or error."""
     entrances, arguments = session.member.entrances, wire.arguments
     if entrances.observer is not None:
-        names = [arguments[index] or b"" for index in _NAMES.get(wire.name, ())] or [b""]
+        names = [arguments.name or b"" if wire.name in _BY_NAME else b""]
+        names += [arguments.new_name] if wire.name == "rename" else []
         request.places = tuple(zip((_place(session, one) for one in call.targets), names, strict=False))
         if wire.name in ("lookup", "create", "mkdir") and call.entries:
             request.entry = entry if isinstance(entry := _place(session, call.entries[0][0]), int) else 0
-        data = arguments[2] if wire.name in ("write", "write_behind") else wire.name == "read" and outcome
+        data = arguments.data if wire.name in ("write", "write_behind") else wire.name == "read" and outcome
         request.size = len(data) if isinstance(data, bytes | bytearray | memoryview) else None
     entrances.end(request, outcome)
 

@@ -43,5 +43,5 @@ async def _is_reachable(remote: RemoteExport) -> bool:
     if inode is None or inode.is_top or not root.checks_paths:
         return True
     with suppress(errors.NotFound, errors.Stale):
-        return bool((await remote.link.run_call(RemoteCall("getattr", (inode,)))).entries[0][1].nlink)
+        return bool((await remote.link.run_call(RemoteCall("getattr", (inode,)))).attr.nlink)
     return False

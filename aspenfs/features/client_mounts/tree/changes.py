@@ -15,12 +15,12 @@ _CHANGES: Final = _OF_HANDLES.union(("unlink", "rmdir", "rename", "setxattr", "r
 def is_change(name: str, arguments: Any) -> bool:
     """Whether a call must take effect only once."""
     if name == "open":
-        return bool(arguments[2] & (os.O_TRUNC | O_DRAFT) == os.O_TRUNC)
-    return name in _CHANGES or (name in WITH_INODE and arguments[1] is not None)  # not O_TMPFILE
+        return bool(arguments.flags & (os.O_TRUNC | O_DRAFT) == os.O_TRUNC)
+    if name == "create":
+        return arguments.name is not None  # not O_TMPFILE
+    return name in _CHANGES or name in WITH_INODE
 
 
 def changed_handle(name: str, arguments: Any) -> int:
     """Returns the handle whose bytes a call changes, or -1."""
-    if name in _OF_HANDLES:
-        return int(arguments[2 if name == "copy" else 0])
-    return -1
+    return int(arguments.handle) if name in _OF_HANDLES else -1

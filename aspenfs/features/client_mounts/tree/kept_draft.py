@@ -18,11 +18,11 @@ class KeptDraft:
         """Repeats a write or truncation that the member has accepted."""
         self.is_changed = True
         if call.name == "resize_draft":
-            self._buffer.resize(call.arguments[1])
-        elif call.arguments[3]:
-            self._buffer.append(call.arguments[2])
+            self._buffer.resize(call.arguments.size)
+        elif call.arguments.appends:
+            self._buffer.append(call.arguments.data)
         else:
-            self._buffer.write(*call.arguments[1:3])
+            self._buffer.write(call.arguments.offset, call.arguments.data)
 
     def renamed(self) -> None:
         """Drops the versions of its former name. An edit in place then conflicts with any."""

@@ -34,7 +34,7 @@ class KeptWrites:
         self._only_appends = True  # and none has failed, so the file's size counts them
 
     def add(self, call: RemoteCall) -> None:
-        _, _, data, appends = call.arguments
+        data, appends = call.arguments.data, call.arguments.appends
         self.calls[call.order] = call, self._appended
         self._appended += len(data) * appends
         self._only_appends &= appends
@@ -45,7 +45,7 @@ class KeptWrites:
         self._last_dropped = max(self._last_dropped, order)
         self._only_appends &= has_landed
         if order in self.calls:
-            self._count(-len(self.calls.pop(order)[0].arguments[2]) - _CALL_BYTES)
+            self._count(-len(self.calls.pop(order)[0].arguments.data) - _CALL_BYTES)
 
     def before(self, order: int, ctime: int, size: int) -> None:
         """Records the state of the file after all writes before `order`."""
@@ -69,7 +69,7 @@ class KeptWrites:
         if any(failed in self.calls for _, failed in written.values()):
             return None
         calls = (call for call, _ in self.calls.values())
-        later = [call for call in calls if call.order > written.get(call.arguments[0], (0,))[0]]
+        later = [call for call in calls if call.order > written.get(call.arguments.handle, (0,))[0]]
         return None if later and later[0].order < self.resized_by else later
 
     def missing(self, ctime: int, size: int) -> list[RemoteCall] | None:
@@ -79,7 +79,7 @@ class KeptWrites:
         later = [kept for order, kept in self.calls.items() if order >= state.order]
         if not state.is_exact and later and later[0][0].order < self._last_dropped:
             return None  # they would undo that change
-        if state.is_exact or not any(call.arguments[3] for call, _ in later):  # these may land twice
+        if state.is_exact or not any(call.arguments.appends for call, _ in later):  # these may land twice
             return [call for call, _ in later]
         landed = size - state.base
         if not self._only_appends or landed not in (self._appended, *(before for _, before in later)):

@@ -16,11 +16,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.protocol import Receipt
+from aspenfs.features.client_mounts.core.protocol import CALLS, Receipt
 from aspenfs.features.client_mounts.tree.changes import WITH_INODE
 from aspenfs.features.client_mounts.tree.files import RemoteFiles
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
-from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.features.client_mounts.tree.link import CallEvent, RemoteCall
 from aspenfs.vfs.values.files import O_DRAFT
 
 Ask = Callable[[Mapping[Any, RemoteCall]], Awaitable[Mapping[Any, RemoteCall]]]
@@ -31,7 +31,7 @@ def read_receipt(files: RemoteFiles, receipt: Receipt, doubts: Sequence[RemoteCa
     outcomes = {order: outcome for order, *outcome in receipt.outcomes}
     for call in doubts:
         if call.order not in outcomes:
-            call.is_in_doubt = False
+            call.move(CallEvent.CLEARED)
             continue
         failure, value = outcomes[call.order]
         if failure:
@@ -44,7 +44,7 @@ def read_receipt(files: RemoteFiles, receipt: Receipt, doubts: Sequence[RemoteCa
         elif value:
             _fetch_result(call, value)
         elif call.name == "setattr" and call.truncates_at is not None:  # no receipt has a secret's ticket
-            _fetch_result(call, call.arguments[0].ticket)
+            _fetch_result(call, call.arguments.reference.ticket)
     files.committed(set(receipt.synced))
 
 
@@ -66,9 +66,9 @@ async def settle_writes(files: RemoteFiles, inodes: Collection[RemoteInode], ask
 async def decide_truncations(files: RemoteFiles, doubts: Sequence[RemoteCall], ask: Ask) -> None:
     """Lets a truncation without a receipt run again only if its file is unchanged or absent."""
     looks = {
-        call: RemoteCall("lookup", call.arguments[:2])
+        call: RemoteCall("lookup", (call.arguments.reference, call.arguments.name))
         if call.name == "create"
-        else RemoteCall("getattr", call.arguments[:1])
+        else RemoteCall("getattr", (call.arguments.reference,))
         for call in doubts
         if call.truncates_at is not None
     }
@@ -82,16 +82,17 @@ async def decide_truncations(files: RemoteFiles, doubts: Sequence[RemoteCall], a
             _fetch_result(call, inode.ticket)
         else:
             call.is_repeatable = False
-            handle = call.arguments[1 if call.name == "open" else 2]
-            files.link.start(RemoteCall("discard", (handle,)), is_first=True)
+            files.link.start(RemoteCall("discard", (call.arguments.handle,)), is_first=True)
 
 
 def _fetch_result(call: RemoteCall, ticket: bytes) -> None:
     """Turns a change that has run into a call that has the same answer, and changes nothing."""
     arguments: tuple[Any, ...] = ()
     if call.name in ("open", "create"):
-        handle, flags = call.arguments[1:3] if call.name == "open" else call.arguments[2::2]
+        handle, flags = call.arguments.handle, call.arguments.flags
         arguments = handle, flags if flags & O_DRAFT else flags & ~os.O_TRUNC, False
-    call.name, call.arguments = "open" if arguments else "getattr", ((0, ticket), *arguments)
-    call.path, call.check, call.is_in_doubt, call.is_repeatable = (), None, False, True
-    call.truncates_at = call.notices = None
+    call.name = "open" if arguments else "getattr"
+    call.arguments = CALLS[call.name].named(((0, ticket), *arguments))
+    call.path, call.is_repeatable = (), True
+    call.check = call.truncates_at = call.notices = None
+    call.move(CallEvent.CLEARED)

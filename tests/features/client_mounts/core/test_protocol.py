@@ -1,5 +1,6 @@
 """The decoder of frames returns a call that a kernel could have caused, or raises ProtocolError."""
 
+import inspect
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.peers import frames
 from aspenfs.features.client_mounts.core import protocol
+from aspenfs.features.client_mounts.service.handlers.dispatch import HANDLERS
 from tests.support.sizes import sized
 
 INODE, NAME, LOCK = (1, b"ticket"), b"name", (1, False, True, 0, 9, 7)
@@ -87,12 +89,18 @@ def with_one_wrong(value: Any) -> Iterator[Any]:
 
 
 def test_a_wrong_type_or_name_is_refused_in_each_place_of_each_call() -> None:
-    assert CALLS.keys() == protocol._CALLS.keys()
-    for call in (*WHOLE, (*WHOLE[0], (7, 7, (8,)))):
+    assert CALLS.keys() == protocol.CALLS.keys()
+    for call in (*WHOLE, (*WHOLE[0], (7, 7, (8,), 0o22))):
         assert decode(msgpack.packb(call)) == protocol.WireCall(*call)
         for wrong in (*with_one_wrong(call), (*call[:2], (*call[2], 0), call[3])):
             with pytest.raises(errors.ProtocolError):
                 decode(msgpack.packb(wrong))
+
+
+def test_each_handler_names_its_arguments_as_the_schema_does() -> None:
+    for call in map(protocol.check_call, WHOLE):
+        bound = inspect.signature(HANDLERS[call.name]).bind(None, *call.arguments)
+        assert tuple(bound.arguments) == ("call", *call.arguments._fields)
 
 
 def test_damaged_frames_raise_nothing_but_a_refusal() -> None:

@@ -10,6 +10,7 @@ import trio
 from aspenfs import errors, limits
 from aspenfs.features.client_mounts.core.export import ExportPath
 from aspenfs.features.client_mounts.service.calls import ClientCall
+from aspenfs.features.client_mounts.service.handlers import content, dispatch, opens
 from aspenfs.features.client_mounts.service.session import HANDLES_MAX, LOCKS_MAX, Opened, Session
 from aspenfs.vfs.locks.table import Lock, without_range
 from aspenfs.vfs.tree import OpenFile
@@ -26,12 +27,12 @@ def test_a_loss_is_reported_again_if_its_answer_may_have_ended_with_the_connecti
     session.handles[1].target.sync = AsyncMock(side_effect=[errors.Lost(), None, None])
     call = ClientCall(session, Mock(), Mock(), Mock(), Mock())
     with pytest.raises(errors.Lost):
-        trio.run(call.fsync, 1, False)
+        trio.run(content.fsync, call, 1, False)
     if is_resumed:
-        trio.run(call.reopen, None, 1, 0)
+        trio.run(opens.reopen, call, None, 1, 0)
         with pytest.raises(errors.Lost):
-            trio.run(call.fsync, 1, False)
-    trio.run(call.fsync, 1, False)
+            trio.run(content.fsync, call, 1, False)
+    trio.run(content.fsync, call, 1, False)
 
 
 def test_opens_under_way_count_as_open_files() -> None:
@@ -68,4 +69,4 @@ def test_a_read_waits_for_the_commit_only_if_another_program_may_have_written(ot
     files.store.alone, wire = False, Mock(arguments=(1, 0, 3))
     wire.name = "read"
     with pytest.raises(errors.Lost) if others else nullcontext():
-        assert trio.run(ClientCall(session, Mock(), Mock(), Mock(), wire).run) == b"new"
+        assert trio.run(dispatch.run, ClientCall(session, Mock(), Mock(), Mock(), wire)) == b"new"

@@ -1,0 +1,158 @@
+"""The calls on locks, which the member holds for its client, and which must outlast that member.
+
+For example, `lock` stores a lock with the tag of the client's mount. After a failover, `reclaim` finds it by
+that tag and moves it to the new member.
+"""
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import KV, SECRETS, SNAPSHOTS
+from aspenfs.features.client_mounts.core.protocol import WireLock
+from aspenfs.features.client_mounts.service.calls import ClientCall
+from aspenfs.features.client_mounts.service.handlers import opens
+from aspenfs.features.client_mounts.service.session import Opened
+from aspenfs.features.secrets.api import DraftCopy, SecretsTree
+from aspenfs.file_locks.parking import with_tag
+from aspenfs.vfs.kernel.coherence import retry_refusal
+from aspenfs.vfs.locks.table import END_MAX, Lock, with_lock, without_range
+from aspenfs.vfs.tree import Tree
+
+log = logging.getLogger(__name__)
+
+
+def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree, Lock]:
+    opened, (owner, is_flock, is_exclusive, start, end, _) = call.file(handle), fields
+    if not call.member.has_locks:
+        raise errors.NoLocks("the member must be mounted again to share its locks")
+    if opened.path.tree == SECRETS and not call.session.locks_secrets:  # it would keep the old value
+        if not call.session.was_asked_to_upgrade:
+            log.info("clients: client=%s needs an upgrade to lock secrets", call.session.grant.client)
+        call.session.was_asked_to_upgrade = True
+        raise errors.NoLocks("this client needs an upgrade to lock secrets")
+    if start > end or (is_flock and (start, end) != (0, END_MAX)):
+        raise errors.InvalidArgument("not a range")
+    owner, own = call.session.owner_of(owner), opened.target.handle
+    lock = Lock(0, owner, is_flock, is_exclusive, start, end, own, 0, 0)
+    return opened, call.session.scopes[opened.path.tree].tree, with_tag(lock, call.session.tag)
+
+
+async def lock(call: ClientCall, handle: int, fields: WireLock, waits: bool = False) -> None:
+    opened, tree, lock = _lock(call, handle, fields)
+    _check_kind(opened, lock)
+    call.session.check_lock_room()
+    await retry_refusal(call.coherence, partial(tree.lock, opened.ino, lock, waits=waits))
+    if opened.is_released:  # while the call waited
+        raise errors.BadHandle("the file was closed")
+    call.session.note_locks(opened, partial(with_lock, wanted=lock))
+    opened.target.lock_granted()
+    opened.pid = WireLock(*fields).pid
+
+
+async def wait_for_lock(call: ClientCall, handle: int, fields: WireLock) -> None:
+    await lock(call, handle, fields, waits=True)
+
+
+async def unlock(call: ClientCall, handle: int, fields: WireLock) -> None:
+    opened, tree, lock = _lock(call, handle, fields)
+    rest = partial(without_range, owner=lock, start=lock.start, end=lock.end)
+    call.session.note_locks(opened, rest, may_grow=False)
+    await tree.unlock(opened.ino, lock)
+
+
+async def test_lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[bool, int, int, int] | None:
+    """Returns a conflicting lock: whether it is exclusive, its range, and its pid on this client."""
+    opened, tree, lock = _lock(call, handle, fields)
+    await call.coherence.barrier()
+    if (found := await tree.test_lock(opened.ino, lock)) is None:
+        return None
+    is_here = found.host == call.member.files.tree.store.node_id
+    pids = (own.pid for own in call.session.handles.values() if is_here and own.target.handle == found.handle)
+    return found.is_exclusive, found.start, found.end, next(pids, 0)
+
+
+async def close_locks(call: ClientCall, handle: int, owner: int) -> None:
+    """Releases the fcntl(2) locks of a process that closes a descriptor."""
+    opened, owner = call.file(handle), call.session.owner_of(owner)
+    call.session.note_locks(opened, partial(without_range, owner=Lock(0, owner, False, False, 0, 0, 0, 0, 0)))
+    tree = call.session.scopes[opened.path.tree].tree
+    if (released := tree.release_locks(opened.ino, owner=owner)) is not None:
+        await released.wait()
+
+
+async def renew(call: ClientCall, handle: int) -> DraftCopy | None:
+    """Makes an open secret go on in its newest version, and returns the draft if it has one."""
+    opened = call.file(handle)
+    await call.session.scopes[opened.path.tree].tree.renew(opened.ino, opened.target)
+    return opens.draft_of(call, opened.target)
+
+
+async def lock_sharers(call: ClientCall, handles: Sequence[int]) -> list[list[int]]:
+    """Groups open secrets by their lock, which a secret shares with its fields and with the files that it
+    has replaced. A reclaim must name all of them. Other handles are left out.
+    """
+    groups, tree = dict[int, list[int]](), call.session.scopes[SECRETS].tree
+    assert isinstance(tree, SecretsTree)
+    for handle in handles:
+        if (opened := call.session.handles.get(handle)) is not None and opened.path.tree == SECRETS:
+            with suppress(errors.NotFound):  # its engine is gone
+                groups.setdefault(await tree.lock_number(opened.ino), []).append(handle)
+    return list(groups.values())
+
+
+async def reclaim(
+    call: ClientCall, handle: int, choices: Sequence[Sequence[tuple[int, WireLock]]]
+) -> int | None:
+    """Takes the first choice of locks on a file that the client still has anywhere. Returns its index."""
+    session, (file, tree, _) = call.session, _lock(call, handle, WireLock(0, False, False, 0, 0, 0))
+    if not session.tag:
+        raise errors.NoLocks("this session has not begun with a recovery")
+    sharers = list[int]()
+    if isinstance(tree, SecretsTree):
+        named = [handle, *{one for choice in choices for one, _ in choice}]
+        sharers = next((some for some in await lock_sharers(call, named) if handle in some), [])
+
+    def checked(handle: int, fields: WireLock) -> Lock:
+        opened, _, lock = _lock(call, handle, fields)
+        if opened.number != file.number and handle not in sharers:
+            raise errors.BadHandle("a handle of another file")
+        _check_kind(opened, lock)
+        opened.pid = WireLock(*fields).pid
+        return lock
+
+    tables = [tuple(checked(*one) for one in choice) for choice in choices]
+    session.check_lock_room()
+    number = file.ino
+    if isinstance(tree, SecretsTree):
+        number = await tree.lock_number(file.ino)
+        for opened in map(call.file, sharers):
+            await tree.reclaim_locks(opened.ino, opened.target.handle)
+    elif file.path.tree == KV:
+        number = call.member.kv.tree.identify(file.ino)
+    elif file.path.tree == SNAPSHOTS:
+        return 0  # a snapshot never changes
+    chosen = await call.member.files.tree.locks.reclaim(number, session.tag, tables)
+    held = () if chosen is None else tables[chosen]
+    inodes = {one.target.handle: one.number for one in map(call.file, sharers)}
+    for opened in (file, *map(call.file, sharers)):
+        own = tuple(one for one in held if inodes.get(one.handle, file.number) == opened.number)
+        session.note_locks(opened, partial(lambda table, _: table, own))
+    return chosen
+
+
+async def reclaimed(call: ClientCall) -> None:
+    if call.session.tag and call.member.has_locks:
+        await call.member.files.tree.locks.drop_unclaimed(call.session.tag, trio.lowlevel.checkpoint)
+
+
+def _check_kind(opened: Opened, lock: Lock) -> None:
+    if not lock.is_flock and opened.flags & os.O_ACCMODE == (
+        os.O_RDONLY if lock.is_exclusive else os.O_WRONLY
+    ):
+        raise errors.BadHandle("the file is not open for this kind of lock")
