@@ -56,8 +56,9 @@ class HttpServer:
         wants_certificates: Callable[[], Awaitable[bool]] | None = None,
         late_writes: LateWrites | None = None,
         observer: HttpObserver | None = None,
+        trusted_proxies: Sequence[str] = (),
     ) -> None:
-        self._observer = observer
+        self._observer, self._trusted_proxies = observer, trusted_proxies
         self._wants_certificates, self._late_writes = wants_certificates, late_writes
         self._routes, self._connections_max = routes, connections_max
         self._addresses: list[ConnectionLimiter] = []
@@ -218,7 +219,7 @@ class HttpServer:
                 # In a thread, because the import would block the event loop.
                 module = await trio.to_thread.run_sync(importlib.import_module, f"{__package__}.worker")
                 routes = await trio.to_thread.run_sync(self._routes)
-                self._worker = module.Worker(routes, self._late_writes, self._observer)
+                self._worker = module.Worker(routes, self._late_writes, self._observer, self._trusted_proxies)
             return self._worker
 
 
