@@ -3,11 +3,11 @@
 
     tools/lock.py [--upgrade]       needs pip-tools (pip install pip-tools)
 
-requirements.lock        what aspenfs runs with
-requirements-build.lock  what its source-only packages (pyfuse3) and itself are built with
-requirements-iroh.lock   the extra aspenfs[iroh]
-requirements-dev.lock    what the tests run with, beside the first and the extra
-requirements-servers.lock  object stores for the tests, where conda-forge's builds cannot be installed
+requirements/run.lock      what aspenfs runs with
+requirements/build.lock    what its source-only packages (pyfuse3) and itself are built with
+requirements/iroh.lock     the extra aspenfs[iroh]
+requirements/dev.lock      what the tests run with, beside the first and the extra
+requirements/servers.lock  object stores for the tests, where conda-forge's builds cannot be installed
 
 The hashes cover every wheel and source archive of a version, so a lock made here holds for each
 Python from 3.11 and each machine. Where packages come from is the installing machine's business: a lock
@@ -23,7 +23,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-RUN, BUILD, DEV = (ROOT / f"requirements{part}.lock" for part in ("", "-build", "-dev"))
+RUN, BUILD, DEV = (ROOT / f"requirements/{part}.lock" for part in ("run", "build", "dev"))
 # pyfuse3 has no wheels; these are its own build requirements (its pyproject.toml), and ours.
 BUILD_REQUIREMENTS = [
     "setuptools>=78.1.1,<85",
@@ -80,8 +80,8 @@ def main() -> None:
     compile_lock(RUN, run, [], options)
     compile_lock(BUILD, [*project["build-system"]["requires"], *BUILD_REQUIREMENTS], [RUN], options)
     compile_lock(DEV, extras["dev"], [RUN, BUILD], options)
-    compile_lock(ROOT / "requirements-iroh.lock", extras["iroh"], [RUN], options)
-    compile_lock(ROOT / "requirements-servers.lock", SERVERS, [RUN], options)
+    compile_lock(ROOT / "requirements/iroh.lock", extras["iroh"], [RUN], options)
+    compile_lock(ROOT / "requirements/servers.lock", SERVERS, [RUN], options)
 
 
 if __name__ == "__main__":

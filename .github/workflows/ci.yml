@@ -1,0 +1,22 @@
+name: CI
+on:
+  push:
+    branches: [main]
+  pull_request:
+permissions:
+  contents: read
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Load the kernel modules that the tests need
+        run: sudo modprobe -a fuse loop btrfs
+      # The tests need mounts, loop devices, network namespaces, and a /tmp that is no overlay.
+      - name: Run all tests on Debian 12
+        run: >-
+          docker run --rm --init --privileged --volume /dev:/dev --volume /tmp --volume "$PWD:/source:ro"
+          debian:12 sh -c 'cp -r /source /aspenfs && /aspenfs/.ci/run'
