@@ -90,7 +90,7 @@ def who(settings: GlobalOptions, path: str, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
-    """List the logins, tokens, keys, groups and rights of NAME."""
+    """List the credentials that NAME holds or has made, and its groups and rights."""
     answer = _ask(settings, "show", as_json, name=name)
     if as_json:
         return
@@ -106,6 +106,11 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
     )
     _table("CREDENTIAL EXPIRES POLICIES", rows, "no credentials")
     click.echo()
+    shown = {one["credential"] for one in held}
+    if others := [one for one in answer.get("inventory", ()) if one["credential"] not in shown]:
+        rows = ((one["relation"], one["made_by"] or "-", one["credential"]) for one in others)
+        _table("RELATION MAKER CREDENTIAL", rows, "")
+        click.echo()
     rules = {
         (rule["path"], ",".join(rule["capabilities"]), ",".join(rule["policies"]))
         for one in held

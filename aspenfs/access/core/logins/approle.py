@@ -188,6 +188,10 @@ class AppRoles:
     async def secret_ids_held(self, roles: Set[str], marks: Set[str]) -> list[tuple[str, str]]:
         return await self._secrets.held(roles, marks)
 
+    async def secret_id_makers(self, role: str, accessor: str) -> list[str]:
+        entry = await self._storage.get(f"maker/{role}/{accessor}")
+        return entry.value.decode().splitlines() if entry else []
+
     async def name_of(self, role_id: str) -> str:
         """Returns the name of the role with this role ID, or ""."""
         entry = await self._storage.get(f"id/{await self._digests.of(role_id)}")

@@ -23,7 +23,7 @@ from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import JSON, NO_DATA, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
-from aspenfs.access.core.tokens.token_rows import FIRST_TOKEN, MAKER, Token
+from aspenfs.access.core.tokens.token_rows import ADDRESS, FIRST_TOKEN, MAKER, Token
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
 from aspenfs.seams import Clock
 from aspenfs.state_machine.store import Store
@@ -117,10 +117,12 @@ class Logins:
             if person.is_disabled:
                 entry.add(reason="the identity is disabled")
                 raise errors.InvalidArgument(DISABLED)  # only a caller with valid credentials learns it
-            voided_ns = await self._tokens.rows.voided_ns(f"entity:{person.id}")
+            voided_ns = await self._tokens.rows.own_voided_ns(person.id)
             if voided_ns and login.issued_ns is not None and login.issued_ns <= voided_ns:
                 raise LoginRefusal("the certificate is older than a revocation of its identity")
             auth["identity"] = person.id
+            if remote and mount.type in ("userpass", "jwt", "oidc"):
+                auth["login"] = {**auth["login"], ADDRESS: remote}
             if login.maker:  # `Token.login` needs the same feature level as an entity
                 if login.made_ns <= await self._tokens.rows.voided_ns(*login.maker.splitlines()):
                     raise LoginRefusal("the credential is older than a revocation of its creator", login)

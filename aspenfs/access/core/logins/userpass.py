@@ -174,6 +174,10 @@ class PasswordUsers:
         except errors.Conflict:
             raise errors.Conflict("somebody else has just changed this user: try again") from None
 
+    async def has_password(self, name: str) -> bool:
+        user, _ = await self._read(name)
+        return user is not None and not user.hashed.endswith(_NO_PASSWORD)
+
     async def revoke_password(self, name: str) -> bool:
         """Leaves a user without a password, and fails the requests that are setting one at this moment.
 

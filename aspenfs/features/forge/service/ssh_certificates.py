@@ -59,7 +59,7 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
     named = {one: name for one, name in named.items() if name and index.named(ENTITY, name) == one}
     if len(named) != 1:
         raise errors.NotPermitted("exactly one principal of a certificate must be the id of an entity")
-    voided_ns = await service.secrets.opened().tokens.rows.voided_ns(*(f"entity:{one}" for one in named))
+    voided_ns = await service.secrets.opened().tokens.rows.own_voided_ns(*named)
     if voided_ns and certificate.valid_after * 10**9 <= voided_ns:
         raise errors.NotPermitted(
             "this certificate is older than a revocation of its identity: get a new one"
