@@ -11,8 +11,11 @@ from itertools import zip_longest
 
 from aspenfs import errors
 from aspenfs.access.core.decision import Subject, decide
+from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.identity.people import Accounts, People
+from aspenfs.access.core.identity.rows import ENTITY, GROUP
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
+from aspenfs.access.core.logins.grant_texts import undelete_paths
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser, identity_by_rules
 from aspenfs.access.core.policies.policy_store import PolicyStore
 from aspenfs.access.core.request import JSON, SecretsOperation
@@ -39,6 +42,14 @@ class GrantJudge:
             for host in hosts
             if host != "*" and not any(fnmatchcase(name, host) for name in members)
         ]
+
+    async def namesakes(self, wanted: UnixUser) -> list[str]:
+        """Returns a warning if the account has the name of a group, or of a person who logs in otherwise."""
+        rows, kind = self._people.rows, GROUP if wanted.uid is None else ENTITY
+        other = await rows.get(kind, rows.index.named(kind, wanted.name.partition("-")[2]))
+        if other is None or (kind == ENTITY and not other.aliases_outside(UNIX)):
+            return []
+        return [f"{other.listed_name} is taken as a Unix name; for logins and the pages, add --identity"]
 
     async def compare_names(self, grants: Sequence[UnixUser]) -> tuple[MemberNames, list[str]]:
         """Returns what the members call the accounts of grants, and a warning for each mismatch."""
@@ -86,10 +97,7 @@ class GrantJudge:
                     if ids not in users:
                         warnings.append(f"with the primary group {ids[1]}, {who} has lost {loss}")
                         break
-                    raise errors.InvalidArgument(
-                        f"nothing was changed, because only the most specific rule counts, and {who} would "
-                        f"lose {loss}. Add --write, or leave it as it is"
-                    )
+                    raise _refusal(who, loss)
         return warnings
 
     async def effects(
@@ -159,6 +167,31 @@ class GrantJudge:
 
         known = await self._people.of_process(identity_by_rules(rules, *ids, None, host, look_up))
         return Subject(known, await self._policies.acl_with(known, texts))
+
+
+def require_no_loss(who: str, old: Subject, new: Subject) -> None:
+    if loss := _loss(old, new):
+        raise _refusal(who, loss)
+
+
+def _refusal(who: str, loss: str) -> errors.InvalidArgument:
+    return errors.InvalidArgument(
+        f"nothing was changed, because only the most specific rule counts, and {who} would "
+        f"lose {loss}. Add --write, or leave it as it is"
+    )
+
+
+def effects_for(subject: Subject, granted: Mapping[str, Sequence[str]], named: Sequence[str]) -> list[JSON]:
+    """Returns what `GrantJudge.effects` does, for a subject whose rights are the same on all hosts."""
+    implied = undelete_paths(granted).values()
+    told = {path: _capabilities(subject, path) for path in (*granted, *named) if path not in implied}
+    found = [
+        (path, told[path], _rule(subject, path, {*granted.get(path, ())} ^ {*told[path]})) for path in told
+    ]
+    return [
+        {"path": path, "capabilities": list(words), "hosts": ["*"], "except": [], "rule": rule}
+        for path, words, rule in (*found, *_exceptions(subject, told))
+    ]
 
 
 def _of(ids: tuple[int, int], rules: Iterable[UnixUser]) -> list[UnixUser]:

@@ -8,9 +8,7 @@ its policy denies is copied into a new grant for other hosts, where it would not
 A request with `account` makes grants that are bound to that name (`account_names.py`), apart from older ones.
 """
 
-import json
-import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -21,9 +19,10 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins import grant_texts, names
 from aspenfs.access.core.logins.grant_effects import GrantJudge
 from aspenfs.access.core.logins.grant_paths import check_is_secret
+from aspenfs.access.core.logins.grant_texts import READS, WRITES
 from aspenfs.access.core.logins.users import USERS_MAX, UnixUser, UnixUsers, changed_rule
 from aspenfs.access.core.mounts import MountTable
 from aspenfs.access.core.policies import rules
@@ -34,8 +33,6 @@ from aspenfs.state_machine.levels import NAMED_GRANTS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
 
-READS: Final = ("read", "list")
-WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
 _VERBS: Final = frozenset({"allow", "disallow"})
 
 
@@ -105,6 +102,7 @@ class UserGrants:
         taken = draft.paths if draft.verb == "disallow" else ()
         effects = await self._judge.effects(draft.wanted, draft.after(), draft.granted(), taken, found)
         warnings += self._judge.unknown_hosts(draft.wanted.hosts) if "allow" in data else []
+        warnings += await self._judge.namesakes(draft.wanted)
         return SecretsResponse(data={"rules": shown, "effects": effects}, warnings=[*warnings, *mismatches])
 
     def _has_policy(self, name: str) -> bool:
@@ -185,8 +183,8 @@ class GrantDraft:
 
     def granted(self) -> list[tuple[UnixUser, Mapping[str, Sequence[str]]]]:
         """Returns each grant with its capabilities by path. Those for `undelete` go without saying."""
-        found = [(grant, _capabilities(self.texts[grant.name])) for grant in self.grants()]
-        implied = {path for _, paths in found for path in _undelete_paths(paths).values()}
+        found = [(grant, grant_texts.capabilities(self.texts[grant.name])) for grant in self.grants()]
+        implied = {path for _, paths in found for path in grant_texts.undelete_paths(paths).values()}
         return [(grant, {path: had[path] for path in had if path not in implied}) for grant, had in found]
 
     def grants(self) -> list[UnixUser]:
@@ -203,7 +201,7 @@ class GrantDraft:
     def plan(self, held: Iterable[rules.AclRule]) -> None:
         """Applies the request. `held` are the rules of the policies that `denying` names."""
         self._denials = "".join(
-            sorted({_line(one.path, ["deny"]) for one in held if one.allows & rules.DENY})
+            sorted({grant_texts.line(one.path, ["deny"]) for one in held if one.allows & rules.DENY})
         )
         paths, writes = self.paths, fields.boolean(self._data, "write")
         capabilities, account = WRITES if writes else READS, self.wanted.account
@@ -215,14 +213,18 @@ class GrantDraft:
         elif lacking := self.lacking(paths, capabilities):
             self.allow(lacking, capabilities, self.common_hosts(), account)
         for grant in self.grants() if writes else ():  # who may remove a secret may bring it back
-            had = _capabilities(self.texts[grant.name])
-            undoing = [one for path, one in _undelete_paths(paths).items() if "delete" in had.get(path, ())]
+            had = grant_texts.capabilities(self.texts[grant.name])
+            undoing = [
+                one
+                for path, one in grant_texts.undelete_paths(paths).items()
+                if "delete" in had.get(path, ())
+            ]
             self._add(grant, [path for path in undoing if path not in had], WRITES)
 
     def lacking(self, paths: Sequence[str], capabilities: Sequence[str]) -> list[str]:
         """Returns the paths that no grant has with these capabilities."""
         own = (one for one in self.grants() if one.account in ("", self.wanted.account))
-        grants = [_capabilities(self.texts[one.name]) for one in own]
+        grants = [grant_texts.capabilities(self.texts[one.name]) for one in own]
         return [path for path in paths if all({*capabilities} - {*had.get(path, ())} for had in grants)]
 
     def common_hosts(self) -> list[str]:
@@ -246,10 +248,8 @@ class GrantDraft:
 
     def _add(self, grant: UnixUser, paths: Sequence[str], capabilities: Sequence[str]) -> None:
         text = self.texts.get(grant.name) or self._denials
-        had = _capabilities(text)
-        if lines := [_line(path, capabilities) for path in paths if {*capabilities} - {*had.get(path, ())}]:
-            text += "\n" if text and not text.endswith("\n") else ""
-            self.texts[grant.name], self.changed[grant.name] = text + "".join(dict.fromkeys(lines)), grant
+        if (longer := grant_texts.with_paths(text, paths, capabilities)) != text:
+            self.texts[grant.name], self.changed[grant.name] = longer, grant
 
     def _new(self, hosts: Sequence[str]) -> UnixUser:
         """Returns a grant under a free name: a policy that has lost its rule must not come back with it."""
@@ -265,7 +265,7 @@ class GrantDraft:
         kept: list[tuple[list[str], Sequence[str], Sequence[str], str]] = []
         missing, named = {*paths}, self.wanted.hosts
         for grant in self.grants():
-            had = _capabilities(self.texts[grant.name])
+            had = grant_texts.capabilities(self.texts[grant.name])
             found = [
                 path for path in paths if {*had.get(path, ())} - {"deny", *(READS if only_writes else ())}
             ]
@@ -277,8 +277,11 @@ class GrantDraft:
                 )
             if found and len(others) < len(grant.hosts):
                 missing -= {*found}
-                undoing = (one for path, one in _undelete_paths(paths).items() if path in found)
-                gone = [*found, *(path for path in undoing if _line(path, WRITES) in self.texts[grant.name])]
+                undoing = (one for path, one in grant_texts.undelete_paths(paths).items() if path in found)
+                gone = [
+                    *found,
+                    *(path for path in undoing if grant_texts.line(path, WRITES) in self.texts[grant.name]),
+                ]
                 self._remove(grant, gone)
                 kept += [([path], had[path], others, grant.account) for path in gone if others]
                 kept += [(found, READS, grant.hosts, grant.account)] if only_writes else []
@@ -295,34 +298,16 @@ class GrantDraft:
                 self.changed[grant.name] = replace(grant, policies=policies) if policies else None
 
     def _remove(self, grant: UnixUser, paths: Sequence[str]) -> None:
-        gone = {_line(path, words).strip() for path in paths for words in (READS, WRITES)}
-        text = "".join(line for line in self.texts[grant.name].splitlines(True) if line.strip() not in gone)
-        if left := _capabilities(text).keys() & {*paths}:
-            raise errors.InvalidArgument(
-                f"the rule for {min(left)} was edited by hand: remove it with `aspen secrets policy put "
-                f"{grant.name} FILE`"
-            )
+        text = grant_texts.without_paths(grant.name, self.texts[grant.name], paths)
         self.texts[grant.name], self.changed[grant.name] = text, grant
 
     def described(self) -> Iterator[JSON]:
         """Yields the hosts of each rule, the capabilities of its grant by path, and its other policies."""
         for rule in self._rules():
             others = [policy for policy in rule.policies if policy != rule.name or not _is_grant(rule)]
-            paths = _capabilities(self.texts.get(rule.name, ""))
+            paths = grant_texts.capabilities(self.texts.get(rule.name, ""))
             shown = {"name": rule.name, "hosts": list(rule.hosts), "paths": paths, "policies": others}
             yield shown | {"account": rule.account}
-
-
-def _undelete_paths(paths: Collection[str]) -> dict[str, str]:
-    """Returns MOUNT/undelete/NAME by MOUNT/data/NAME, if `paths` have that and MOUNT/metadata/NAME."""
-    splits = (
-        (path[: at.start()], path[at.end() :]) for path in paths for at in re.finditer("/data(?=/)", path)
-    )
-    return {
-        f"{top}/data{rest}": f"{top}/undelete{rest}"
-        for top, rest in splits
-        if f"{top}/metadata{rest}" in paths
-    }
 
 
 def _covers(rule: UnixUser, host: str) -> bool:
@@ -339,14 +324,3 @@ def rule_fields(rule: UnixUser) -> JSON:
     number: dict[str, object] = {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
     number |= {"account": rule.account} if rule.account else {}
     return {**number, "policies": rule.policies, **({} if "*" in rule.hosts else {"hosts": rule.hosts})}
-
-
-def _line(path: str, capabilities: Sequence[str]) -> str:
-    return f"path {json.dumps(path, ensure_ascii=False)} {{ capabilities = {json.dumps(capabilities)} }}\n"
-
-
-def _capabilities(text: str) -> Mapping[str, Sequence[str]]:
-    bits: dict[str, int] = {}
-    for rule in rules.read(text):
-        bits[rule.path] = bits.get(rule.path, 0) | rule.allows
-    return {path: [word for word, bit in rules.CAPABILITIES.items() if bit & bits[path]] for path in bits}
