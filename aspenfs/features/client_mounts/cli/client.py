@@ -13,7 +13,7 @@ from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 
 F = TypeVar("F", bound=Callable[..., Any])
-_NOTES = ("began", "has_locks", "is_capped", "sealed")
+_NOTES = ("began", "has_locks", "is_capped", "sealed", "owner")
 LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
 address_option = click.option(
     "--address",
@@ -35,11 +35,14 @@ def line_options(command: F) -> F:
         help="The token expires if it is not used for this long.",
     )
     quiet = click.option("-q", "--quiet", is_flag=True, help="Print the credentials alone.")
-    return ttl(address_option(quiet(command)))
+    owner = click.option("--owner", metavar="WHO", help="The person with whom it is disabled and revoked.")
+    return ttl(address_option(owner(quiet(command))))
 
 
-def line_params(client: str, ttl_ms: int, pinned: tuple[str, ...]) -> dict[str, Any]:
-    return {"client": client, "ttl_s": -(-ttl_ms // 1000), "addresses": list(pinned)}
+def line_params(
+    client: str, ttl_ms: int, pinned: tuple[str, ...], owner: str | None = None
+) -> dict[str, Any]:
+    return {"client": client, "ttl_s": -(-ttl_ms // 1000), "addresses": list(pinned), "owner": owner}
 
 
 def _warn_sealed(found: Mapping[str, Any]) -> None:
@@ -51,8 +54,13 @@ def _warn_sealed(found: Mapping[str, Any]) -> None:
         )
 
 
-def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bool) -> None:
+def print_line(
+    made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bool, owner: str | None = None
+) -> None:
     """Prints the line that mounts an export. `echo` is built into the shell, so ps(1) shows no token."""
+    if made.get("owner") != owner:
+        advice = f"run `aspen restart`, and then `aspen client rotate {made['client']} --owner {owner}`"
+        raise Failure("this daemon is older than the command, and ignores --owner", advice=advice)
     command = f"echo {made['credentials']} | aspen attach /mnt/{export}"
     if as_json:
         print_json({name: made[name] for name in made if name not in _NOTES} | {"command": command})
@@ -108,14 +116,15 @@ def add(
     pinned: tuple[str, ...],
     quiet: bool,
     as_json: bool,
+    owner: str | None,
 ) -> None:
     """Make a token for the client NAME, and print the line that mounts EXPORT with it.
 
     Several hosts may run the same line. They then have one name, and are revoked together.
     """
     with failures(), settings.client() as control:
-        made = control.call("client.add", name=export, **line_params(name, ttl_ms, pinned)).result
-    print_line(made, export, quiet=quiet, as_json=as_json)
+        made = control.call("client.add", name=export, **line_params(name, ttl_ms, pinned, owner)).result
+    print_line(made, export, quiet=quiet, as_json=as_json, owner=owner)
 
 
 @client.command(epilog=f'With --json: {{"export", {LINE_JSON}}}.\n\n{EXIT_CODES_HELP}')
@@ -137,16 +146,18 @@ def rotate(
     pinned: tuple[str, ...],
     quiet: bool,
     as_json: bool,
+    owner: str | None,
 ) -> None:
     """Replace the token of the client NAME, and print its new line.
 
     Run the line on each of its hosts, or replace the file of their credentials. A mount that gets it within
-    the overlap keeps its open files and locks. Repeat --address and --ttl if the client had them.
+    the overlap keeps its open files and locks. Repeat --address and --ttl if the client had them. It keeps
+    its owner unless you name another.
     """
-    params = line_params(name, ttl_ms, pinned)
+    params = line_params(name, ttl_ms, pinned, owner)
     with failures(), settings.client() as control:
         made = control.call("client.rotate", overlap_s=overlap_s or 0, **params).result
-    print_line(made, made["export"], quiet=quiet, as_json=as_json)
+    print_line(made, made["export"], quiet=quiet, as_json=as_json, owner=owner)
 
 
 def _session_json(session: Mapping[str, Any]) -> dict[str, Any]:
@@ -164,7 +175,7 @@ def _warn_silent(found: Mapping[str, Any]) -> None:
 @client.command(
     "list",
     epilog=f"""\b
-With --json: {{"clients": [{{"name", "export", "accessor", "expires"}}], "silent": [MEMBER],
+With --json: {{"clients": [{{"name", "export", "owner", "accessor", "expires"}}], "silent": [MEMBER],
 "sealed": [MEMBER], "sessions": [{{"id", "client", "export", "member", "connected", "address",
 "host", "release", "login", "since", "calls", "open_files"}}]}}. "host", "release" and "login"
 (the method by which it logs in, or null) are what the client says of itself.
@@ -180,7 +191,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     if as_json:
         print_json({**found, "sessions": [_session_json(session) for session in found["sessions"]]})
         return
-    rows = [
+    rows: list[tuple[str, ...]] = [
         (
             *(one["client"] or "?", one["export"] or "?", "connected" if one["connected"] else "away"),
             *(one["member"], one["host"] or "-", one["address"] or "-", str(one["open_files"]), one["id"]),
@@ -193,7 +204,9 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
         for one in found["clients"]
         if one["name"] not in connected
     ]
-    head = ("CLIENT", "EXPORT", "STATE", "MEMBER", "HOST", "ADDRESS", "FILES", "SESSION")
+    head: tuple[str, ...] = ("CLIENT", "EXPORT", "STATE", "MEMBER", "HOST", "ADDRESS", "FILES", "SESSION")
+    if owners := {one["name"]: one["owner"] for one in found["clients"] if one.get("owner")}:
+        head, rows = (*head, "OWNER"), [(*row, owners.get(row[0], "-")) for row in rows]
     print_table(head, sorted(rows), empty="no clients: aspen export create makes the first one")
     _warn_silent(found)
     _warn_sealed(found)

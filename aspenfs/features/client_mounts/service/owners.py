@@ -1,0 +1,52 @@
+"""The owners of clients: finds one by name, and adds the clients to the inventory of credentials."""
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from aspenfs import errors
+from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.service.holders import Holder, resolve
+from aspenfs.access.service.inventory import Held
+from aspenfs.features.client_mounts.service.registry import Registry
+from aspenfs.state_machine.levels import CLIENT_OWNERS
+
+
+async def find_owner(core: AccessCore, name: object) -> str:
+    """Returns the id of the enabled entity that has this name, or "" for None. Raises if there is none."""
+    if name is None:
+        return ""
+    if core.store.level < CLIENT_OWNERS and not core.store.alone:
+        raise errors.UpgradeNeeded(f"--owner needs feature level {CLIENT_OWNERS}: upgrade all members first")
+    found = await resolve(core, str(name))
+    if found is None or not (found.is_exact and found.holder.ids):
+        raise errors.NotFound(f"the owner {name!r:.100} is no identity: `aspen identity list` shows them")
+    if IdentityIndex(core.store).is_disabled(found.holder.ids[0]):
+        raise errors.InvalidArgument(f"the owner {name} is disabled: run `aspen identity enable` first")
+    return found.holder.ids[0]
+
+
+async def clients_held(
+    registry: Registry, release: Callable[[str], Awaitable[None]], core: AccessCore, holder: Holder
+) -> list[Held]:
+    """Returns the clients that a holder owns, and those without an owner that have its name in theirs.
+
+    `release` ends the sessions of a client whose token is revoked.
+    """
+
+    async def end(client: str, by: CallerCredentials) -> None:
+        await release(client)
+
+    found = []
+    for one in await registry.clients():
+        name, label = one["name"], f"the client {one['name']} of the export {one['export']}"
+        if (stored := await core.opened().tokens.rows.by_accessor(one["accessor"])) is None:
+            continue
+        if stored.token.creator in holder.ids:
+            advice = f"`aspen client rotate {name}` gives it a new token"
+            found.append(Held("client", label, partial(end, name), token=stored, advice=advice))
+        elif not stored.token.creator and holder.names & {name.lower(), *re.split("[-_.]", name.lower())}:
+            label += f", which has this name but no owner: `aspen client revoke {name}` ends it"
+            found.append(Held("client", label, relation="outside"))
+    return found
