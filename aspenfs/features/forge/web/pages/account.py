@@ -1,4 +1,4 @@
-"""The page /account, with its forms for name and address, SSH keys, tokens and password."""
+"""The page /account, with its forms for name and address, SSH keys, sessions, tokens and password."""
 
 import re
 from typing import Any, Final
@@ -27,6 +27,8 @@ _FORMS: Final = {  # the action, with its place on the page and its fields
     "remove-key": ("keys", ("key",)),
     "create-token": ("tokens", ("name", "ttl")),
     "revoke-token": ("tokens", ("name",)),
+    "end": ("sessions", ("accessor",)),
+    "end-others": ("sessions", ()),
     "change-password": ("password", ("user", "password", "new_password", "repeated_password")),
 }
 _TTLS_S: Final = tuple(days * 86_400 for days in (1, 7, 30, 90, 365))
@@ -49,7 +51,7 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
         raise no_page()
     requester = requester_of(visit, visitor)
     if not visit.is_post:
-        return await _page(requester)
+        return await _page(visit, requester)
     form, action = visit.form, visit.form.get("action", "")
     if action not in _FORMS:
         raise errors.InvalidArgument("this page has no such form: reload it")
@@ -65,18 +67,20 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
             return redirect("/account?changed=password")
         result = await accounts.METHODS[f"account.{action}"](requester, given)
     except REFUSALS as error:
-        return (await _page(requester)).refused(error)
+        return (await _page(visit, requester)).refused(error)
     if action != "create-token":
         return redirect(f"/account#{place}")
     form.clear()
-    return await _page(requester, result["token"])  # a redirection would have to carry the token
+    return await _page(visit, requester, result["token"])  # a redirection would have to carry the token
 
 
-async def _page(requester: Requester, new_token: str = "") -> WebPage:
+async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebPage:
     try:
         account = await accounts.show(requester, {})
     except errors.NotPermitted as error:  # every page links to this one, whatever the token
         return WebPage("no_account.html", {"cause": str(error)})
     ttls_s = {account["default_ttl_s"], account["max_ttl_s"]}
     ttls_s |= {ttl_s for ttl_s in _TTLS_S if ttl_s < account["max_ttl_s"]}
-    return WebPage("account.html", {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s)})
+    sessions = [one for one in await accounts.sessions(requester, {}) if one["kind"] != "personal-token"]
+    values = {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s), **visit.paged(sessions)}
+    return WebPage("account.html", {**values, "password_chars_min": accounts.PASSWORD_CHARS_MIN})
