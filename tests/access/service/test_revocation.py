@@ -19,7 +19,7 @@ from tests.support.secrets.people import new_key, rule
 PASSWORD = "auth/userpass/users/ann/password"
 
 
-async def revoke(secrets, name):
+async def revoke(secrets, name, method="revoke"):
     ended = []
     secrets.clock.advance_ms(1)
 
@@ -27,7 +27,7 @@ async def revoke(secrets, name):
         ended.append(text)
 
     call = SimpleNamespace(uid=0, gid=0, pid=None, params={"name": name}, item=item)
-    return {**await identity_commands(secrets.core)["identity.revoke"].handler(call), "ended": str(ended)}
+    return {**await identity_commands(secrets.core)[f"identity.{method}"].handler(call), "ended": str(ended)}
 
 
 def test_a_stolen_token_that_is_setting_the_password_does_not_keep_it():
@@ -274,6 +274,28 @@ def test_the_logins_of_a_certificate_end_with_its_requester_and_those_of_a_names
         assert all([await secrets.is_valid(one) for one in await make("ann")])  # although they are backdated
 
     secrets = Certificates()
+    run(main)
+
+
+def test_a_preview_ends_nothing_and_the_sparing_form_leaves_machines_all_that_they_need():
+    async def main():
+        secrets = await Certificates().start()
+        ann = await secrets.token("auth/userpass/login/ann", password="p")
+        await secrets("update", "auth/userpass/users/ann", {"token_type": "batch"})
+        own = [ann, await secrets.token("auth/userpass/login/ann", password="p")]
+        secret_id, certificate = await secrets.secret_id(ann), await secrets.certificate(ann)
+        servers = [await secrets.log_in(secret_id), await secrets.step(ann, "batch")]
+        assert secret_id["secret_id_accessor"] in (await revoke(secrets, "ann", "preview"))["ended"]
+        shown = await revoke(secrets, "ann", "preview-own")
+        assert all([await secrets.is_valid(one) for one in own + servers])
+        done = await revoke(secrets, "ann", "revoke-own")
+        assert (len(done["spared"]), done["spared"], done["left"]) == (3, shown["spared"], shown["left"])
+        servers += [await secrets.log_in(secret_id), await secrets.show(certificate)]
+        assert [one for one in own + servers if await secrets.is_valid(one)] == servers
+        await revoke(secrets, "cert:web", "revoke-own")
+        with pytest.raises(errors.InvalidArgument):
+            await secrets.show(certificate)
+
     run(main)
 
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
+from aspenfs.features.client_mounts.core import credentials
 from aspenfs.host.paths import choose_socket
 from tests.support.mount.bare_client import BareClient, Disconnected, top
 from tests.support.mount.users import acting_as
@@ -154,11 +155,20 @@ def ssh(proof):
     return open_
 
 
-def client_mount(person):
+def client_mount(person, token=None):
     site = person.site
-    client = site.keep(closing(BareClient(site.loop, site.address, site.export._replace(token=person.token))))
+    client = site.keep(
+        closing(BareClient(site.loop, site.address, site.export._replace(token=token or person.token)))
+    )
     handle = client.open(client.call("lookup", top("kv/open"), b"key").inode)
     return lambda: not client.is_over and succeeds(client.call, "read", handle, 0, 1)
+
+
+def owned_client(person):
+    made = person.site.admin.call(
+        "client.add", name="e", client=f"c{person.uid}", owner=person.name, ttl_s=3600
+    )
+    return client_mount(person, credentials.decode(made["credentials"].encode()).token)
 
 
 # --- on the host ---
@@ -276,6 +286,14 @@ ENTRANCES = [
             "token",
             "client_mounts/service/registry client_mounts/service/session",
             client_mount,
+        ),
+        ("a client that the person owns", "owner", "", owned_client),
+        ("the page of people", "token", "site/web/people", page("/people")),
+        (
+            "aspen identity by HTTP",
+            "token",
+            "access/web/identity access/service/revocation",
+            request("/api/v1/identity/resolve", {"name": "root"}),
         ),
         ("git by password", "password", "", request(REFS + "upload-pack", proof="password")),
         (

@@ -26,6 +26,7 @@ AREAS = (
     "keys/*",
     "events/*",
     "exports/*",
+    "identity/*",
     "sys/metrics",
     "sys/access",
     "sys/audit-records",
@@ -109,6 +110,10 @@ class Person:
                 admin.write(f"auth/userpass/users/{self.name}", password="another")
                 admin.call("account.revoke-token", of=self.name, name="personal")
                 admin.call("account.remove-key", of=self.name, key="key")
+                with users_socket(self) as own:
+                    for one in own.call("account.list").result:
+                        if one["kind"] == "client":
+                            own.call("account.end", accessor=one["accessor"])
             case "expired":
                 for token in (self.token, self.named_token):
                     admin.write("auth/token/renew", token=token, increment="1s")

@@ -32,6 +32,7 @@ ENDED_BY = {
     "any token": "revoked expired disabled deleted sealed",  # no policy is asked
     "password": "revoked denied disabled deleted sealed",
     "personal token": "revoked expired denied disabled deleted sealed",
+    "owner": "revoked disabled deleted sealed",  # a client has the policy of its export
     "SSH key": "revoked denied disabled deleted sealed",
     "SSH certificate": "expired denied disabled deleted sealed",
     "uid with policies": "denied disabled deleted sealed",
@@ -51,7 +52,7 @@ NO_ENTRANCES = """
     access/core/router access/core/logins/cert/method client_mounts/service/rpc
     forge/service/import_rpc forge/service/rpc hooks/service/handlers secrets/tree/system
     forge/web/rights hooks/tree/files secrets/core/pki/renewal setup/service/requests forge/tree/unfinished
-    access/service/revocation access/service/config
+    access/service/config
 """
 
 

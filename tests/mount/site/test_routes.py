@@ -1,5 +1,6 @@
 """Each route of the web pages refuses what the API refuses, and shows names and values as text."""
 
+import json
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -28,7 +29,38 @@ class Route(NamedTuple):
     refusal: int = 403
 
 
+PERSON, ENTITY = "/people/approle:ci", "identity/entity/id/approle:ci"
 ROUTES = [
+    Route("/people?q=leak", "LIST /v1/identity/entity/id", {"identity/entity/id/": "list"}),
+    Route(PERSON, f"GET /v1/{ENTITY}", {ENTITY: "read"}),
+    Route(
+        PERSON,
+        "POST /api/v1/access/show",
+        {"sys/access": "read sudo"},
+        f"({MARKUP})",
+        also={ENTITY: "read"},
+        refusal=200,
+    ),
+    *(
+        Route(PERSON, f"POST /v1/{ENTITY}", {ENTITY: "update"}, form={"action": one}, also={ENTITY: "read"})
+        for one in ("suspend", "enable")
+    ),
+    *(
+        Route(
+            PERSON.replace("ci", role),
+            f"POST /api/v1/identity/{one}",
+            {"auth/token/revoke-accessor": "update"},
+            form={"action": one},
+            also={"identity/entity/id/*": "read update"},
+        )
+        for one, role in (
+            ("preview", "ci"),
+            ("preview-own", "ci"),
+            ("revoke", "gone"),
+            ("revoke-own", "gone"),
+        )
+    ),
+    Route(f"/audit?q=ci{NAME}", "POST /api/v1/audit/search", {"sys/audit-records": "read sudo"}),
     Route(
         "/topics/jobs",
         "POST /api/v1/topics/jobs/groups/g/receive",
@@ -38,6 +70,8 @@ ROUTES = [
     ),
 ]
 MENUS = {
+    "People": {"identity/entity/id/": "list"},
+    "Audit": {"sys/audit-records": "read sudo"},
     "Topics": {"topics/jobs": "read"},
 }
 
@@ -45,6 +79,19 @@ MENUS = {
 @pytest.fixture(scope="module", autouse=True)
 def _samples(shared_team):
     shared_team.mount.aspen("topic", "create", "jobs")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _machines(shared_team):
+    """Adds two entities, whose ids are known because they are AppRoles'."""
+    write = shared_team.write
+    write("sys/auth/approle", type="approle")
+    for role in ("ci", "gone"):
+        write(f"auth/approle/role/{role}", role_id=role)
+        made = write(f"auth/approle/role/{role}/secret-id", metadata=json.dumps({"name": MARKUP}))["data"]
+        write("auth/approle/login", role_id=role, secret_id=made["secret_id"])
+        write(f"identity/entity/id/approle:{role}", name=role + MARKUP)
+        write("auth/approle/login", role_id=role, secret_id=made["secret_id"])  # is recorded with that name
 
 
 def joined(*rights):

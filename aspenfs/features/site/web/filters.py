@@ -40,6 +40,12 @@ def breakable(path: bytes) -> Markup:
     return Markup("/<wbr>").join(text(path).split("/"))
 
 
+def ticked(message: str) -> Markup:
+    """Formats a command's message: what stands between backticks becomes code."""
+    parts = enumerate(message.split("`"))
+    return Markup().join(Markup("<code>{}</code>").format(one) if at % 2 else one for at, one in parts)
+
+
 def changed(query: Mapping[str, str], **fields: object) -> str:
     """Returns a relative URL with `fields` replaced in the query. Paging is reset unless `fields` set it."""
     return "?" + urlencode(
@@ -61,4 +67,5 @@ FILTERS: Final = {
     "markdown": markup.markdown,
     "quote": quote,
     "text": text,
+    "ticked": ticked,
 }

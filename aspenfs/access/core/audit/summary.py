@@ -1,0 +1,33 @@
+"""The columns in which `aspen audit search` and the web page show a record."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+
+class RecordSummary(NamedTuple):
+    time: str
+    member: str
+    who: str
+    act: str
+    path: str
+    result: str
+    details: str
+
+
+def summary(record: Mapping[str, Any], known_as: Mapping[str, str]) -> RecordSummary:
+    """Returns the texts for a record that a search has found. They are not escaped."""
+    names = (record.get(field) for field in ("entity", "holder", "client", "token"))
+    who = next(filter(None, names), "anonymous" if record["uid"] is None else f"uid {record['uid']}")
+    who = known_as.get(record.get("entity", ""), who)
+    if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
+        who += f" (login uid {record['login_uid']})"
+    return RecordSummary(
+        record["time"][:19] + "Z",
+        record["member"] or "-",  # a node that has always been alone has no name in the log
+        who + (f" from {record['remote']}" if record["remote"] else ""),
+        record.get("act", record["operation"]),
+        record["path"],
+        record["result"],
+        json.dumps(record["details"]) if "details" in record else record.get("reason", ""),
+    )

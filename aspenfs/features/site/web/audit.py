@@ -1,0 +1,45 @@
+"""The page /audit: `aspen audit search` with the visitor's token, the newest record first."""
+
+import json
+from datetime import date
+from functools import partial
+
+from aspenfs import errors
+from aspenfs.access.core.audit.summary import summary
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import Authorizer
+from aspenfs.access.service.audit.paths import RECORDS_PATH
+from aspenfs.features.site.web.site import Site, SiteSection
+from aspenfs.features.site.web.visit import ROWS, Visit, WebPage, no_page
+
+
+def section(site: Site) -> SiteSection:
+    def shows(who: Authorizer) -> bool:
+        return who.may_sudo(SecretsOperation.READ, RECORDS_PATH)
+
+    return SiteSection("audit", "Audit", __package__, partial(_answer, site), shows=shows, rank=70)
+
+
+async def _answer(site: Site, visit: Visit) -> WebPage:
+    """Pages go by time, since each visit adds records, which would shift numbered ones."""
+    if visit.path != b"audit":
+        raise no_page()
+    await site.admit(visit)
+    try:
+        until = visit.query.get("after") or _day(visit, "until") + "~"  # which sorts behind that day's times
+        wanted = {"name": visit.query.get("q", "").strip(), "since": _day(visit, "since"), "until": until}
+        result, items = await site.report(visit, "audit.search", count=ROWS + 1, **wanted)
+    except (errors.NotFound, errors.InvalidArgument) as error:
+        return WebPage("audit.html", {"result": None}).refused(error)
+    found = [json.loads(text) for page in items for text in page]
+    found.sort(key=lambda one: (one["time"], one["record"]), reverse=True)
+    after = found[ROWS - 1]["time"] if len(found) > ROWS else ""
+    rows = [summary(one, result["known_as"])._asdict() for one in found if one["time"] >= after]
+    return WebPage("audit.html", {"result": result, "rows": rows, "after": after})
+
+
+def _day(visit: Visit, name: str) -> str:
+    try:
+        return date.fromisoformat(text).isoformat() if (text := visit.query.get(name)) else ""
+    except ValueError:
+        raise errors.InvalidArgument(f"{name}: give a date such as 2026-03-01") from None

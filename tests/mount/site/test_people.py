@@ -1,0 +1,171 @@
+"""People end their own sessions, and administrators end anybody's, on the pages and by command."""
+
+import json
+
+import pytest
+
+from tests.mount.site.team import Person
+from tests.support.mount.visitors import Visitor
+from tests.support.secrets.people import rule
+from tests.support.web.browser import ENTER, chromium
+
+SMALL_LOG = True
+PASSWORD = "a long password"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _methods(shared_team):
+    shared_team.write("sys/auth/userpass", type="userpass")
+    shared_team.write("sys/auth/approle", type="approle")
+    shared_team.write("auth/approle/role/shop", role_id="role-id-of-shop")
+    paths = "forge-account/*", "forge/*", "auth/approle/role/*"
+    shared_team.write("sys/policy/staff", policy="".join(rule(one, "read", "update") for one in paths))
+    shared_team.call("export.create", name="e", paths=[[b"secrets/secret", False]], client="e", ttl_s=600)
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as started:
+        yield started
+
+
+def add(team, name, **settings):
+    team.write(f"auth/userpass/users/{name}", password=PASSWORD, **settings)
+    team.write(
+        "identity/entity/edit",
+        name=name,
+        aliases=[f"{team.read('sys/auth')['userpass/']['accessor']}:{name}"],
+    )
+    team.write(f"identity/entity/name/{name}", policies="staff")
+    return log_in(team, name)
+
+
+def log_in(team, name):
+    answer = Visitor(team.url).request("POST", f"/v1/auth/userpass/login/{name}", json={"password": PASSWORD})
+    return Person(team.url, name, answer.response.json()["auth"]["client_token"])
+
+
+def valid(*people):
+    return [one.api("GET", "/v1/auth/token/lookup-self").ok for one in people]
+
+
+def valid_clients(team):
+    return {one["name"]: one["owner"] for one in team.call("client.list")["clients"] if one["expires"]}
+
+
+def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_trail(team, browser):
+    ann = add(team, "ann")
+    made = ann.api("POST", "/v1/auth/approle/role/shop/secret-id").json()["data"]
+    auth = team.write("auth/approle/login", role_id="role-id-of-shop", secret_id=made["secret_id"])["auth"]
+    server = Person(team.url, "shop", auth["client_token"])
+    browser.sign_in(team.url, team.admin.token)
+    browser.follow("People")
+    assert ("approle:shop" in browser.text(), "role-id-of-shop" in browser.text()) == (True, False)
+    browser.follow("ann")
+    assert f"{made['secret_id_accessor']} of approle:shop made for a machine" in browser.text("#credentials")
+    for button, expected in (
+        ("Suspend", [False, True]),
+        ("Enable", [True, True]),
+        ("Revoke their own", [True, True]),
+        ("Revoke for good", [False, True]),
+        ("Back", [False, True]),
+        ("Revoke all", [False, True]),
+        ("Revoke for good", [False, False]),
+    ):
+        browser.follow(button)
+        assert valid(ann, server) == expected, button
+        assert button != "Revoke their own" or auth["accessor"] in browser.text("#spared")
+        assert button != "Revoke all" or auth["accessor"] in browser.text("#ended")
+    browser.follow("Audit")
+    with browser.next_page():
+        browser.type("[name=q]", "admin" + ENTER)
+    assert 'identity.revoke cluster\n{"name": "ann"}' in browser.text(".records")
+
+
+def test_somebody_who_may_only_look_gets_no_credentials_buttons_or_trail(team, browser):
+    add(team, "bob")
+    browser.sign_in(team.url, team.person({"identity/entity/id/*": "read list"}).token)
+    browser.follow("People")
+    with browser.next_page():
+        browser.type("[name=q]", "USERPASS:b" + ENTER)
+    assert browser.text(".rows").split() == ["bob", "userpass:bob"]
+    browser.follow("bob")
+    assert "you need read and sudo on sys/access" in browser.text()
+    assert not [word for word in ("Suspend", "Revoke", "Audit", "password") if word in browser.text()]
+    browser.open(f"{team.url}/audit")
+    assert "sys/audit-records" in browser.text("main")
+
+
+def test_the_pages_of_the_trail_have_each_record_once_and_bad_input_keeps_the_form(team):
+    for number in range(60):
+        team.write(f"secret/data/many/{number}", data={"value": "v"})
+    first = team.admin.get("/audit?q=secret/many/")
+    team.write("secret/data/many/later", data={"value": "v"})
+    paths = first.texts("li/div/code") + team.admin.get(first.link("Next")).texts("li/div/code")
+    assert paths == [f"secret/data/many/{number}" for number in reversed(range(60))]
+    day = first.texts("time")[0][:10]
+    assert team.admin.get(f"/audit?q=secret/many/59&since={day}&until={day}").all("time")
+    assert "No records" in team.admin.get("/audit?until=2001-01-01").text()
+    assert "give a date" in team.admin.get("/audit?since=soon", 400).text()
+    assert team.admin.get("/audit?q=nemo", 404).all("input[@value='nemo']")
+
+
+def test_a_person_ends_a_lost_laptop_in_the_browser(team, browser):
+    lost, own, other = add(team, "cy"), log_in(team, "cy"), add(team, "di")
+    team.mount.aspen("client", "add", "e", "notebook", "--owner", "cy")
+    team.call("client.rotate", client="notebook", ttl_s=600)
+    browser.sign_in(team.url, own.token)
+    browser.follow("cy")
+    assert browser.text("#sessions").count("from 127.0.0.1") == 2
+    browser.follow("End all other")
+    assert (valid(lost, own, other), valid_clients(team)["notebook"]) == ([False, True, True], "cy")
+    with browser.next_page():
+        browser.type("[aria-label='End notebook']", ENTER)
+    assert "notebook" not in valid_clients(team)
+
+
+def test_a_session_is_ended_only_by_its_owner_with_the_right_and_never_by_a_personal_token(team):
+    ed, other = add(team, "ed"), add(team, "fay")
+    [session] = ed.api("POST", "/api/v1/account/list").json()["result"]
+    made = ed.api("POST", "/api/v1/account/create-token", {"name": "git", "read": ["*"]}).json()["result"]
+    personal, named = Person(team.url, "ed", made["token"]), {"accessor": session["accessor"]}
+    for method, body in (("list", {}), ("end", named), ("end-others", {})):
+        assert personal.api("POST", f"/api/v1/account/{method}", body).status_code == 403
+    assert other.api("POST", "/api/v1/account/end", named).status_code == 404
+    assert ed.api("POST", "/api/v1/account/end", {"accessor": made["accessor"]}).ok
+    team.write("identity/entity/name/ed", policies=[])
+    assert ed.api("POST", "/api/v1/account/end", named).status_code == 403
+    assert valid(ed, personal) == [True, False]
+
+
+def test_a_new_password_must_be_long_enough_and_ends_the_other_logins(team):
+    batch = add(team, "gus", token_type="batch")
+    team.write("auth/userpass/users/gus", token_type="service")
+    lost, own = log_in(team, "gus"), log_in(team, "gus")
+    for new, status, expected in (("7 chars", 400, [True] * 3), ("8 chars!", 200, [False, False, True])):
+        typed = {"user": "userpass:gus", "password": PASSWORD, "new_password": new, "repeated_password": new}
+        own.submit(own.get("/account"), "change-password", status, **typed)
+        assert valid(batch, lost, own) == expected
+
+
+def test_revoking_ends_the_clients_that_somebody_owns_and_lists_those_with_their_name(team):
+    add(team, "hal")
+    for client, owner in (("tablet", "hal"), ("hal-pc", None), ("hall", None), ("hal", "admin")):
+        team.call("client.add", name="e", client=client, owner=owner, ttl_s=600)
+    before = valid_clients(team).keys()
+    shown = json.loads(team.mount.aspen("identity", "revoke", "hal", "--dry-run", "--json"))
+    assert valid_clients(team).keys() == before
+    assert [one.split()[2] for one in shown["left"] if one.startswith("the client")] == ["hal-pc"]
+    assert b"ended: the client tablet" in team.mount.aspen("identity", "revoke", "hal", "--spare-machines")
+    assert before - valid_clients(team).keys() == {"tablet"}
+
+
+def test_revoking_by_a_token_needs_the_right_to_disable_and_never_ends_its_own_login(team):
+    ivy, revoker = add(team, "ivy"), team.person({"auth/token/revoke-accessor": "update"})
+    for who, body, status in (
+        (revoker, {"name": "ivy"}, 403),
+        (team.admin, {"name": "admin"}, 403),
+        (team.admin, {"name": "ivy", "dry_run": True}, 400),
+    ):
+        assert who.api("POST", "/api/v1/identity/revoke", body).status_code == status
+    assert valid(ivy, team.admin) == [True, True]
