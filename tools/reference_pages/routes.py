@@ -40,7 +40,8 @@ _GIT = (
 _SITE = {
     "/ /forge /forge/{repo} /forge/-/new": "repositories",
     "/waiting": "the patches and issues that wait for you",
-    "/account": "your SSH keys and tokens",
+    "/account": "your sessions, SSH keys and tokens",
+    "/people /people/{id} /audit": "identities with their credentials, and the audit trail",
     "/topics /topics/{topic} /topics/{topic}/{group}": "topics and consumer groups",
     "/cluster": "members and problems",
     "/sign-in /sign-in/oidc/{mount} /sign-out": "sessions",
@@ -109,6 +110,8 @@ def _own_api() -> Iterator[str]:
         "access/show": "name",
         "access/check": "name action path",
         "audit/search": "name count since until",
+        "identity/resolve": "name to_grant with_tokens",
+        **{f"identity/{one}": "name" for one in ("preview", "preview-own", "revoke", "revoke-own")},
     }
     yield table(
         ("request", "fields"), ((f"`POST /api/v1/{one}`", names(reports[one].split())) for one in reports)
