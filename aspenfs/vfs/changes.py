@@ -181,7 +181,7 @@ class MountChanges:
         for tree in self.inodes.trees:
             tree.replaced()
         self.names.all_changed()
-        self.paths.all_permissions_changed()
+        self.paths.permissions.all_permissions_changed()
         self.invalidate_all()
 
     def invalidate_all(self) -> None:

@@ -16,6 +16,8 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
+from aspenfs.vfs.records import RECORDS, decode
+
 FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
 REFUSED: Final = "paths.refused"  # that of the threads which have got ESTALE; its new keys do so too
@@ -254,4 +256,6 @@ class Ledger:
                     known.update(zip(array("Q", subject), array("Q", rest[0]), strict=True))
                 else:
                     tables[subject] = rest[0]
+        for name in tables.keys() & RECORDS:
+            tables[name] = {key: decode(RECORDS[name], one) for key, one in tables[name].items()}
         self._tables = {name: LoggedTable(name, self._append, items) for name, items in tables.items()}

@@ -119,7 +119,7 @@ class Directories:
             left_s = min((self.inodes.timeouts(tree, one.ino)[0] for one in attributes if one), default=0.0)
             kept = CacheTimeouts(left_s, left_s)
         if tree.checks_paths:
-            given = self._paths.given
+            given = self._paths.walks.given
             return [
                 attr and (base | attr[0], given((inode, name), base | attr[0], attr.mode, kept), attr)
                 for name, attr in zip(names, attributes, strict=True)

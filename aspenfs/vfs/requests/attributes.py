@@ -65,7 +65,7 @@ class AttributeRequests:
     ) -> tuple[CacheTimeouts, Attr]:
         """`fh` is given if the kernel itself needs the size of that open file."""
         if caller and self.paths.calls:
-            await self.paths.before_getattr(inode, caller.pid)
+            await self.paths.walks.before_getattr(inode, caller.pid)
         began = self._changed.begin_getattr(inode)
         try:
             reply = await self._getattr(inode, caller, fh)
@@ -88,18 +88,18 @@ class AttributeRequests:
         try:
             attr = await tree.getattr_by(ino, caller)
             if caller and (may_lag or (self.names.outdated and is_checked)):
-                await self.paths.before_denial(tree, attr, caller, may_lag=may_lag)
+                await self.paths.permissions.before_denial(tree, attr, caller, may_lag=may_lag)
                 attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
             # A removed file is kept only for the connections and the daemon that knew it.
             if (left := self.values.of_removed(inode)) is None and caller and self.paths.covers(tree):
-                left = await self.paths.check_gone(inode, caller)
+                left = await self.paths.walks.check_gone(inode, caller)
             if left is None:
                 raise
             return UNCACHED, left
         except errors.Stale:
             if caller and not fh and self.paths.covers(tree):
-                self.paths.suspect_refusal(caller)  # it may be fstat(2), which is not repeated
+                self.paths.refusals.suspect_refusal(caller)  # it may be fstat(2), which is not repeated
             raise
         if tree.shows_store and self.forbids_attr_caching(attr.mode):
             await self.coherence.before_listing(tree, ino)
@@ -135,7 +135,7 @@ class AttributeRequests:
         if wanted.mode is not None and caller.uid and {wanted.size, wanted.uid, wanted.gid} == {None}:
             await retry_refusal(self.coherence, partial(self._check_chmod, inode, caller))
         if not tree.has_values:
-            await self.paths.check_touch(inode, wanted, caller)
+            await self.paths.permissions.check_touch(inode, wanted, caller)
         change = partial(tree.setattr, ino, wanted, caller)
         if inode in self.values.views:
             file, size = None if fh is None else self.handles.file(fh), wanted.size
@@ -181,7 +181,7 @@ class AttributeRequests:
                 raise
 
     async def _truncate(self, inode: int, caller: Caller, change: Callable[[], Awaitable[Attr]]) -> Attr:
-        await self.paths.check_mode(inode, os.W_OK, caller)
+        await self.paths.permissions.check_mode(inode, os.W_OK, caller)
         return await change()
 
     async def _attr_of_open(self, inode: int, caller: Caller) -> Attr:
@@ -198,7 +198,7 @@ class AttributeRequests:
 
     async def _check_xattr(self, inode: int, name: bytes, access: int, caller: Caller | None) -> None:
         if caller is not None and name.startswith(b"user."):  # the mode does not govern the other namespaces
-            await self.paths.check_mode(inode, access, caller)
+            await self.paths.permissions.check_mode(inode, access, caller)
 
     async def getxattr(self, inode: int, name: bytes, caller: Caller | None = None) -> bytes:
         if self.values.storing_late:

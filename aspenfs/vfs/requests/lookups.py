@@ -67,7 +67,7 @@ class Lookups:
         if caller is not None and not thread:
             self.coherence.note_hidden_caller()
         if self.paths.calls:
-            await self.paths.before_walk(thread)
+            await self.paths.refusals.before_walk(thread)
         if tree.shows_store:
             if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name, caller)):
                 return kept
@@ -95,11 +95,11 @@ class Lookups:
             if self.coherence.timeouts(tree).negative_timeout_s:
                 self.names.absent((parent, name))
             if caller is not None and self.paths.covers(tree):
-                await self.paths.check_absent((parent, name), caller)
+                await self.paths.walks.check_absent((parent, name), caller)
             raise
         except errors.Stale:
             if caller is not None and self.paths.covers(tree):
-                self.paths.note_refused(caller, (parent, name))
+                self.paths.refusals.note_refused(caller, (parent, name))
             raise
         except errors.Diverged:
             if tree is not self.inodes.root_tree:
@@ -120,13 +120,13 @@ class Lookups:
         if stat.S_ISDIR(attr.mode) and self.names.invalidate_former((parent, name), inode):
             await self._changed.wait_queued()
             if caller and self.paths.covers(tree):
-                self.paths.suspect_refusal(caller, (parent, name))
+                self.paths.refusals.suspect_refusal(caller, (parent, name))
             return await self.lookup(parent, name, caller)  # it may have changed meanwhile
         is_late = False
         if caller and self.names.outdated:
-            checking = self.paths.check_renamed((parent, name), inode, attr, caller)
+            checking = self.paths.walks.check_renamed((parent, name), inode, attr, caller)
             is_late = await self.inodes.before_entry(inode, checking)
-        timeouts = self.paths.given(
+        timeouts = self.paths.walks.given(
             (parent, name), inode, attr.mode, self.inodes.timeouts(tree, attr.ino), thread
         )
         is_changed = caller is not None and not self._changed.is_quiet(inode) and not self.coherence.alone
@@ -178,7 +178,7 @@ class Lookups:
             with suppress(errors.NotFound):  # it has most probably just expired, so its path is not sent
                 return await lookup()
         try:
-            return await self.paths.with_cached_path([name[0]], lookup)
+            return await self.paths.outdated.with_cached_path([name[0]], lookup)
         except PathChanged:
             raise errors.NotFound("no such name in this directory") from None
 
@@ -231,7 +231,7 @@ class Lookups:
             timeouts = UNCACHED
         above = self.inodes.inode_of(tree, parent)
         if tree.checks_paths:
-            timeouts = self.paths.given((above, name), inode, attr.mode, timeouts)
+            timeouts = self.paths.walks.given((above, name), inode, attr.mode, timeouts)
         else:
             self.names.dropped((above, name))
         self.journals.given(above, name, inode)
@@ -243,5 +243,5 @@ class Lookups:
             return await tree.readlink(ino)
         except errors.Stale:
             if caller is not None and self.paths.covers(tree):
-                self.paths.note_refused(caller)
+                self.paths.refusals.note_refused(caller)
             raise

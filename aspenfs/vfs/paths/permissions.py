@@ -1,0 +1,277 @@
+"""Keeps the kernel from admitting or denying a call by permissions that another host has changed.
+
+After `chmod 700 d` on another host, this kernel may still let a user pass `d` by its cached mode. The OPEN of
+`d/a` is then refused, the mode is dropped, and the repeated walk ends with EACCES. Where no repetition would
+help, the request is denied here.
+"""
+
+import os
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.host.callers import CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER
+from aspenfs.host.local_user import LocalUser
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.kernel.ageing import SHORT_TICKS
+from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S
+from aspenfs.vfs.kernel.names import Name
+from aspenfs.vfs.paths.calls import PathCall, Refusals
+from aspenfs.vfs.paths.outdated import OutdatedNames
+from aspenfs.vfs.permissions import chooses_times, seems_denied, shown_by
+from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree
+from aspenfs.vfs.values.host import ValueHost
+
+_EVERY_BIT: Final = os.R_OK | os.W_OK | os.X_OK
+
+
+class PermissionChecks:
+    def __init__(
+        self, inodes: MountInodes, host: ValueHost, refusals: Refusals, outdated: OutdatedNames
+    ) -> None:
+        self._inodes = inodes
+        self._host = host
+        self._refusals = refusals
+        self._outdated = outdated
+        self._names = inodes.names
+        self._coherence = inodes.coherence
+        self._ageing = inodes.coherence.ageing
+        self._changed = inodes.coherence.inodes
+        self._all_permissions_until = self._late_walks_until = 0
+
+    def note_late_walk(self) -> None:
+        """Records that a hidden caller goes on with a walk that began before its refusal waited."""
+        self.all_permissions_changed()
+        self._late_walks_until = self._all_permissions_until
+
+    def all_permissions_changed(self) -> None:
+        """Records that changes of permissions may have been missed."""
+        if not self._coherence.alone:
+            self._all_permissions_until = self._ageing.now + SHORT_TICKS
+
+    @property
+    def has_new_permissions(self) -> bool:
+        return max(self._changed.permissions_until, self._all_permissions_until) > self._ageing.now
+
+    def is_walk_late(self, caller: Caller) -> bool:
+        """Whether a hidden caller may have passed directories before a refusal that has waited."""
+        return not caller.pid and self._late_walks_until > self._ageing.now
+
+    def _permissions_change(self, inode: int) -> int | None:
+        """Returns the number of a recent change. 0 stands for one that may have been missed."""
+        change = self._changed.new_permissions(inode)
+        return 0 if change is None and self._all_permissions_until > self._ageing.now else change
+
+    def doubts_permissions(self, inode: int, uid: int) -> bool:
+        """Whether the kernel may have admitted a user to an inode by outdated permissions."""
+        if uid and inode in self._changed.unsure_modes:
+            return True
+        if not (
+            uid and self.has_new_permissions and self._coherence.checks_paths(self._inodes.locate(inode)[0])
+        ):
+            return False
+        passed = inode, *(one.name[0] for one in self._names.above([inode]))
+        return any(self._permissions_change(one) is not None for one in passed)
+
+    async def check_mode(self, inode: int, access: int, caller: Caller, *, or_owner: bool = False) -> None:
+        """Raises AccessDenied for an access that the kernel has allowed by former permissions. It discards
+        all attributes during a local write or truncation, so repeating the call would not help. A hidden
+        caller counts as having no capabilities, so only a certain change of an open file denies it.
+        `or_owner` means that the file's owner needs no permission for this call.
+        """
+        unsure, is_open = self._changed.unsure_modes, inode in self._inodes.open_counts
+        if inode not in unsure or not caller.uid:
+            return
+        tree, ino = self._inodes.locate(inode)
+        is_certain, view = is_open and unsure[inode], self._inodes.view
+        if self._coherence.checks_paths(tree) and await seems_denied(tree, ino, access, caller, view):
+            _, uid, gid = shown_by(view, await tree.getattr(ino))
+            if or_owner and caller.uid == uid:
+                return
+            any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH * (access == os.R_OK) | CAP_FOWNER * or_owner
+            overrides = self._host.callers.is_capable(caller.pid, any_of, uid, gid)
+            if overrides is None and is_certain:
+                overrides = not await seems_denied(tree, ino, access, caller, view, in_any_group=True)
+            if overrides is False:
+                raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
+        if not is_open and self._permissions_change(inode) is None:
+            unsure.pop(inode, None)
+
+    async def check_touch(self, inode: int, wanted: SetAttr, caller: Caller) -> None:
+        """Applies `check_mode` to a change of the times to now. For other times the tree checks the owner."""
+        if wanted.size is None and wanted.atime_ns and not chooses_times(wanted, self._host.clock.time_ns()):
+            await self.check_mode(inode, os.W_OK, caller, or_owner=True)
+
+    async def check_permissions(
+        self,
+        caller: Caller,
+        call: PathCall | None,
+        inode: int | None,
+        access: int,
+        names: Sequence[Name],
+        *,
+        removes: bool,
+    ) -> None:
+        """Raises Stale if recently changed permissions seem to deny a request. Only the kernel can always
+        tell: it knows the caller's capabilities, and the directory at which the walk began.
+
+        A repeated call cannot be refused again, although the kernel may have discarded the replies with the
+        new permissions. So it is denied here, wherever that is certain.
+        """
+        repeated = call if call and call.repeats(names) else None
+        # The kernel has judged what the walk has looked up, which leaves out the directory at its start.
+        # Those above that one do not concern the call.
+        judged = {*repeated.renewed.values()} if repeated and repeated.target else set()
+        if inode is not None and inode not in judged:
+            judged.clear()
+        parents = [parent for parent, _ in names]
+        wanted = dict.fromkeys(parents, os.W_OK | os.X_OK)
+        if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
+            wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
+        if inode is not None:
+            wanted[inode] = access
+        reached = [*wanted, *(call.symlinks if call else ())]
+        entries = self._names.above(reached, with_dormant=self.is_walk_late(caller))
+        denied = []
+        for one, bits in ({entry.name[0]: os.X_OK for entry in entries} | wanted).items():
+            if (change := self._permissions_change(one)) is None:
+                continue
+            if repeated and (judged or change <= repeated.renewed_at.get(one, repeated.refused_at)):
+                if one in parents:
+                    await self._deny_by_mode(one, os.W_OK | os.X_OK, caller)
+                elif repeated.has_searched(one, since=0 if judged and one not in judged else change):
+                    await self._deny_by_mode(one, os.X_OK, caller)
+                continue
+            if await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
+                denied.append(one)
+        if removes:
+            for name in names:
+                if (child := await self._sticky_child(name, caller)) is None:
+                    continue
+                if repeated:
+                    if await self._lacks(CAP_FOWNER, child, caller):
+                        raise errors.NotPermitted(f"the sticky bit protects {name[1]!r}")
+                # Without timeouts the kernel has a former owner only if it has discarded a reply.
+                elif not self._coherence.is_uncached or self._permissions_change(child) is not None:
+                    denied += name[0], child
+        if not denied:
+            return
+        error = await self._refusals.error(caller, f"the permissions of inode {denied[0]}")
+        for one in denied:
+            await self._drop_mode(one, caller.pid)
+        for entry in entries:  # a later call for the same target would pass for the repeated one
+            self._names.contend(entry)
+        call = self._refusals.note_refused(caller)
+        call.target, call.removed = self.target(inode, names), frozenset(names if removes else ())
+        call.step("restart")
+        raise error
+
+    async def _deny_by_mode(self, directory: int, bits: int, caller: Caller) -> None:
+        any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH * (bits == os.X_OK)
+        is_denied = await seems_denied(*self._inodes.locate(directory), bits, caller, self._inodes.view)
+        if is_denied and await self._lacks(any_of, directory, caller):
+            raise errors.AccessDenied(f"another host has changed the permissions of inode {directory}")
+
+    async def _lacks(self, capabilities: int, inode: int, caller: Caller) -> bool:
+        """Whether the caller is known to have none of these capabilities for an inode."""
+        tree, ino = self._inodes.locate(inode)
+        try:
+            _, uid, gid = shown_by(self._inodes.view, await tree.getattr(ino))
+        except (errors.NotFound, errors.Stale):
+            return False  # the request reports it
+        return self._host.callers.is_capable(caller.pid, capabilities, uid, gid) is False
+
+    async def renew_modes(self, directories: Sequence[int], caller: Caller) -> None:
+        """Precedes the refusal of a walk in these directories. The repeated call cannot be refused for the
+        permissions that have changed by now, so the kernel must judge it by the new ones.
+        """
+        if not (caller.uid and caller.pid and self.has_new_permissions):
+            return
+        symlinks = call.symlinks if (call := self._refusals.calls.get(caller.pid)) else ()
+        passed = {entry.name[0]: os.X_OK for entry in self._names.above([*directories, *symlinks])}
+        for one, bits in (passed | dict.fromkeys(directories, os.W_OK | os.X_OK)).items():
+            is_changed = self._permissions_change(one) is not None
+            if is_changed and await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
+                await self._drop_mode(one, caller.pid)
+
+    async def _drop_mode(self, inode: int, thread: int) -> None:
+        """Makes a repeated walk ask for an inode's mode. No LOOKUP renews the directory at its start."""
+        self._changed.hold(inode, thread)
+        await self._changed.wait_invalidated(inode)
+        self._changed.drop_old_attributes(inode, despite_holds=True)
+
+    async def _sticky_child(self, name: Name, caller: Caller) -> int | None:
+        """Returns the inode of a name if the sticky bit protects it from the caller. It does not rely on the
+        recorded changes, because the name may lead to another file than the kernel has checked.
+        """
+        tree, ino = self._inodes.locate(name[0])
+        if tree.may_lag(ino):  # under `nowsync`, the barrier of its path may not cover the directory
+            await self._coherence.before_lookup(tree, ino, name[1])
+        try:
+            directory = await tree.getattr(ino)
+        except (errors.NotFound, errors.Stale):
+            return None  # the request reports it
+        if not directory.mode & stat.S_ISVTX or (child := await self._outdated.look_up(*name)) is None:
+            return None
+        owners = (shown_by(self._inodes.view, one).uid for one in (directory, child))
+        if LocalUser.of(caller.uid, caller.gid).passes_sticky_bit(directory.mode, *owners):
+            return None
+        return self._inodes.inode_of(tree, child.ino)
+
+    def target(self, inode: int | None, names: Sequence[Name]) -> frozenset[int | bytes]:
+        """Returns the inode and the last names of a request. Its repetition has at least one of them."""
+        found: list[int | bytes] = [name for _, name in names]
+        if inode is not None:
+            found += (inode, *(one.name[1] for one in self._names.of(inode)))
+        return frozenset(found)
+
+    async def before_denial(self, tree: Tree, attr: Attr, caller: Caller, *, may_lag: bool) -> None:
+        """Passes a barrier if the kernel may deny a call by the reply to this GETATTR. fstat(2) and walks
+        must go on without a majority, so the wait is short and never fails. Raises Stale if the call is an
+        open that would be denied by an inode which its path no longer names.
+        """
+        coherence, tasks, search = self._coherence, self._host.tasks, os.X_OK * stat.S_ISDIR(attr.mode)
+        inode, view = self._inodes.inode_of(tree, attr.ino), self._inodes.view
+
+        async def is_denied(bits: int) -> bool:
+            is_plain = search or attr.mode & 0o111 or not bits & os.X_OK
+            return bits != 0 and (not is_plain or await seems_denied(tree, attr.ino, bits, caller, view))
+
+        async def pass_barrier() -> None:
+            with suppress(errors.AspenError):
+                if tree.is_remote:
+                    await coherence.before_read(tree, attr.ino)
+                else:
+                    await self._outdated.find([inode], read=inode, only_reads=True)
+            passed.set()
+
+        # Without timeouts each walk must be current by itself, and no LOOKUP renews its first directory.
+        may_admit = search and caller.uid and coherence.gives_no_timeouts
+        if not coherence.reads_wait or coherence.cut_off or not (may_admit or await is_denied(_EVERY_BIT)):
+            return
+        is_opening = bool(wanted := self._host.callers.wanted_access(caller.pid))
+        if wanted is not None and not (may_admit or await is_denied(wanted | search)):
+            return
+        if may_lag:
+            passed = tasks.event()
+            tasks.spawn(pass_barrier)
+            await tasks.wait(passed, SHARED_TIMEOUT_S)
+        if wanted is None and not (search or inode in self._inodes.open_counts):  # so it is not fstat(2)
+            wanted = os.R_OK | os.W_OK
+        elif wanted is None and search and await is_denied(os.R_OK):  # nor is this: it could not open it
+            wanted = search
+        outdated = self._outdated.above(inode)
+        is_repeated = self._refusals.was_refused(caller.pid)
+        if is_repeated and not search and (call := self._refusals.calls[caller.pid]).walked:
+            own = [one for one in outdated if one.inode == inode]  # a repeated walk has looked its file up
+            is_repeated = call.repeats((), own)
+        if wanted and outdated and not is_repeated and await is_denied(wanted | search):
+            await self.renew_modes([one.name[0] for one in self._names.of(inode)], caller)
+            call = self._refusals.note_refused(caller, is_certain=is_opening)
+            if search:
+                call.denier = inode
+            else:
+                self._refusals.note_request(call, frozenset([inode]), is_restarted=True)
+            raise await self._refusals.error(caller, repr(outdated[0].name[1]))

@@ -1,0 +1,222 @@
+"""Records and checks the LOOKUPs and GETATTRs of a walk, since some calls end without a further request.
+
+Another host replaces the directory `live`, and only the new one has `page`. This kernel looks for `page` in
+the old one, and ENOENT would end the call. `WalkChecks.check_absent` answers ESTALE instead.
+"""
+
+import stat
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.kernel.coherence import CacheTimeouts
+from aspenfs.vfs.kernel.names import OUTDATED, Name
+from aspenfs.vfs.paths.calls import PathCall, Refusals
+from aspenfs.vfs.paths.outdated import OutdatedNames
+from aspenfs.vfs.paths.permissions import PermissionChecks
+from aspenfs.vfs.tree import Attr, Caller
+from aspenfs.vfs.values.host import ValueHost
+
+_SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
+
+
+class WalkChecks:
+    def __init__(
+        self,
+        inodes: MountInodes,
+        host: ValueHost,
+        refusals: Refusals,
+        outdated: OutdatedNames,
+        permissions: PermissionChecks,
+    ) -> None:
+        self._inodes = inodes
+        self._host = host
+        self._refusals = refusals
+        self._outdated = outdated
+        self._permissions = permissions
+        self._names = inodes.names
+        self._coherence = inodes.coherence
+        self._ageing = inodes.coherence.ageing
+        self._changed = inodes.coherence.inodes
+
+    def given(
+        self, name: Name, inode: int, mode: int, timeouts: CacheTimeouts, thread: int = 0
+    ) -> CacheTimeouts:
+        """Records an entry of a tree that checks paths, and returns its timeouts. `thread` is set for a reply
+        to that thread's LOOKUP.
+        """
+        names, is_directory, call = self._names, stat.S_ISDIR(mode), self._refusals.calls.get(thread)
+        if self._coherence.alone and not is_directory:
+            names.dropped(name)
+            return timeouts
+        is_revalidated = is_directory and names.directories.get(inode) == name
+        entry = names.given(name, inode, is_directory=is_directory)
+        is_cached = self._may_cache(name, inode, thread)
+        if stat.S_ISLNK(mode):  # the kernel caches its target, so no request would show that a walk used it
+            is_cached = False
+            if thread:
+                call = self._refusals.keep(call or PathCall(thread))
+                call.symlinks = (*(one for one in call.symlinks if one != inode), inode)[-_SYMLINKS_MAX:]
+        elif thread and not is_cached:
+            for former in names.of(inode):  # the kernel moves a directory's only entry to this name
+                if is_directory and former.state == OUTDATED:
+                    former.bypassers |= {thread}
+        if call is not None and call.is_refused:
+            if call.renew(name, inode):  # it must not become outdated before the repeated request
+                is_cached, call.renewed_at[inode] = False, self._ageing.changes
+            elif is_cached:
+                call.renewed.pop(name, None)
+            self._refusals.note_walked(call, name, inode)
+        if not is_cached and entry.wanted_until <= self._ageing.now:
+            timeouts = timeouts._replace(entry_timeout_s=0.0)
+        if timeouts.entry_timeout_s:
+            names.cache(entry)
+        if is_directory:
+            now_ns = self._host.clock.time_ns()
+            if is_revalidated and entry.expires_ns < now_ns:
+                entry.expired_until_ns = now_ns
+            entry.expires_ns = now_ns + int(timeouts.entry_timeout_s * 1e9)
+        return timeouts
+
+    def will_check(self, name: Name, inode: int, mode: int, thread: int) -> bool:
+        """Whether `given` would record an entry as cached, so that the calls which come through it are
+        checked. Any other entry must be current.
+        """
+        if stat.S_ISLNK(mode) or self._coherence.gives_no_timeouts:
+            return False
+        return not self._refusals.was_refused(thread) and self._may_cache(name, inode, thread)
+
+    def _may_cache(self, name: Name, inode: int, thread: int) -> bool:
+        """A name that a repeated call has looked up gets no timeout from other threads either. That call may
+        have ended in the kernel, and its thread's next one would pass through the name.
+        """
+        if self._refusals.walks and any(
+            name in one.renewed for other, one in self._refusals.walks.items() if other != thread
+        ):
+            return False
+        return self._names.may_cache(name, inode)
+
+    async def check_absent(self, name: Name, caller: Caller) -> None:
+        """Checks a failed LOOKUP. Raises Stale if the walk may have come through an outdated name, and the
+        name exists where the path leads now. The kernel does not repeat the last lookup of mkdir(2) and its
+        like, so the name must be invalidated before the thread's next call passes for a repetition.
+        """
+        call = self._refusals.calls.get(caller.pid)
+        outdated = await self._outdated.find([name[0]], only_reads=True)
+        outdated = [one for one in outdated if caller.pid not in one.bypassers]
+        if self._outdated.follows_crash:
+            outdated.append(self._outdated.unknown)
+        is_second = call is not None and call.asks_again == name and not call.walked
+        is_repeated = call and call.repeats([name], outdated) and not is_second
+        if outdated and not is_repeated and await self._outdated.exists_elsewhere(name):
+            await self._changed.wait_queued()
+            await self._permissions.renew_modes([name[0]], caller)
+            asks_again = not is_second and await self._revalidates_removed(name)
+            self._refusals.note_refused(caller, name).asks_again = name if asks_again else None
+            raise await self._refusals.error(caller, repr(outdated[0].name[1]))
+        # After a refused GETATTR, the first attempt of an open still looks up the name that it would create.
+        if call is not None and call.is_refused:
+            if call.walked or (call.is_certain and call.denier != name[0]):
+                call.renew(name, 0)
+            if self._refusals.calls.get(caller.pid) is call:
+                self._refusals.note_walked(call, name)
+
+    async def _revalidates_removed(self, name: Name) -> bool:
+        """Whether the kernel seems to have an entry in a removed directory, since it keeps its file."""
+        child = self._names.inode_of(name) or 0
+        if not self._inodes.knows(child) or child in self._inodes.open_counts:
+            return False
+        tree, ino = self._inodes.locate(name[0])
+        try:
+            return not (await tree.getattr(ino)).nlink
+        except (errors.NotFound, errors.Stale):
+            return True
+
+    async def check_renamed(self, name: Name, inode: int, attr: Attr, caller: Caller) -> bool:
+        """Checks a LOOKUP that has found an inode. Raises Stale if its call keeps the file's outdated name
+        from being invalidated, since a rename(2) between the two would succeed without any request.
+        Returns True if it may have waited.
+        """
+        names, call = self._names, self._refusals.calls.get(caller.pid)
+        former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
+        is_repeated = call and call.repeats([name], () if name in call.request else former)
+        is_known = self._inodes.knows(inode) or (call and name in call.request)  # or was, until its refusal
+        is_unknown = self._outdated.follows_crash and is_known and stat.S_ISREG(attr.mode)
+        is_unknown = is_unknown and (not names.of(inode) or self._host.callers.is_renaming(caller.pid))
+        if is_unknown and not (call and call.has_begun_anew(name)):
+            if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
+                await self._permissions.renew_modes([name[0]], caller)
+                is_second = bool(call and name in call.request)
+                self._refusals.note_request(
+                    self._refusals.note_refused(caller), frozenset([name]), is_restarted=is_second
+                )
+                error = await self._refusals.error(caller, repr(name[1]))
+                if not caller.pid:  # if this was a revalidation, its walk goes on after that wait
+                    self._permissions.note_late_walk()
+                elif not is_second:
+                    self._changed.hold(name[0], caller.pid)  # for `before_getattr`
+                raise error
+        elif former and stat.S_ISDIR(attr.mode):
+            self._refusals.suspect_refusal(caller, name)
+        elif former and attr.nlink == 1 and not is_repeated:
+            for one in former:
+                if not one.change and names.get(one.name) is one:  # now it is certain
+                    names.outdate(one, self._ageing.next_change())
+                    names.invalidate(one.name)
+            if self._host.callers.is_renaming(caller.pid) is False:  # its lock would only hold that up
+                return False
+            if not await self._changed.wait_queued():
+                # After an error for a name that it has, the kernel only looks it up anew, with its locks.
+                # It can have any name, since it keeps an expired one for longer than its record lasts.
+                is_revalidation = not self._refusals.was_refused(caller.pid)
+                self._refusals.suspect_refusal(caller)
+                if caller.pid:
+                    call = self._refusals.calls[caller.pid]
+                    if is_revalidation:
+                        call.revalidated = frozenset((name, inode))
+                    else:
+                        call.request = frozenset((name, inode))
+                    self._changed.hold(name[0], caller.pid)  # for `before_getattr`
+                raise await self._refusals.error(caller, repr(former[0].name[1]))
+            return True
+        return False
+
+    async def before_getattr(self, inode: int, thread: int) -> None:
+        """Recognises a repeated rename(2) by its check of a directory's mode. For names in the working
+        directory, that is the only request before it takes its locks again.
+        """
+        if self._refusals.was_refused(thread) and self._host.callers.is_renaming(thread):
+            request = (call := self._refusals.calls[thread]).request or call.revalidated
+            if not call.walked and any(isinstance(one, tuple) and one[0] == inode for one in request):
+                self._refusals.note_request(call, request, is_restarted=True)
+            await self._refusals.before_walk(thread)
+        elif (
+            thread in self._refusals.calls and self._refusals.calls[thread].revalidated
+        ):  # an unknown caller may take locks too
+            await self._refusals.before_walk(thread)
+
+    async def check_gone(self, inode: int, caller: Caller) -> Attr | None:
+        """Checks a GETATTR of an inode that is gone. Raises Stale, because the name that a walk has used can
+        lead to another inode by now. A repetition passes, such as one in a removed directory.
+
+        Directories of keys vanish often, and fstat(2) is not repeated, so these are refused only if their
+        path leads elsewhere. Returns the attributes of one that exists again.
+        """
+        if (call := self._refusals.calls.get(caller.pid)) is not None and call.gone == inode:
+            return None
+        tree, ino = self._inodes.locate(inode)
+        if tree.has_keys:
+            outdated = self._outdated.above(inode)
+            if not (outdated and (own := self._names.of(inode))) or (call and call.repeats((), outdated)):
+                return None
+            found = await self._outdated.look_up(*(name := own[-1].name))
+            if found.ino == ino if found else not await self._outdated.exists_elsewhere(name):
+                return found
+        await self._permissions.renew_modes([one.name[0] for one in self._names.of(inode)], caller)
+        is_walk = self._outdated.follows_crash or bool(
+            self._names.above([inode])
+        )  # otherwise it is mostly fstat(2)
+        self._refusals.note_refused(caller, is_certain=is_walk).gone = inode
+        if self._coherence.is_uncached:  # no name can make the repeated call fail, so it need not wait
+            raise errors.Stale(f"another host has removed or replaced inode {inode}")
+        raise await self._refusals.error(caller, f"the name of inode {inode}")
