@@ -11,10 +11,11 @@ does. Shells ignore close(2), so each loss also goes to the log and the status (
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.host.callers import Search
+from aspenfs.vfs.records import LineRecord
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.failures import CUT_LINE
 from aspenfs.vfs.values.whole_values import WholeValues
@@ -46,16 +47,6 @@ class LineWriter(OpenFile, ABC):
         """Acts on the begun line as if its newline had come."""
 
 
-class _Line(NamedTuple):
-    inode: int
-    label: str
-    uid: int
-    opener: int
-    writers: tuple[int, ...] = ()
-    parents: tuple[int, ...] = ()
-    doubted: tuple[int, ...] = ()  # the processes that keep it from counting
-
-
 def _with(process: int, others: tuple[int, ...]) -> tuple[int, ...]:
     return others if process in others else (process, *others)[:_PROCESSES_MAX]
 
@@ -63,7 +54,7 @@ def _with(process: int, others: tuple[int, ...]) -> tuple[int, ...]:
 class LastLines:
     def __init__(self, values: WholeValues) -> None:
         self._values, self._host, self._inodes = values, values.host, values.inodes
-        self.begun: dict[int, _Line] = self._inodes.table("begun lines", _Line._make)  # by handle
+        self.begun: dict[int, LineRecord] = self._inodes.table("begun lines")  # by handle
 
     async def write(self, file: LineWriter, inode: int, thread: int, uid: int, data: bytes) -> int:
         """Writes to the file, and records the writer if a line stays unfinished."""
@@ -82,7 +73,7 @@ class LastLines:
         if file.has_begun_line:
             if (line := self.begun.get(file.handle)) is None:
                 opener = callers.process(file.opening_thread)
-                line = _Line(inode, file.label, uid, opener.pid if opener else _UNKNOWN)
+                line = LineRecord(inode, file.label, uid, opener.pid if opener else _UNKNOWN)
             writer = callers.process(thread)
             pid = writer.pid if writer else _UNKNOWN
             if writer and pid != line.opener and writer.parent > 1:
@@ -126,7 +117,7 @@ class LastLines:
         for line in self.begun.values():
             self._report(line, errors.Lost(CUT_LINE))
 
-    def _report(self, line: _Line, error: errors.AspenError) -> None:
+    def _report(self, line: LineRecord, error: errors.AspenError) -> None:
         self._values.failures.publish(self._inodes.locate(line.inode)[0].name, line.label, line.uid, error)
 
     async def _end(self, file: OpenFile) -> None:

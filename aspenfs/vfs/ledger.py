@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
-from aspenfs.vfs.records import RECORDS, decode
+from aspenfs.vfs.records import RECORDS, HandleRecord, decode
 
 FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
@@ -165,7 +165,7 @@ class Ledger:
 
     # The same as for any table, with fewer calls: every open and close passes here.
 
-    def opened(self, handle: int, record: Any) -> None:
+    def opened(self, handle: int, record: HandleRecord) -> None:
         """Puts a new item into the table HANDLES."""
         _put(self._handles, handle, record)
         self._append((_PUT, HANDLES, handle, record))
@@ -173,7 +173,7 @@ class Ledger:
     def keep_handles(self, handles: Iterable[int]) -> None:
         """Keeps inherited handles that no reply to the kernel had followed, because they are a client's."""
         for handle in self._unreplied.keys() & handles:
-            self.opened(handle, self._unreplied[handle])
+            self.opened(handle, decode(HandleRecord, self._unreplied[handle]))
         self._unreplied.clear()
 
     def released(self, handle: int) -> None:

@@ -11,6 +11,7 @@ from aspenfs.vfs.values.draft_buffer import Span
 # nor creates the key yet. For reading a secret: the caller gets the draft of its user. Linux does not use
 # this bit, and a member of release 0.3.0 ignores it.
 O_DRAFT: Final = 1 << 30
+NO_ATTRIBUTES: Final = SetAttr()
 
 
 class Value(NamedTuple):
@@ -33,7 +34,7 @@ class KeyChange(NamedTuple):
 
     kept: int | None
     spans: tuple[Span, ...]
-    attributes: SetAttr = SetAttr()
+    attributes: SetAttr = NO_ATTRIBUTES
     unless_since_ns: int | None = None
     user: Any = None
 

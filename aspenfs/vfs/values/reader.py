@@ -13,6 +13,7 @@ and refilled the file.
 import zlib
 from typing import Any, Final
 
+from aspenfs.vfs.records import ReaderRecord, decode
 from aspenfs.vfs.values.files import Value
 
 _RECORDED_BYTES_MAX: Final = 4096  # of a key's value in the ledger; a larger one is there as its checksum
@@ -67,18 +68,19 @@ class Reader:
             self.is_finished = is_news = True
         return is_news
 
-    def describe(self, *, is_key: bool, in_full: bool) -> tuple[Any, ...]:
+    def describe(self, *, is_key: bool, in_full: bool) -> ReaderRecord:
         """Returns a value for the ledger. Only that of a key says anything of the content but its size."""
         content = self.content if is_key else None
         if content is not None and self.size > _RECORDED_BYTES_MAX and not in_full:
             self._checksum = self._checksum or zlib.crc32(content)
             content = None
         progress = self.start, self.request, self.is_finished, self.is_loose
-        return content, self.size, self._checksum, *progress, self.origin
+        return ReaderRecord(content, self.size, self._checksum, *progress, self.origin)
 
     @classmethod
     def adopt(cls, description: tuple[Any, ...]) -> "Reader":
-        reader = cls(*description[:2], *description[7:8])
-        reader.position = -1
-        reader._checksum, reader.start, reader.request, reader.is_finished, reader.is_loose = description[2:7]
+        left = decode(ReaderRecord, description)
+        reader = cls(left.content, left.size, left.origin)
+        reader.start, reader.position, reader.request = left.start, -1, left.request
+        reader._checksum, reader.is_finished, reader.is_loose = left.checksum, left.is_finished, left.is_loose
         return reader

@@ -7,6 +7,7 @@ from aspenfs import errors
 from aspenfs.limits import KIB, MIB
 from aspenfs.seams import Clock
 from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.records import ValueRecord
 from aspenfs.vfs.values.failures import Failures
 from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.links import Links
@@ -25,7 +26,6 @@ class OpenValue(Protocol):
     uid: int
     is_key: bool
     writes: bool
-    is_written: bool
     is_reused: bool
     may_begin: bool
     needs_quiet: bool
@@ -84,7 +84,7 @@ class Shared:
         self.inodes, self.host = inodes, host
         self.failures, self.sizes = Failures(inodes.table, host.clock), KernelSizes(host.clock)
         self.links = Links(inodes)
-        self.records: dict[int, Any] = inodes.table("values.handles")  # see `ValueHandle.record`
+        self.records: dict[int, ValueRecord] = inodes.table("values.handles")
         self.drafts: dict[tuple[int, int], Any] = inodes.table("values.drafts")  # see `KeyDraft`
         self.large: dict[int, set[OpenValue]] = {}  # by uid
         self.new_timers: dict[OpenValue, Callable[[], Awaitable[None]]] = {}
