@@ -66,6 +66,7 @@ class HttpClient:
         self.is_exposed = not (self._tls or is_local)  # the network can read the requests
         self.proxy_url = "" if is_local else os.environ.get(PROXY_VARIABLE, "")
         self._proxy = parse_proxy(self.proxy_url, f"${PROXY_VARIABLE}") if self.proxy_url else None
+        self.has_connected = False  # until then, no request can have reached the server
         self._idle: list[http.client.HTTPConnection] = []
         self.close = weakref.finalize(self, _close_all, self._idle)
 
@@ -114,6 +115,7 @@ class HttpClient:
             unless_whole.callback(connection.close)
             if connection.sock is None:
                 connection.connect()
+            self.has_connected = True
             connection.sock.settimeout(self._limits.silence_s)
             with suppress(ConnectionError):  # the server may have sent its reason before it closed
                 connection.request(method, target, body, headers)

@@ -80,6 +80,7 @@ def blocks() -> Iterator[str]:
 def _own_api() -> Iterator[str]:
     yield "## Metrics and events"
     rows = [
+        ("`GET /api/v1/addresses`", "`cluster_id`, and the URLs of the `members`, for any valid token"),
         ("`GET /api/v1/events`", "the [event stream](events.md#the-event-stream)"),
         (
             "`GET /api/v1/metrics`",

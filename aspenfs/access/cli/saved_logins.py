@@ -6,7 +6,7 @@ It is JSON: {"current": ADDRESS, "logins": {ADDRESS: the fields of `SavedLogin`}
 import fcntl
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -33,6 +33,10 @@ class SavedLogin(NamedTuple):
     token: str = ""
     renews_at_s: float = 0
     ends_at_s: float = 0
+    cluster_id: str = ""
+    members: Mapping[str, Sequence[str]] = {}  # their URLs, by node id
+    members_due_s: float = 0  # when to request those again
+    detour: str = ""  # the URL that serves in place of `address`, until then
 
     def __repr__(self) -> str:
         return f"<login at {self.address}>"

@@ -253,6 +253,7 @@ ENTRANCES = [
     Entrance(*row)
     for row in (
         ("Vault's API", "token", "access/web/vault", request("/v1/secret/data/app")),
+        ("the members' addresses", "any token", "setup/web/addresses", request("/api/v1/addresses")),
         ("metrics", "token", "cluster_status/web/metrics", request("/api/v1/metrics")),
         (
             "topics by HTTP",

@@ -1,0 +1,1 @@
+"""The route at which a login learns the addresses of all members."""

@@ -1,0 +1,51 @@
+"""Which requests of a login go on to another member."""
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from aspenfs.access.cli import remote, saved_logins
+from aspenfs.console.output import Failure
+
+
+@pytest.fixture
+def member(request):
+    def start(cluster_id):
+        """Returns a server's URL, and the methods that came with a token. Without an id it hangs up."""
+        seen = []
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self):
+                self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                seen.extend([self.command] * ("X-Vault-Token" in self.headers))
+                if cluster_id:
+                    self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n")
+                    self.wfile.write(json.dumps({"cluster_id": cluster_id}).encode())
+
+            do_POST = do_GET
+
+        server = HTTPServer(("127.0.0.1", 0), Handler)
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        request.addfinalizer(server.server_close)
+        request.addfinalizer(server.shutdown)
+        return f"http://127.0.0.1:{server.server_port}", seen
+
+    return start
+
+
+def test_a_lost_change_is_not_repeated_and_another_cluster_gets_no_token(member, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    urls, seen = zip(member(""), member("other"), member("ours"), strict=True)
+    login = saved_logins.SavedLogin(
+        urls[0], token="t", cluster_id="ours", members={one: [one] for one in urls}
+    )
+    with saved_logins.editing() as saved:
+        saved.logins[login.address] = login
+    with pytest.raises(Failure) as lost:
+        remote.send(login, 60, "update", "secret/data/a")
+    assert ("may or may not" in lost.value.advice, lost.value.exit_code) == (True, 4)
+    remote.send(login, 60, "read", "secret/data/a")
+    remote.send(saved_logins.load().at(login.address), 60, "update", "secret/data/a")
+    assert seen == (["POST", "GET"], [], ["GET", "POST"])
