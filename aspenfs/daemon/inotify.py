@@ -32,7 +32,7 @@ from aspenfs.state_machine.types import Event
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.fronts import Front
 from aspenfs.vfs.inotify.source import ITSELF, Place, Writers
-from aspenfs.vfs.inotify.watches import Batch, Notice, Watches
+from aspenfs.vfs.inotify.watches import Batch, InotifyEvent, Watches
 from aspenfs.vfs.tree import Invalidation, Tree
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ _WATCHED_S: Final = 60.0  # for which an ended watch counts: a loop around inoti
 _CLIENT_NAME_S: Final = 5.0  # for which a change of a name counts as that of the client that has named it
 _WRITERS_S: Final = 0.05  # at least, between two questions about a file that is still open
 _CLOSES_MAX: Final = 32  # files in one such question
-_ATTEMPTS: Final = 3  # for a notice whose path changes meanwhile
+_ATTEMPTS: Final = 3  # for an event whose path changes meanwhile
 _LASTING: Final = (errno.ECHILD, errno.EROFS, errno.ENODEV, errno.ENOTCONN)  # they concern the whole mount
 
 
@@ -204,12 +204,12 @@ class Inotify:
     async def _send_all(self, echo: Echo) -> None:
         echo.reached.clear()
         for watches in self._trees:
-            if watches.notices:
+            if watches.pending:
                 await self._wait_invalidated()
             with suppress(errors.Sealed):  # the other trees go on
-                while watches.notices:
-                    await _send(echo, watches, watches.notices[0])
-                    watches.notices.popleft()
+                while watches.pending:
+                    await _send(echo, watches, watches.pending[0])
+                    watches.pending.popleft()
                 watches.record()
 
     async def _close_files(self, echo: Echo, watches: Watches) -> None:
@@ -234,22 +234,22 @@ class Inotify:
                         await self._wait_invalidated()
                         if await source.entry(*some[place]) != entry:
                             continue
-                        await _send(echo, watches, Notice("close_write", place, entry.mode))
+                        await _send(echo, watches, InotifyEvent("close_write", place, entry.mode))
                     elif self._changed.is_set():  # the next round may find it renamed
                         continue
                     del unclosed[place]
 
 
-async def _send(echo: Echo, watches: Watches, notice: Notice) -> None:
-    """Sends a notice, or drops one that later changes keep overtaking. Raises OSError if none can be sent."""
+async def _send(echo: Echo, watches: Watches, event: InotifyEvent) -> None:
+    """Sends an event, or drops one that later changes keep overtaking. Raises OSError if none can be sent."""
     for attempt in range(_ATTEMPTS):
         try:
-            return await echo.send(notice)
+            return await echo.send(event)
         except (OSError, errors.AspenError) as error:
             if isinstance(error, errors.Sealed) or (isinstance(error, OSError) and error.errno in _LASTING):
                 raise
-            log.debug("inotify: kind=%s inode=%d errno=%s", notice.kind, notice.place[0], error.errno)
+            log.debug("inotify: kind=%s inode=%d errno=%s", event.kind, event.place[0], error.errno)
             await trio.sleep(attempt * _GATHER_S)
-        for inode in {notice.place[0], notice.target[0]} - {0}:
+        for inode in {event.place[0], event.target[0]} - {0}:
             await watches.source.refresh(watches.ino(inode))
     return None

@@ -1,4 +1,11 @@
 """The virtual file system: combines the trees into one mount, and keeps the kernel's caches coherent.
 
-A feature implements `Tree` in `tree.py`, and `filesystem.py` calls it. This package does not use pyfuse3.
+A feature implements `Tree` (`tree.py`), and `fuse/` calls `FileSystem`. This package does not use pyfuse3.
+
+    requests/   answers each kind of request from the trees; begin here
+    kernel/     the names, attributes and listings that the kernel caches
+    paths/      refuses a call that has used an outdated one
+    values/     keys and secrets, which are written as drafts and stored whole
+    locks/      file locks, and what their loss stops
+    inotify/    the events for other hosts' changes
 """

@@ -1,5 +1,6 @@
 """POSIX access control lists (acl(5), POSIX.1e draft 17), as stored in extended attributes.
 
+After `setfacl -m u:ann:rw f`, for example, `chmod g-w f` must take `w` from the ACL's mask.
 The kernel checks access with them. This module does what it leaves to the file system: deriving the mode bits
 from an ACL, updating the ACL after a chmod, and inheriting a directory's default ACL.
 

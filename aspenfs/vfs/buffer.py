@@ -1,5 +1,6 @@
 """Buffers for files that are written in memory and stored as a whole, at close(2) or rename(2).
 
+If the second of three writes exceeds the limit, storing the other two would pass for the whole text.
 A refused write leaves a gap, so a buffer is never stored after one, and refuses further writes until it is
 emptied. The exception is a change that begins beyond the size limit while existing content is edited in
 place: it leaves the buffer intact. Each tree decides when and where the bytes are stored.

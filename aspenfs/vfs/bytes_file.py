@@ -1,4 +1,7 @@
-"""Open read-only files whose content is in memory. Files that can be written are in `buffer.py`."""
+"""Open read-only files whose content is in memory. Files that can be written are in `buffer.py`.
+
+A status that changed between two reads would be torn, so each open file keeps the bytes that it began with.
+"""
 
 from aspenfs.vfs.tree import OpenFile
 

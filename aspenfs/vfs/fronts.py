@@ -1,5 +1,6 @@
 """The caches of a mount's trees besides its own kernel's: those of the clients that this member serves.
 
+When one client removes `a`, this member's kernel and its other clients must drop that name.
 Each user of the trees is a *front*. A change by another node reaches all fronts from the store's events. A
 change through one front has the tree as its origin, like those of all the others, so the call that makes it
 announces it before it returns (`MountChanges.announce`). docs/dev/design/clients.md has the protocol.

@@ -1,4 +1,7 @@
-"""Inode numbers for a tree whose files have no stored number. `inodes.py` maps them to the kernel's."""
+"""Inode numbers for a tree whose files have no stored number. `inodes.py` maps them to the kernel's.
+
+The kernel needs a number for a path such as `topics/jobs`, and the same one until it forgets the inode.
+"""
 
 from collections.abc import Callable, Hashable, Mapping
 from typing import Final, Generic, TypeVar

@@ -1,5 +1,6 @@
 """Decides whether a last line without a newline counts, in files that act on each line.
 
+`printf 100` into a topic must publish 100, and a writer that is killed after `10` must publish nothing.
 A writer that is killed in the middle of a line closes its files too. So the line counts only if the latest
 FLUSH of each process that wrote a part of it came while that lived, or as it exited with 0. Nor may the
 opener or a writer's parent have been killed, since a script may have had more to add.

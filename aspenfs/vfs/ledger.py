@@ -1,12 +1,13 @@
 """The ledger: what a daemon's successor must know in order to go on serving the same mount.
 
+After a crash the kernel goes on with a READ of handle 5, and the successor must know which file that is.
 It is a log in memory that outlives the daemon (docs/dev/design/takeover.md). It holds the kernel's lookup
 counts, and named *tables*: dictionaries that log each change, and that a successor finds as they were left.
-Record a change before the reply that depends on it. Never record a secret.
+Record a change before the reply that depends on it. Never record a secret. `records.py` has the schema.
 
-The memory has six words, the tables of `answers.py`, and then two halves. One half has the log, a sequence
-of msgpack arrays. When the log has grown, its content is written to the other half, and a single store to the
-word END switches over. A large ledger is written in steps, a little with each new record.
+The memory has six words, the tables of `kernel/answers.py`, and then two halves. One half has the log, a
+sequence of msgpack arrays. When the log has grown, its content is written to the other half, and a single
+store to the word END switches over. A large ledger is written in steps, a little with each new record.
 """
 
 from array import array

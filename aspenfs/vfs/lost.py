@@ -1,4 +1,7 @@
-"""Stand-ins for the open files and inodes that a successor could not take over."""
+"""Stand-ins for the open files and inodes that a successor could not take over.
+
+A secret's draft ends with a crashed daemon, but the kernel keeps its handle. The next write must get EIO.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NoReturn

@@ -1,5 +1,6 @@
 """What a member must know of each tree in order to export a part of it.
 
+A client of `files/web` must lose a directory that is moved out of it, although it has that inode's ticket.
 A *description* names an inode in the same way on every member, so that a ticket that holds it works on all of
 them. The boundary of a subtree is checked against the present state at each use.
 """

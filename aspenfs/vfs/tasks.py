@@ -1,4 +1,7 @@
-"""The interface by which code without an event loop of its own starts background work and waits."""
+"""The interface by which code without an event loop of its own starts background work and waits.
+
+A draft needs a timer, for example, and `vfs/` may not import trio.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

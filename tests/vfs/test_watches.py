@@ -1,4 +1,4 @@
-"""The order of the notices that the watcher of a directory gets."""
+"""The order of the events that the watcher of a directory gets."""
 
 import os
 
@@ -30,7 +30,7 @@ def test_a_directory_that_goes_during_a_round_first_loses_all_its_names():
         for some, later in (batches[:due], batches[due:]), (batches[due:], []):
             await watches.update(watched, some, set(), has_gap=False, later=later)
             await watches.finish((), 0)
-        notices = [(one.kind, one.place[1]) for one in watches.notices]
-        assert notices[:3] == [("delete", b"early"), ("delete", b"late"), ("delete", b"")]
+        events = [(one.kind, one.place[1]) for one in watches.pending]
+        assert events[:3] == [("delete", b"early"), ("delete", b"late"), ("delete", b"")]
 
     run(test)

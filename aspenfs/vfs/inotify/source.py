@@ -1,4 +1,7 @@
-"""The interface through which a tree reports changes for inotify. Inode numbers are the tree's."""
+"""The interface through which a tree reports changes for inotify. Inode numbers are the tree's.
+
+The store's events name rows. Only the tree knows that the new key `app/port` is the name `port` in `app`.
+"""
 
 import math
 import stat

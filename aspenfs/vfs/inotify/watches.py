@@ -1,5 +1,6 @@
-"""Keeps the entries of each watched inode, and turns changes into *notices*: the inotify events to raise.
+"""Keeps the entries of each watched inode, and turns changes into the inotify events to raise.
 
+The kernel reports only its own calls. When another host runs `mv a b`, a watcher here is owed that move.
 Inode numbers are the kernel's.
 """
 
@@ -18,10 +19,10 @@ from aspenfs.vfs.tree import Tree
 
 Kind = Literal["create", "delete", "move", "attrib", "modify", "close_write"]
 NOWHERE: Final[Place] = 0, b"unknown"  # the end of a move that no watcher sees
-_UNMERGED_MAX: Final = 256  # notices of names; of more, only the last one for each name is sent
+_UNMERGED_MAX: Final = 256  # events of names; of more, only the last one for each name is sent
 
 
-class Notice(NamedTuple):
+class InotifyEvent(NamedTuple):
     """An event to raise. A move goes from `place` to `target`; `inode` is the moved one, if it is known."""
 
     kind: Kind
@@ -42,7 +43,7 @@ class Batch(NamedTuple):
 class Watches:
     """The watched inodes of one tree.
 
-    `update` fills `notices`. Call `record` when they are sent, so that a successor repeats those that were
+    `update` fills `pending`. Call `record` when they are sent, so that a successor repeats those that were
     not. `unclosed` has the places that still need a CLOSE_WRITE, each with the time of its last change.
     """
 
@@ -50,7 +51,7 @@ class Watches:
         self, inodes: MountInodes, tree: Tree, source: ChangeSource, step: Callable[[], Awaitable[None]]
     ) -> None:
         self.tree, self.source, self._inodes, self._step = tree, source, inodes, step
-        self.notices = deque[Notice]()
+        self.pending = deque[InotifyEvent]()
         self.unclosed: dict[Place, float] = inodes.table(f"{tree.name} unclosed")
         self._recorded: dict[Place, Entry] = inodes.table(f"{tree.name} watched", Entry._make)
         self._shown: dict[int, dict[bytes, Entry]] = {}
@@ -80,7 +81,7 @@ class Watches:
         later: Sequence[Batch],
         since_s: float = 0,
     ) -> None:
-        """Works out the notices of names for `batches`, which must be older than the search for `watched`.
+        """Works out the events of names for `batches`, which must be older than the search for `watched`.
         `by_clients` are names that the kernel has not changed itself. `has_gap` means that batches are lost.
         `later` are the batches of the next update, which go on arriving during this one. `since_s` is when
         the search for the last update began.
@@ -112,13 +113,13 @@ class Watches:
             if not count % PAGE_NAMES:
                 await self._step()
         await self._compare()
-        if len(self.notices) > _UNMERGED_MAX:
-            last = {place: at for at, one in enumerate(self.notices) for place in (one.place, one.target)}
+        if len(self.pending) > _UNMERGED_MAX:
+            last = {place: at for at, one in enumerate(self.pending) for place in (one.place, one.target)}
             kept = set(last.values())
-            self.notices = deque(one for at, one in enumerate(self.notices) if at in kept)
+            self.pending = deque(one for at, one in enumerate(self.pending) if at in kept)
 
     async def finish(self, edited: Iterable[tuple[int, bool]], now_s: float) -> None:
-        """Adds the notices for contents, attributes and removed inodes, after `update`. `edited` are the
+        """Adds the events for contents, attributes and removed inodes, after `update`. `edited` are the
         tree's inodes that clients have changed, each with whether its content has.
         """
         for ino, is_written in edited:
@@ -128,7 +129,9 @@ class Watches:
         for place in sorted(edits, key=lambda place: place[1] == ITSELF):
             if (entry := self._shown.get(place[0], {}).get(place[1])) is not None:
                 kinds: set[Kind] = edits[place] if stat.S_ISREG(entry.mode) else {"attrib"}
-                self.notices += (Notice(kind, place, entry.mode) for kind in sorted(kinds - {"close_write"}))
+                self.pending += (
+                    InotifyEvent(kind, place, entry.mode) for kind in sorted(kinds - {"close_write"})
+                )
                 if "close_write" in kinds:
                     self.unclosed[place] = now_s
         for place in [place for place in self.unclosed if place[0] not in self._watched]:
@@ -140,7 +143,7 @@ class Watches:
                 if entry and not self.source.may_return(ino) and await self.source.entry(ino, ITSELF) is None:
                     # DELETE_SELF ends the watch, so names whose removals are in later batches go first.
                     self._apply(differences(ino, self._shown[inode], {ITSELF: entry}), is_own=False)
-                    self.notices.append(Notice("delete", (inode, ITSELF), entry.mode))
+                    self.pending.append(InotifyEvent("delete", (inode, ITSELF), entry.mode))
                     self._keep((inode, ITSELF), None)
             if not count % PAGE_NAMES:
                 await self._step()
@@ -229,17 +232,17 @@ class Watches:
         assert source.old is not None
         inode = self._inodes.inode_of(self.tree, entry.number) if self.source.has_links else 0
         if not is_own and not self._watched.isdisjoint((old[0], new[0], inode)):
-            self.notices.append(Notice("move", old, entry.mode, new, inode))
+            self.pending.append(InotifyEvent("move", old, entry.mode, new, inode))
         self._edit(new, self._edits.pop(old, set()))
         if self.unclosed.pop(old, None) is not None or source.old.content != entry.content:
             self._edit(new, {"close_write"})
 
     def _replace(self, place: Place, old: Entry | None, new: Entry | None) -> None:
         if old and new and not (stat.S_ISDIR(old.mode) or stat.S_ISDIR(new.mode)):
-            self.notices.append(Notice("move", NOWHERE, new.mode, place))
+            self.pending.append(InotifyEvent("move", NOWHERE, new.mode, place))
         else:
-            self.notices += [Notice("delete", place, old.mode)] if old else []
-            self.notices += [Notice("create", place, new.mode)] if new else []
+            self.pending += [InotifyEvent("delete", place, old.mode)] if old else []
+            self.pending += [InotifyEvent("create", place, new.mode)] if new else []
         if new and stat.S_ISREG(new.mode):
             self._edit(place, {"modify", "close_write"})
 

@@ -1,6 +1,7 @@
 """The one rule by which the records of the kernel's cache age: a state lasts a number of ticks, and then ends
 by the function that was given for it. A state may last longer than that, and never shorter.
 
+The kernel does not report that a cached name has expired, so the record of that name must end by time.
 A tick comes at intervals longer than the kernel's timeouts in a cluster. It may come at once, so a state of
 SHORT_TICKS is the first that outlasts such a timeout.
 """

@@ -1,6 +1,7 @@
 """Reads the directories of a mount: OPENDIR, READDIRPLUS, and the search for names that the kernel caches.
 
-Positions in a listing are in `listings.py`, operations on single names in `filesystem.py`.
+`ls -l` gives the kernel each entry with its attributes, so each is counted and recorded as a LOOKUP's is.
+Positions in a listing are in `listings.py`, operations on single names in `requests/`.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

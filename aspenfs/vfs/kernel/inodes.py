@@ -1,5 +1,6 @@
 """The inodes of the kernel that have changed lately: one record for each, and their invalidations.
 
+When another host appends to `log`, this kernel must have the new size before sendfile(2) reads the file.
 The kernel discards a reply with attributes if an invalidation has overtaken it, and goes on with the size and
 the mode that it had. So a *hold* keeps an inode's invalidations back while a reply must take effect.
 docs/dev/design/coherence.md, "Inodes", has the table of states and holds. Inode numbers are the kernel's.

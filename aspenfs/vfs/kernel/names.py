@@ -1,5 +1,7 @@
 """The names that the kernel has: one record for each, with its state and the transitions between states.
 
+A walk through cached names sends no request. When another host renames `live`, only this record shows that an
+OPEN of `live/page` may have used the old name.
 docs/dev/design/coherence.md, "Names", has the table of them. `paths/tracker.py` decides which requests a
 state refuses. Names of files are recorded only while other hosts can change them. Inode numbers are the
 kernel's.

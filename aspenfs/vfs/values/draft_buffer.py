@@ -1,5 +1,6 @@
 """The bytes of a draft, with the ranges and the truncation by which it differs from its first value.
 
+If two hosts edit different bytes of a key, each stores only its ranges, and both edits last.
 Keys and secrets have this buffer, on members and on clients. `writer.py` decides when a draft begins and
 ends.
 """

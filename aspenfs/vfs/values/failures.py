@@ -1,4 +1,7 @@
-"""Remembers the drafts that were not stored, for fsync(2) and the status. Shells ignore close(2)."""
+"""Remembers the drafts that were not stored, for fsync(2) and the status. Shells ignore close(2).
+
+If the majority is lost just before the close of `echo x > key`, the shell goes on, but `sync key` fails.
+"""
 
 import logging
 import os

@@ -1,4 +1,7 @@
-"""The open files that a tree returns for a whole value. They load and store; the mount decides when."""
+"""The open files that a tree returns for a whole value. They load and store; the mount decides when.
+
+For `echo x > kv/a`, the tree's `KeyFile` sees no truncation and no write, only one call of `store`.
+"""
 
 from typing import Any, Final, NamedTuple, Protocol
 

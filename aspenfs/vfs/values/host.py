@@ -1,4 +1,7 @@
-"""`ValueHost`: the daemon's tasks, its clock, and facts about its kernel and its store, for whole values."""
+"""`ValueHost`: the daemon's tasks, its clock, and facts about its kernel and its store, for whole values.
+
+Members, clients and tests differ in these. A test without a loop, for example, runs no timer for a draft.
+"""
 
 from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple

@@ -112,21 +112,21 @@ class KernelView(Generic[H]):
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Admits opens in their order, so that readers and writers cannot starve each other."""
-        self.queue.append(ticket := object())
+        self.queue.append(turn := object())
         try:
-            while self.queue[0] is not ticket:
+            while self.queue[0] is not turn:
                 await self.wait_changed()
             yield
         finally:
-            self.queue.remove(ticket)
+            self.queue.remove(turn)
             self.changed()
 
     async def wait_for_readers(self, end_ns: int = 0) -> None:
         if self.claimed_ns(_only_reads):
-            await self.notice_lock(stores=False)
+            await self.detect_lock(stores=False)
             await self.wait_for(_only_reads, end_ns)
 
-    async def notice_lock(self, *, stores: bool = True) -> bool:
+    async def detect_lock(self, *, stores: bool = True) -> bool:
         """Returns whether the inode has a lock that the kernel keeps to itself, and makes up for the requests
         that have not come: other readers may wait for it, and its last holder may have left a draft.
         """
@@ -141,7 +141,7 @@ class KernelView(Generic[H]):
 
     @property
     def may_have_unlocked_draft(self) -> bool:
-        """Whether an unlock that the kernel has kept to itself may have left a draft; see `notice_lock`."""
+        """Whether an unlock that the kernel has kept to itself may have left a draft; see `detect_lock`."""
         return not self._host.sees_locks and any(one.is_reused for one in self.handles)
 
     # --- values ---
@@ -230,9 +230,9 @@ class KernelView(Generic[H]):
         finally:
             self._is_showing = False
         reader.needs_quiet, reader.claim_ends_ns = True, clock.monotonic_ns() + CLAIM_NS
-        self._shared.start_timer(reader, partial(self._notice_end, reader))
+        self._shared.start_timer(reader, partial(self._wake_at_end, reader))
 
-    async def _notice_end(self, reader: H) -> None:
+    async def _wake_at_end(self, reader: H) -> None:
         await self.wait_for(lambda one: one is reader)
         self.changed()
 

@@ -1,5 +1,4 @@
-"""Translates between keys and paths below `kv/`. Pure: it does not read the
-store.
+"""Translates between keys and paths below `kv/`. Pure: it does not read the store.
 
 A key is split at "/" into components; each component is a name, escaped where necessary. A directory is
 identified by its *prefix*, the bytes that all keys below it begin with: b"" for the root, b"a/b/" for a/b. A

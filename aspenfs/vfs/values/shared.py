@@ -1,4 +1,7 @@
-"""The shared state of a mount's open values: the ledger's tables, the kernel's sizes, a bound on memory."""
+"""The shared state of a mount's open values: the ledger's tables, the kernel's sizes, a bound on memory.
+
+Each reader keeps its own value, so a user who held many versions of a large key open could fill the memory.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol

@@ -1,4 +1,4 @@
-"""Watchers of secrets/ get notices of what their policies show, and of nothing else."""
+"""Watchers of secrets/ get events of what their policies show, and of nothing else."""
 
 import json
 
@@ -14,21 +14,21 @@ async def no_pause():
 
 
 async def watch(user, path):
-    """Returns a function that gives the notices since its last call."""
+    """Returns a function that gives the events since its last call."""
     inodes, batches = file_system([lambda mount: user.tree], 0).inodes, []
     watches = Watches(inodes, user.tree, user.tree.inotify, no_pause)
     watched = {inodes.inode_of(user.tree, (await user.stat(path)).ino)}
     user.api.store.observe(lambda revision, events, origin: batches.append(Batch(revision, events, False)))
 
-    async def notices(*, is_overtaken=False):
+    async def events(*, is_overtaken=False):
         due = [] if is_overtaken else batches[:]
         del batches[: len(due)]
-        watches.notices.clear()
+        watches.pending.clear()
         await watches.update(watched, due, set(), has_gap=False, later=batches)
         await watches.finish((), 0)
-        return {f"{one.kind} {one.place[1].decode()}".strip() for one in watches.notices}
+        return {f"{one.kind} {one.place[1].decode()}".strip() for one in watches.pending}
 
-    return notices
+    return events
 
 
 async def put(root, *names, value="1"):
@@ -39,11 +39,11 @@ async def put(root, *names, value="1"):
 def test_changes_between_a_watch_and_its_discovery_are_reported():
     async def main(root):
         await put(root, "changed", "removed", "same")
-        notices = await watch(await root.other(RULES), "secret/app")
+        events = await watch(await root.other(RULES), "secret/app")
         await put(root, "changed", "new", value="22")
         await root.unlink("secret/app/removed")
-        assert await notices() == {"modify changed", "delete removed", "create new", "modify new"}
-        assert await notices() == set()
+        assert await events() == {"modify changed", "delete removed", "create new", "modify new"}
+        assert await events() == set()
 
     as_root(main)
 
@@ -51,9 +51,9 @@ def test_changes_between_a_watch_and_its_discovery_are_reported():
 def test_changes_during_the_round_that_discovers_a_watch_are_reported():
     async def main(root):
         await put(root, "changed")
-        notices = await watch(root, "secret/app")
+        events = await watch(root, "secret/app")
         await put(root, "changed", "new", value="22")
-        found = await notices(is_overtaken=True) | await notices()
+        found = await events(is_overtaken=True) | await events()
         assert found == {"modify changed", "create new", "modify new"}
 
     as_root(main)
@@ -76,10 +76,10 @@ def test_a_watcher_who_may_no_longer_list_gets_no_name():
 def test_a_plain_key_with_a_value_of_the_same_size_is_reported():
     async def main(root):
         await root.write("keys/a", b"1")
-        notices = await watch(root, "keys/a")
-        assert await notices() == set()
+        events = await watch(root, "keys/a")
+        assert await events() == set()
         await root.write("keys/a", b"2")
-        assert await notices() == {"modify"}
+        assert await events() == {"modify"}
 
     as_root(main)
 
@@ -87,9 +87,9 @@ def test_a_plain_key_with_a_value_of_the_same_size_is_reported():
 def test_a_watcher_on_its_way_gets_no_name_of_another_secret():
     async def main(root):
         await put(root, "own", "changed", "removed")
-        notices = await watch(await root.other({"secret/data/app/own": "read"}), "secret/app")
+        events = await watch(await root.other({"secret/data/app/own": "read"}), "secret/app")
         await put(root, "own", "changed", "new", value="22")
         await root.unlink("secret/app/removed")
-        assert await notices() == {"modify own"}
+        assert await events() == {"modify own"}
 
     as_root(main)
