@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
-from aspenfs.vfs.records import RECORDS, HandleRecord, decode
+from aspenfs.vfs.records import HandleRecord, decode, decode_table
 
 FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
@@ -41,8 +41,8 @@ class Tables(Protocol):
     def __call__(self, name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
         """Returns the table `name`, with the items that the previous daemon left in it.
 
-        Keys and values are numbers, bytes, text, None, and tuples of those. A NamedTuple comes back as a
-        plain one, which `decode` converts. A value that is changed in place is not recorded.
+        Keys and values are numbers, bytes, text, None, and tuples of those. A NamedTuple that is not in
+        `records.py` comes back as a plain one, which `decode` converts. A change in place is not recorded.
         """
 
 
@@ -257,6 +257,6 @@ class Ledger:
                     known.update(zip(array("Q", subject), array("Q", rest[0]), strict=True))
                 else:
                     tables[subject] = rest[0]
-        for name in tables.keys() & RECORDS:
-            tables[name] = {key: decode(RECORDS[name], one) for key, one in tables[name].items()}
-        self._tables = {name: LoggedTable(name, self._append, items) for name, items in tables.items()}
+        self._tables = {
+            name: LoggedTable(name, self._append, decode_table(name, items)) for name, items in tables.items()
+        }

@@ -26,6 +26,7 @@ from typing import Final
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel.coherence import UNCACHED, CacheTimeouts
+from aspenfs.vfs.records import UserRecord
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, UserInodes
 from aspenfs.vfs.values.whole_values import WholeValues
 
@@ -99,7 +100,7 @@ class Guests:
     def __init__(self, inodes: MountInodes, values: WholeValues) -> None:
         self._inodes, self._values, self._host = inodes, values, values.host
         self._present: dict[int, _Presence] = {}
-        self._listers: dict[int, tuple[int, int]] = inodes.table("guests")  # uid and gid by directory handle
+        self._listers: dict[int, UserRecord] = inodes.table("guests")  # by directory handle
 
     def _presence(self, inode: int) -> _Presence | None:
         presence = self._present.get(inode)
@@ -192,7 +193,7 @@ class Guests:
         """Records the opener of a directory if it is a guest. The kernel must then use no cached listing."""
         tree, ino = self._inodes.locate(inode)
         if is_guest := tree.user_inodes is not None and tree.user_inodes.is_guest(ino, caller):
-            self._listers[fh] = caller.uid, caller.gid
+            self._listers[fh] = UserRecord(caller.uid, caller.gid)
         return is_guest
 
     def listed_inode(self, inode: int, fh: int) -> int:

@@ -12,6 +12,7 @@ from aspenfs.host import conditions
 from aspenfs.limits import LOST_INODES_MAX
 from aspenfs.seams import Clock
 from aspenfs.vfs.ledger import Tables
+from aspenfs.vfs.records import LastFailure, decode
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ class Failures:
         self._facts["is cut"] = is_cut
         cause = str(error) if is_empty or is_cut else f"{type(error).__name__}: {os.strerror(error.errno)}"
         log.warning("a written value may not be stored: %s/%s uid=%d: %s", tree, label, uid, cause)
-        self._facts["last"] = self._clock.time_ns(), tree, uid, error.errno
+        self._facts["last"] = LastFailure(self._clock.time_ns(), tree, uid, error.errno)
         self._facts.update(
             {"count": self._facts.get("count", 0) + 1, "is unreported": True, "is empty": is_empty}
         )
@@ -58,14 +59,14 @@ class Failures:
 
     def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice, for an hour after a failure."""
-        if "last" not in self._facts or self._clock.time_ns() - self._facts["last"][0] > _WARNING_NS:
+        last = decode(LastFailure, self._facts["last"]) if "last" in self._facts else None
+        if last is None or self._clock.time_ns() - last.time_ns > _WARNING_NS:
             return []
-        time_ns, tree, uid, number = self._facts["last"]
-        ago_s = max(0, self._clock.time_ns() - time_ns) // 10**9
-        why = EMPTY if self._facts.get("is empty") else os.strerror(number)
+        ago_s = max(0, self._clock.time_ns() - last.time_ns) // 10**9
+        why = EMPTY if self._facts.get("is empty") else os.strerror(last.errno)
         why = CUT_LINE if self._facts.get("is cut") else why
         cause = (
-            f"storing a file of {tree}/ for uid {uid} failed after its last write, {ago_s} s ago: "
+            f"storing a file of {last.tree}/ for uid {last.uid} failed after its last write, {ago_s} s ago: "
             f"{why} ({self._facts.get('count', 1)} in all)"
         )
         how = "store it with `aspen secrets put`" if self._facts.get("is empty") else "write it again"

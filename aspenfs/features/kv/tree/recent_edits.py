@@ -5,13 +5,14 @@ So each edit is noted in the ledger before it is proposed. A successor looks for
 recognises it by its time.
 """
 
-from typing import Any, Final
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import CTIME, MTIME
 from aspenfs.limits import REQUESTS_IN_FLIGHT_MAX
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Attributes
+from aspenfs.vfs.records import KeyEdit
 
 EDITS_KEPT: Final = 16 * REQUESTS_IN_FLIGHT_MAX  # far more than can begin while one waits for its commit
 
@@ -23,29 +24,32 @@ def _time(attributes: Attributes) -> object:
 class RecentEdits:
     """The last edits of keys, in a table of the ledger that is used as a ring."""
 
-    def __init__(self, store: Store, ring: dict[int, Any]) -> None:
+    def __init__(self, store: Store, ring: dict[int, KeyEdit]) -> None:
         self._store, self._ring, self._count = store, ring, 0
-        # The previous daemon's, by request: the key, the store's revision before the edit, and its time.
-        self.inherited = {edit[0]: edit[1:] for edit in sorted(ring.values(), key=lambda edit: edit[2])}
+        # The previous daemon's, by request.
+        self.inherited = {
+            edit.request: edit for edit in sorted(ring.values(), key=lambda edit: edit.revision)
+        }
 
     def note(self, request: int, key: bytes, changes: Attributes) -> None:
         """Records that an edit with these changes of attributes is about to be proposed."""
         if request:
             self._count += 1
-            self._ring[self._count % EDITS_KEPT] = request, key, self._store.revision, _time(changes)
+            self._ring[self._count % EDITS_KEPT] = KeyEdit(request, key, self._store.revision, _time(changes))
 
     async def applied_at(self, request: int) -> int:
         """Returns the revision of the previous daemon's edit for a request in `inherited`, or 0 if there is
         none. Raises Lost if the history does not tell, or NoQuorum.
         """
         store = self._store
-        key, before, time_ns = self.inherited[request]
+        edit = self.inherited[request]
+        key, before = edit.key, edit.revision
         if not store.alone:
             await store.txn([], [])  # a node's proposals are decided in their order
         try:
             first, record = store.get(key, revision=before), store.get(key)
             while record is not None and record.mod_revision > before:
-                if _time(record.attributes) == time_ns:
+                if _time(record.attributes) == edit.time_ns:
                     return record.mod_revision
                 record = store.get(key, revision=record.mod_revision - 1)
             if record == first:

@@ -16,6 +16,7 @@ from aspenfs.features.topics.tree.publisher import FailedWrite, FilePublisher
 from aspenfs.limits import MIB
 from aspenfs.seams import Clock
 from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.records import UnpublishedMessage
 from aspenfs.vfs.tree import Caller
 
 UNPUBLISHED_BYTES_MAX: Final = 256 * MIB  # of one mount: drafts and unfinished lines
@@ -90,9 +91,9 @@ class MessageDraftFile(BufferedFile):
 
 class MessageDrafts:
     def __init__(
-        self, budget: UnpublishedBudget, clock: Clock, records: dict[tuple[int, bytes], tuple[int, int, int]]
+        self, budget: UnpublishedBudget, clock: Clock, records: dict[tuple[int, bytes], UnpublishedMessage]
     ) -> None:
-        """`records` is a table of the ledger, with the serial, uid and gid of each draft."""
+        """`records` is a table of the ledger."""
         self._records = records
         self._budget, self._clock, self._serials = budget, clock, count(1)
         self._named: dict[tuple[int, bytes], MessageDraft] = {}  # by the id of the topic, and name
@@ -151,7 +152,7 @@ class MessageDrafts:
         draft = self._named[topic_id, name] = MessageDraft(
             next(self._serials), (caller.uid, caller.gid), self._budget, self._clock
         )
-        self._records[topic_id, name] = draft.serial, *draft.owner
+        self._records[topic_id, name] = UnpublishedMessage(draft.serial, *draft.owner)
         return draft
 
     def remove(self, topic_id: int, name: bytes) -> None:

@@ -22,6 +22,7 @@ from aspenfs.features.forge.tree.bare.config import stored_settings
 from aspenfs.features.forge.tree.bare.layout import LOOSE_FILE
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
 from aspenfs.lru import Lru
+from aspenfs.vfs.records import RepositoryMaker
 from aspenfs.vfs.tree import Caller, SetAttr
 
 HIDDEN_NS: Final = 60_000_000_000  # in case git dies before it writes HEAD, and its pid is unknown or reused
@@ -37,7 +38,7 @@ class Makers:
     time at which a thread has found no repository, by path and thread.
     """
 
-    def __init__(self, made: dict[bytes, tuple[int, int]]) -> None:
+    def __init__(self, made: dict[bytes, RepositoryMaker]) -> None:
         self.made, self.missed = made, Lru[tuple[str, int], int](MISSES_MAX)
 
 
@@ -56,7 +57,7 @@ class Creation:
         return self._forge.by_id(self._id)
 
     def begin(self, caller: Caller) -> None:
-        self._makers[self._id] = caller.uid, caller.pid
+        self._makers[self._id] = RepositoryMaker(caller.uid, caller.pid)
         self._missed.drop((self._repository.settings.name + SUFFIX, caller.pid))
         if self._host.callers.runs(caller.pid, b"git"):  # else its first template shows that
             self._hide_head(caller)
@@ -72,17 +73,17 @@ class Creation:
     def end_if_over(self) -> None:
         if maker := self._makers.get(self._id):
             is_used = not is_unused(self._repository)
-            if is_used or self._host.callers.is_alive(maker[1]) is False:
+            if is_used or self._host.callers.is_alive(maker.pid) is False:
                 self._settings = b""
             if is_used:
                 del self._makers[self._id]
 
     def _is_makers_user(self, caller: Caller) -> bool:
         maker = self._makers.get(self._id)
-        return maker is not None and maker[0] == caller.uid and is_unused(self._repository)
+        return maker is not None and maker.uid == caller.uid and is_unused(self._repository)
 
     def _may_be_maker(self, caller: Caller) -> bool:
-        return self._is_makers_user(caller) and self._makers[self._id][1] == caller.pid
+        return self._is_makers_user(caller) and self._makers[self._id].pid == caller.pid
 
     def is_rival(self, caller: Caller) -> bool:
         """Whether the caller is a git that has just found no such repository, and has not made it.

@@ -27,6 +27,7 @@ from aspenfs.features.forge.tree.bare.layout import LOGS, QUARANTINE
 from aspenfs.features.forge.tree.nodes import UNFINISHED
 from aspenfs.host.callers import Callers
 from aspenfs.seams import Clock
+from aspenfs.vfs.records import PushFile
 from aspenfs.vfs.tree import Caller, OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
@@ -340,7 +341,7 @@ class LocalFileTable:
         self, path: bytes, local: LocalEntry, closed: tuple[bytes | None, bytes] | None = None
     ) -> None:
         mode = local.mode if isinstance(local, LocalFile) else None
-        self._records[self._id, path] = mode, local.uid, local.gid, local.pid, local.time_ns, closed
+        self._records[self._id, path] = PushFile(mode, local.uid, local.gid, local.pid, local.time_ns, closed)
         if isinstance(local, LocalFile) and path.startswith(b"refs/"):
             local.record = partial(self._record_lock, path, local)
 

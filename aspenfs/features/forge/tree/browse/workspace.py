@@ -14,6 +14,7 @@ from aspenfs.features.forge.tree.nodes import ForgeNode
 from aspenfs.limits import MIB
 from aspenfs.lru import Lru
 from aspenfs.vfs.buffer import Buffer
+from aspenfs.vfs.records import EditorFile
 
 DRAFTS_MAX: Final = 32  # of one user; then the oldest one goes
 DRAFT_BYTES_MAX: Final = MIB
@@ -113,7 +114,7 @@ class EditWorkspace:
     def keep_draft(self, place: Hashable, draft: EditorDraft) -> None:
         drafts = self._drafts.setdefault(draft.uid, {})
         drafts[place] = draft
-        self._records[draft.uid, place] = draft.gid, draft.pid, draft.time_ns
+        self._records[draft.uid, place] = EditorFile(draft.gid, draft.pid, draft.time_ns)
         if len(drafts) > DRAFTS_MAX:
             self.drop_draft(draft.uid, next(iter(drafts)))
 
