@@ -42,6 +42,7 @@ _SITE = {
     "/waiting": "the patches and issues that wait for you",
     "/account": "your sessions, SSH keys and tokens",
     "/people /people/{id} /audit": "identities with their credentials, and the audit trail",
+    "/secrets /secrets/{path*} /keys /keys/{key*}": "[secrets and keys](secrets.md#web-pages)",
     "/topics /topics/{topic} /topics/{topic}/{group}": "topics and consumer groups",
     "/cluster": "members and problems",
     "/sign-in /sign-in/oidc/{mount} /sign-out": "sessions",

@@ -274,6 +274,7 @@ ENTRANCES = [
         ("LFS", "token", "", request("/forge/app.git/info/lfs/locks")),
         ("the forge's API", "token", "forge/web/api", request("/api/v1/forge/show", {"name": "app"})),
         ("a repository's page", "token", "", page("/forge/app/-/issues")),
+        ("a secret's page", "token", "", page("/secrets/secret/app")),
         ("a topic's page", "token", "topics/web/pages", page("/topics/t")),
         ("the cluster's page", "any token", "site/web/site site/web/logins", page("/cluster")),
         (

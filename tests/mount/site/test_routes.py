@@ -30,6 +30,11 @@ class Route(NamedTuple):
 
 
 PERSON, ENTITY = "/people/approle:ci", "identity/entity/id/approle:ci"
+SECRET, KEY = f"/secrets/secret/{NAME}/{NAME}", f"/keys/{NAME}/{NAME}"
+DATA, METADATA = (f"/v1/secret/{kind}/{NAME}/{NAME}" for kind in ("data", "metadata"))
+READS, WRITES, LISTS = {"secret/data/*": "read"}, {"secret/data/*": "update"}, {"secret/metadata/*": "list"}
+HISTORY, OTHER, READS_KEYS = {"secret/metadata/*": "read"}, {"secret/data/other": "read"}, {"keys/*": "read"}
+FIELD, ACCESS = json.dumps(MARKUP), f"{SECRET}?tab=access"
 ROUTES = [
     Route("/people?q=leak", "LIST /v1/identity/entity/id", {"identity/entity/id/": "list"}),
     Route(PERSON, f"GET /v1/{ENTITY}", {ENTITY: "read"}),
@@ -61,6 +66,58 @@ ROUTES = [
         )
     ),
     Route(f"/audit?q=ci{NAME}", "POST /api/v1/audit/search", {"sys/audit-records": "read sudo"}),
+    Route(f"/secrets/secret/{NAME}/", f"LIST /v1/secret/metadata/{NAME}", LISTS, also=OTHER),
+    Route("/secrets/secret/?q=leak", f"LIST /v1/secret/metadata/{NAME}", LISTS, also=READS, refusal=200),
+    Route(SECRET, f"GET {DATA}", READS, also=LISTS),
+    *(
+        Route(
+            SECRET, f"GET {DATA}", READS, f"</textarea>{MARKUP}", {"action": action}, {"secret/*": "create"}
+        )
+        for action in ("reveal", f"reveal:{FIELD}", f"change:{FIELD}")
+    ),
+    Route(SECRET, f"PUT {DATA}", WRITES, form={"action": "save", "editor": "add", "name": "a"}, also=READS),
+    Route(
+        SECRET, f"PUT {DATA}", WRITES, form={"action": "save", "editor": "paste", "text": "b=1"}, also=READS
+    ),
+    Route(f"{SECRET}?tab=versions", f"GET {METADATA}", HISTORY, also=READS),
+    Route(f"{SECRET}?tab=versions", f"GET {DATA}", READS, f"added {MARKUP}", also=HISTORY, refusal=200),
+    Route(f"{SECRET}?tab=versions", f"PUT {DATA}", WRITES, form={"action": "1"}, also=READS | HISTORY),
+    Route(ACCESS, f"GET {DATA}", READS, also=LISTS),
+    Route(
+        ACCESS, "POST /api/v1/access/who", {"sys/access": "read sudo"}, "of-admin", also=READS, refusal=200
+    ),
+    Route(
+        ACCESS,
+        "POST /api/v1/audit/search",
+        {"sys/audit-records": "read sudo"},
+        "lately",
+        also=READS,
+        refusal=200,
+    ),
+    Route(
+        ACCESS,
+        "PUT /v1/identity/grants",
+        {"identity/*": "update", "sys/policies/*": "read update"},
+        "Shared",
+        {"name": "guest"},
+        READS,
+    ),
+    Route(SECRET, f"DELETE {DATA}", {"secret/data/*": "delete"}, form={"action": "delete"}, also=READS),
+    Route(
+        SECRET,
+        f"PUT {DATA.replace('data', 'undelete')}",
+        {"secret/undelete/*": "update"},
+        form={"action": "undelete"},
+        also=READS,
+    ),
+    Route(f"/keys/{NAME}/", f"LIST /v1/keys/{NAME}", {"keys/*": "list"}),
+    Route("/keys?q=leak", f"LIST /v1/keys/{NAME}", {"keys/*": "list"}, also=READS_KEYS, refusal=200),
+    *(
+        Route(KEY + tab, f"GET /v1{KEY}", READS_KEYS, also={"keys/*": "list update"})
+        for tab in ("", "?tab=edit", "?tab=history")
+    ),
+    Route(KEY, f"PUT /v1{KEY}", {"keys/*": "update"}, form={"body": f"</textarea>{MARKUP}"}, also=READS_KEYS),
+    Route(KEY, f"DELETE /v1{KEY}", {"keys/*": "delete"}, form={"action": "delete"}, also=READS_KEYS),
     Route(
         "/topics/jobs",
         "POST /api/v1/topics/jobs/groups/g/receive",
@@ -72,12 +129,15 @@ ROUTES = [
 MENUS = {
     "People": {"identity/entity/id/": "list"},
     "Audit": {"sys/audit-records": "read sudo"},
+    "Secrets": OTHER,
+    "Keys": {"keys/one": "read"},
     "Topics": {"topics/jobs": "read"},
 }
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _samples(shared_team):
+    shared_team.person({}, "guest")
     shared_team.mount.aspen("topic", "create", "jobs")
 
 
@@ -92,6 +152,15 @@ def _machines(shared_team):
         write("auth/approle/login", role_id=role, secret_id=made["secret_id"])
         write(f"identity/entity/id/approle:{role}", name=role + MARKUP)
         write("auth/approle/login", role_id=role, secret_id=made["secret_id"])  # is recorded with that name
+
+
+@pytest.fixture(autouse=True)
+def _values(team):
+    """Writes them again for each route, since some delete them."""
+    team.call("secrets.request", operation="delete", path=f"secret/metadata/{MARKUP}/{MARKUP}", data={})
+    for value in (MARKUP, f"</textarea>{MARKUP}!"):
+        team.write(f"secret/data/{MARKUP}/{MARKUP}", data={MARKUP: value})
+        team.write(f"keys/{MARKUP}/{MARKUP}", value=value)
 
 
 def joined(*rights):

@@ -74,6 +74,9 @@ class Browser:
         with self.next_page():
             _call(f"{element}/click", {})
 
+    def click(self, selector: str) -> None:
+        _call(f"{self._element('css selector', selector)}/click", {})
+
     def text(self, selector: str = "body") -> str:
         return str(_call(f"{self._element('css selector', selector)}/text", method="GET"))
 

@@ -19,10 +19,19 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.symlinks import as_regular_file
-from aspenfs.state_machine.types import EQUAL, Compare, Record, compare_mod_revision, delete, update
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Compare,
+    Record,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    update,
+)
 
 MOUNT: Final = EngineMount("keys", "keys", "0000000000000005", "the keys of kv/, by policy")
 
+_PAGE: Final = 256  # names read at a time
 _WRITE: Final = Fields("value encoding")
 ROUTES: Final = RouteTable(
     ApiRoute("{key*}", read=NONE, create=_WRITE, update=_WRITE, delete=NONE, list=NONE),
@@ -49,6 +58,14 @@ class PlainKeys:
     def components(self, prefix: bytes, first: bytes = b"") -> Iterator[bytes]:
         """Yields what follows `prefix` in the keys, up to and with the next '/', from `first` on."""
         return raw_names(self._store, KEYS + prefix, KEYS + prefix + first)
+
+    def walk(self, prefix: bytes, after: bytes = b"") -> Iterator[bytes]:
+        """Yields all that follows `prefix` in the keys, behind `after`. It loads no values."""
+        begin = KEYS + prefix
+        start = begin + after + b"\0" if after else begin
+        while page := self._store.range(start, prefix_end(begin), limit=_PAGE, keys_only=True):
+            yield from (key[len(begin) :] for key, _ in page)
+            start = page[-1][0] + b"\0"
 
     async def write(
         self,

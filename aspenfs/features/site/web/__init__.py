@@ -14,6 +14,7 @@ have these defences:
   SVG has its own type only for `Sec-Fetch-Dest: image`.
 - Code that reads differently from how it runs: files and diffs show control characters and bidirectional
   overrides as `U+202E`.
+- Secrets: the daemon puts them into a page after rendering, and only for a POST after a recent sign-in.
 - DNS rebinding to a tunnel: the user of the unix socket is not signed in; only a token counts.
 - Redirects to other sites: the address after sign-in must be a local path.
 """

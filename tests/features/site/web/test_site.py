@@ -12,14 +12,17 @@ from aspenfs import errors
 from aspenfs.access.core.seal.keyring import Keyring
 from aspenfs.features.site.web.process import PAGE_BYTES_MAX
 from aspenfs.features.site.web.renderers import RendererPool
-from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies
+from aspenfs.features.site.web.sessions import RECENT_S, SESSION_S, SessionCookies
 from aspenfs.features.site.web.visit import local_address
 from aspenfs.host.system import SystemClock, SystemEntropy
 
 
 class Later(SystemClock):
+    def __init__(self, by_s: int = SESSION_S) -> None:
+        self._by_s = by_s
+
     def time_ns(self) -> int:
-        return super().time_ns() + (SESSION_S + 60) * 10**9
+        return super().time_ns() + (self._by_s + 60) * 10**9
 
 
 def test_a_cookie_opens_only_unchanged_in_time_and_in_its_cluster() -> None:
@@ -34,6 +37,18 @@ def test_a_cookie_opens_only_unchanged_in_time_and_in_its_cluster() -> None:
     changed = [cookie[:at] + "AB"[one == "A"] + cookie[at + 1 :] for at, one in enumerate(cookie[:-1])]
     for other in ("", "é", "token", cookie[:50], *changed):
         assert trio.run(same.open, other) is None
+
+
+def test_a_session_is_recent_for_some_minutes_unless_an_earlier_release_has_made_it(monkeypatch):
+    entropy = SystemEntropy()
+    keys = Keyring.new(entropy)
+    now, later = (SessionCookies(keys, clock, entropy) for clock in (SystemClock(), Later(RECENT_S)))
+    cookie = trio.run(now.seal, "token")
+    assert (now.is_recent(cookie), later.is_recent(cookie)) == (True, False)
+    with monkeypatch.context() as earlier:
+        earlier.setattr("aspenfs.features.site.web.sessions._MARK", b"")
+        cookie = trio.run(now.seal, "token")
+    assert (trio.run(now.open, cookie), now.is_recent(cookie)) == ("token", False)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,24 @@
+"""The Jinja filters of the pages of secrets and keys."""
+
+import difflib
+import json
+import re
+from typing import Final
+
+from aspenfs.features.secrets.web.addresses import address_of
+
+_LINE: Final = re.compile(r"[^\n]*\n|[^\n]+")
+_COMPARED_LINES_MAX: Final = 3_000  # comparing can take the square of it
+
+
+def changed_lines(newer: str, older: str) -> list[tuple[str, str]]:
+    """Returns a diff as pairs of a style and a line with its end."""
+    before, after = _LINE.findall(older), _LINE.findall(newer)
+    if min(len(before), len(after)) > _COMPARED_LINES_MAX:
+        return [("hunk", "Too many lines to compare: download both values.")]
+    styles = {"+": "added", "-": "removed", " ": ""}
+    lines = list(difflib.unified_diff(before, after))[3:]
+    return [(styles[line[0]], line[1:]) if line[0] in styles else ("hunk", "…") for line in lines]
+
+
+FILTERS: Final = {"address_in": address_of, "as_json": json.dumps, "changed_lines": changed_lines}

@@ -1,0 +1,93 @@
+"""The page of a folder of secrets or keys: its entries, or the names below it that match a search.
+
+A page begins behind the last name of the one before, so its cost does not depend on the size of the folder.
+"""
+
+from contextlib import suppress
+from functools import lru_cache
+from typing import Final
+from urllib.parse import quote, unquote
+
+import trio
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.secrets.web.addresses import address_of
+from aspenfs.features.secrets.web.places import KeyPlace, SecretPlace
+from aspenfs.features.site.api import ROWS, Visit, WebPage, redirect
+
+_STEP: Final = 128  # names that a search examines before other tasks run
+
+Place = SecretPlace | KeyPlace
+
+
+async def answer(visit: Visit, place: Place) -> WebPage | Response:
+    who, folder, words = place.who, place.name, visit.query.get("q", "").casefold().split()
+    if name := visit.query.get("open", "").strip():
+        return redirect(address_of(place.top + folder + name, visit.section))
+    listing = place.listing(folder)
+    if not (who.may_reach(place.path(folder)) or who.may_reach(listing)):
+        who.require(SecretsOperation.LIST, listing)
+    may_list = who.may(SecretsOperation.LIST, listing)
+    after = unquote(visit.query.get("after", ""), errors="replace" if place.top else "surrogateescape")
+    if words:
+        with who.record(SecretsOperation.LIST, listing):
+            names = await _search(place, words, after)
+    elif may_list:
+        names = list(await place.names(after, ROWS + 1))
+    else:
+        names = [name for name in _way(place, folder) if name > after]
+    rows = [(name, bool(words) or not name.endswith("/")) for name in names[:ROWS]]
+    readable = [
+        name
+        for name, is_value in rows
+        if is_value and who.may(SecretsOperation.READ, place.path(folder + name))
+    ]
+    values = {
+        "path": place.top + folder,
+        "rows": rows,
+        "facts": await place.described(readable),
+        "after": quote(rows[-1][0], errors="surrogateescape") if len(names) > ROWS else "",
+        "may_list": may_list,
+        "may_create": who.may(SecretsOperation.CREATE, place.path(f"{folder}*"))
+        or who.may_create_below(place.path(folder).removesuffix("/")),
+    }
+    return WebPage("folder.html", values)
+
+
+def _way(place: Place, folder: str) -> list[str]:
+    """Returns the entries that the visitor's own rules spell out, for a folder that it may not list."""
+    acl, found = place.who.subject.acl, []
+    for name in {*acl.named_in(place.path(folder)), *acl.named_in(place.listing(folder))}:
+        with suppress(errors.InvalidArgument, errors.NameTooLong):  # a rule can name any text
+            may_read = place.who.may(SecretsOperation.READ, place.path(folder + name))
+            found += [one for one in [name] * may_read + [f"{name}/"] if place.has(folder + one)]
+    return sorted(found)
+
+
+async def _search(place: Place, words: list[str], after: str) -> list[str]:
+    """Returns one page and one more of the names that the visitor could also find by opening each folder."""
+
+    @lru_cache
+    def shown_in(folder: str) -> frozenset[str] | None:
+        may_list = place.who.may(SecretsOperation.LIST, place.listing(folder))
+        return None if may_list else frozenset(_way(place, folder))
+
+    def is_shown(name: str) -> bool:
+        folder, (*above, last) = place.name, name.split("/")
+        for entry in (*(f"{one}/" for one in above), last):
+            if (shown := shown_in(folder)) is not None and entry not in shown:
+                return False
+            folder += entry
+        return True
+
+    found = []
+    for count, name in enumerate(place.walk(after)):
+        if all(map(name.casefold().__contains__, words)) and is_shown(name):
+            found.append(name)
+            if len(found) > ROWS:
+                break
+        if count % _STEP == 0:
+            await trio.lowlevel.checkpoint()
+    return found

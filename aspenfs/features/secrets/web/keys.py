@@ -1,0 +1,144 @@
+"""The pages of one key: its value, its editor, its download, and its history with the rollback."""
+
+import re
+from collections import Counter, defaultdict
+from contextlib import suppress
+from typing import Any, Final
+from urllib.parse import quote
+
+import trio
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.access.core.decision import decide
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.kv.api import KeyRollback, KVTree
+from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
+from aspenfs.features.secrets.tree.key_names import as_bytes
+from aspenfs.features.secrets.web.addresses import address_of
+from aspenfs.features.secrets.web.places import EDITED_BYTES_MAX, KeyPlace
+from aspenfs.features.secrets.web.versions import result_of
+from aspenfs.features.site.api import Visit, WebPage, number, redirect
+from aspenfs.state_machine.endings import written_ns
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.past_values import PastValue
+from aspenfs.state_machine.types import Record
+
+_BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1a]")
+
+
+class KeyPage:
+    """Answers one request. A form's `seen` is the revision that it has shown, or 0 for an absent key."""
+
+    def __init__(self, visit: Visit, place: KeyPlace, tree: KVTree) -> None:
+        self._visit, self._who, self._name, self._path = visit, place.who, place.name, place.path(place.name)
+        self._tree, self._store, self._key = tree, tree.space.store, KEYS + as_bytes(place.name)
+
+    async def answer(self) -> WebPage | Response:
+        visit = self._visit
+        with suppress(errors.NotFound):
+            await self._who.request(SecretsOperation.READ, self._path)
+        if "download" in visit.query:
+            name = quote(as_bytes(self._name.rpartition("/")[2]) or b"value")
+            headers = {"content-disposition": f"attachment; filename*=UTF-8''{name}"}
+            return Response(
+                self._value(number(visit.query, "download")), 200, headers, "application/octet-stream"
+            )
+        if not visit.is_post:
+            return self._page()
+        try:
+            return redirect(f"{address_of(self._name, 'keys', is_value=True)}?done={await self._act()}")
+        except errors.AspenError as error:
+            return self._page(is_overtaken=isinstance(error, errors.Conflict)).refused(error)
+
+    def _may_read(self, value: PastValue) -> bool:
+        """An earlier value needs `sudo`, unless etcd's API would give it: by a read at an old revision."""
+        if not value.ended or self._who.may_sudo(SecretsOperation.READ, self._path):
+            return True
+        with suppress(errors.Compacted):
+            then = self._store.get(self._key, revision=value.ended - 1)
+            is_served = then is not None and then.value == value.record.value
+            return is_served and self._who.may_freely(SecretsOperation.READ, self._path)
+        return False
+
+    def _value(self, revision: int) -> bytes:
+        for value in self._store.past_values(self._key):
+            if value.record.mod_revision == revision:
+                if not self._may_read(value):
+                    with self._who.record(SecretsOperation.READ, self._path):
+                        raise errors.AccessDenied(f"this earlier value needs sudo on {self._path}")
+                return value.record.value
+        raise errors.NotFound("this value is no longer kept")
+
+    def _page(self, *, is_overtaken: bool = False) -> WebPage:
+        now, form = self._store.get(self._key), self._visit.form
+        revision = now.mod_revision if now else 0
+        may_write = self._who.may(SecretsOperation.UPDATE if now else SecretsOperation.CREATE, self._path)
+        values: dict[str, Any] = {"path": self._name, "revision": revision, "may_write": may_write}
+        if self._visit.query.get("tab") == "history":
+            past = self._store.past_values(self._key)
+            rows = [_shown(one.record, one.since_ns) if self._may_read(one) else None for one in past]
+            return WebPage("key_history.html", values | {"rows": rows})
+        values |= {
+            "now": now and _shown(now, written_ns(now)),
+            "seen": revision if is_overtaken else form.get("seen", revision),
+            "may_delete": self._who.may(SecretsOperation.DELETE, self._path),
+        }
+        return WebPage(
+            "key_value.html", values, 200 if now or may_write or "done" in self._visit.query else 404
+        )
+
+    async def _act(self) -> str:
+        """Returns what it has done, as the template names it."""
+        form, now = self._visit.form, self._store.get(self._key)
+        revision = now.mod_revision if now else 0
+        if number(form, "seen", revision) != revision:
+            advice = (
+                "Your text is below: save it again to overrule that" if "body" in form else "Nothing was done"
+            )
+            raise errors.Conflict(
+                f"somebody else has {'changed' if now else 'deleted'} this key meanwhile. {advice}"
+            )
+        if form.get("action") == "delete":
+            await self._who.request(SecretsOperation.DELETE, self._path)
+            return "deleted"
+        if "body" not in form:
+            return await self._roll_back(number(form, "action"), revision)
+        value = await trio.to_thread.run_sync(
+            with_line_ends, form["body"].encode(), now.value if now else b""
+        )
+        if now and value == now.value:
+            return "same"
+        await self._who.request(
+            SecretsOperation.UPDATE, self._path, SecretValue(RAW, value).fields().only_at(revision)
+        )
+        return "saved"
+
+    async def _roll_back(self, revision: int, seen: int) -> str:
+        """Checks the policies as for a write of that value. Unlike a write, it keeps the value's mode."""
+        data = SecretValue(RAW, self._value(revision)).fields()
+        operation = SecretsOperation.UPDATE if seen else SecretsOperation.CREATE
+        with self._who.record(SecretsOperation.UPDATE, self._path):
+            decide(self._who.subject, operation, self._path, data=data).require()
+            outcome = await KeyRollback(self._tree, as_bytes(self._name), None).to(revision, seen)
+            done = result_of(outcome)
+        return "narrowed" if outcome.note else done
+
+
+def _shown(record: Record, time_ns: int) -> dict[str, Any]:
+    """`text` is None for a value that is only downloaded."""
+    text, value = None, record.value
+    if len(value) <= EDITED_BYTES_MAX and not _BINARY.search(value):
+        with suppress(UnicodeDecodeError):
+            text = value.decode()
+    return {"revision": record.mod_revision, "time": time_ns / 1e9, "size": len(value), "text": text}
+
+
+def with_line_ends(typed: bytes, former: bytes) -> bytes:
+    """Undoes a browser's changes: a line gets the end that it had, and a new one the most common end."""
+    parts, ends = re.split(rb"(\r\n?|\n)", former), defaultdict(list)
+    for line, end in reversed(list(zip(parts[::2], parts[1::2], strict=False))):
+        ends[line].append(end)
+    ((usual, _),) = Counter(parts[1::2] or [b"\n"]).most_common(1)
+    *lines, last = typed.split(b"\n")
+    return b"".join(line + (ends[line].pop() if ends[line] else usual) for line in lines) + last

@@ -1,0 +1,106 @@
+"""The page of a secret's readers: who may read it and why, who has, sharing it, and using it in a program.
+
+Its parts are `aspen access who`, `aspen audit search` and `aspen secrets allow`, and need their rights.
+"""
+
+import json
+import re
+import shlex
+from typing import Any, Final
+
+import trio
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.access.core.audit.records import OK
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.service.audit.paths import RECORDS_PATH
+from aspenfs.access.service.rights.rpc import POLICY_PATH
+from aspenfs.features.secrets.web.places import SecretPlace, require_recent
+from aspenfs.features.site.api import Site, Visit, WebPage, redirect
+
+_RECORDS: Final = 1_000  # of one secret and member, which are searched for reads
+_PATTERN: Final = re.compile(r"\*\Z|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
+
+
+async def answer(site: Site, visit: Visit, place: SecretPlace, mountpoint: str) -> WebPage | Response:
+    if not visit.is_post:
+        return await _page(site, visit, place, mountpoint)
+    try:
+        return redirect(f"{place.address}?tab=access&done={await _share(visit, place)}")
+    except errors.AspenError as error:
+        return (await _page(site, visit, place, mountpoint)).refused(error)
+
+
+async def _share(visit: Visit, place: SecretPlace) -> str:
+    require_recent(visit)
+    if _PATTERN.search(place.path(place.name)):
+        raise errors.InvalidArgument("a policy would take this name for a pattern: rename the secret first")
+    verb = "disallow" if visit.form.get("action") == "disallow" else "allow"
+    data = {
+        "name": visit.form.get("name", "").strip(),
+        verb: sorted({place.path(place.name), place.listing(place.name)}),
+        "write": verb == "allow" and visit.form.get("right") == "write",
+    }
+    answer = (await place.who.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
+    effects = (one for one in answer["effects"] if one["path"] == place.path(place.name))
+    reads = any("read" in one["capabilities"] for one in effects)
+    if reads != (verb == "allow"):
+        effect = "still lets them read it" if reads else "keeps them from reading it"
+        raise errors.Conflict(f"that is stored, but another rule {effect}: see `aspen access check`")
+    return verb
+
+
+async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str) -> WebPage:
+    who, path = place.who, place.top + place.name
+    may_ask, may_audit = (who.may_sudo(SecretsOperation.READ, one) for one in (POLICY_PATH, RECORDS_PATH))
+    if not (may_ask or may_audit):
+        who.require(SecretsOperation.READ, place.path(place.name))
+    file = path + "/%value" * await place.folders.has_live_below(place.name)
+    values = {
+        "file": mountpoint and shlex.quote(f"{mountpoint}/secrets/{file}"),
+        "argument": shlex.quote(path),
+        "readers": await _readers(site, visit, place) if may_ask else None,
+        "reads": await _reads(site, visit, place) if may_audit else None,
+        "may_share": who.may(SecretsOperation.UPDATE, "identity/lookup/entity"),
+        "typed": visit.concealed.add(visit.form.get("name", "")),
+    }
+    return WebPage("secret_readers.html", place.heading(visit) | values)
+
+
+async def _readers(site: Site, visit: Visit, place: SecretPlace) -> JSON:
+    result, _ = await site.report(visit, "access.who", path=f"secrets/{place.top}{place.name}")
+    writers = {row["name"] for row in result["rights"] if row["action"] == "write"}
+    reasons: dict[str, dict[str, list[str]]] = {}
+    for row in result["rights"]:
+        if row["action"] == "read":
+            reasons.setdefault(row["name"], {}).setdefault(row["rule"], []).append(row["credential"])
+    rows = [(result["known_as"].get(name, name), name in writers, reasons[name]) for name in sorted(reasons)]
+    return visit.paged(rows) | {"notes": result["notes"]}
+
+
+async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
+    """Returns the last read and the last refusal of each caller, with their numbers."""
+    try:
+        name = f"secrets/{place.top}{place.name}"
+        result, pages = await site.report(visit, "audit.search", name=name, count=_RECORDS)
+    except (errors.NotFound, errors.AccessDenied) as error:
+        return visit.paged([]) | {"notes": [str(error)] * isinstance(error, errors.AccessDenied)}
+    records, last = [], dict[tuple[str, bool], dict[str, Any]]()
+    for page in pages:
+        records += map(json.loads, page)
+        await trio.lowlevel.checkpoint()
+    wanted = [("read", place.path(place.name), one) for one in (OK, errors.AccessDenied.__name__)]
+    for one in sorted(records, key=lambda one: one["time"], reverse=True):
+        if (one["operation"], one["path"], one["result"]) in wanted:
+            name = one.get("entity") or one.get("holder") or one.get("client") or one["token"]
+            name = name or {None: "anonymous", 0: "root"}.get(one["uid"], f"uid {one['uid']}")
+            first = one | {"name": result["known_as"].get(name, name), "count": 0}
+            last.setdefault((name, one["result"] == OK), first)["count"] += 1
+    notes = [f"the records of {member} are missing: {cause}" for member, cause in result["missing"].items()]
+    notes += [f"the records of the former member {member} are missing" for member in result["removed"]]
+    if len(records) >= _RECORDS:
+        notes.append(
+            f"this covers the last {_RECORDS:,} records of each member: `aspen audit search` has all"
+        )
+    return visit.paged(list(last.values())) | {"notes": notes + result["notes"]}

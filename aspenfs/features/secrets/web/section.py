@@ -1,0 +1,70 @@
+"""Adds /secrets and /keys to the site, and routes their requests. A folder's address ends with a slash."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.features.kv.api import KVTree
+from aspenfs.features.secrets.core.plain_keys import PlainKeys
+from aspenfs.features.secrets.web import folders, readers, versions
+from aspenfs.features.secrets.web.addresses import address_of, name_in
+from aspenfs.features.secrets.web.fields import FieldsPage
+from aspenfs.features.secrets.web.keys import KeyPage
+from aspenfs.features.secrets.web.places import KeyPlace, SecretPlace
+from aspenfs.features.site.api import Site, SiteSection, Visit, WebPage, redirect
+
+_PACKAGE: Final = "aspenfs.features.secrets.web"
+
+
+def add_to(site: Site, core: AccessCore, tree: KVTree, mountpoint: Callable[[], str]) -> None:
+    def has_mounts(who: Authorizer) -> bool:
+        return bool(_mounts(core, who))
+
+    secrets, keys = partial(_secrets, site, core, mountpoint), partial(_keys, site, core, tree)
+    site.add(SiteSection("secrets", "Secrets", _PACKAGE, secrets, shows=has_mounts, rank=30, is_private=True))
+    site.add(SiteSection("keys", "Keys", _PACKAGE, keys, shows=lambda who: who.may_reach("keys"), rank=40))
+
+
+def _mounts(core: AccessCore, who: Authorizer) -> list[str]:
+    return sorted(
+        one.path for one in core.opened().mounts.known if one.type == "kv" and who.may_reach(one.path)
+    )
+
+
+async def _secrets(
+    site: Site, core: AccessCore, mountpoint: Callable[[], str], visit: Visit
+) -> WebPage | Response:
+    who, path, mounts = (
+        await site.admit(visit),
+        name_in(visit.request.scope["raw_path"]),
+        core.opened().mounts,
+    )
+    found, usable = await mounts.find(path), _mounts(core, who)
+    if found is None or found[0].path not in usable:
+        below = [f"{one}/" for one in usable if one.startswith(path)]
+        if path and not below:
+            raise errors.NotPermitted("no policy of yours allows anything on secrets at this path")
+        if len(below) == 1:
+            return redirect(address_of(below[0], "secrets"))
+        return WebPage("secret_mounts.html", visit.paged(below))
+    place = SecretPlace(who, found[0].path, found[1], mounts.engine(found[0]))
+    if place.is_folder:
+        return await folders.answer(visit, place)
+    match visit.query.get("tab"):
+        case "versions" if place.has_versions:
+            return await versions.answer(visit, place)
+        case "access":
+            return await readers.answer(site, visit, place, mountpoint())
+    return await FieldsPage(visit, place).answer()
+
+
+async def _keys(site: Site, core: AccessCore, tree: KVTree, visit: Visit) -> WebPage | Response:
+    who, raw = await site.admit(visit), visit.request.scope["raw_path"]
+    place = KeyPlace(who, name_in(raw), PlainKeys(core.store, core.clock))
+    if not place.name or raw.endswith(b"/"):  # a key, too, can end with a slash
+        return await folders.answer(visit, place)
+    return await KeyPage(visit, place, tree).answer()

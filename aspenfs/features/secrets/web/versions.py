@@ -1,0 +1,86 @@
+"""The page of a secret's versions: names the fields that each has changed, and rolls back."""
+
+from typing import Any
+
+import trio
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.features.secrets.core.kv.field_changes import FieldChanges
+from aspenfs.features.secrets.core.kv.rollback import SecretRollback
+from aspenfs.features.secrets.core.kv.rows import SecretValue
+from aspenfs.features.secrets.web.places import SecretPlace, mark_of, require_recent
+from aspenfs.features.site.api import Visit, WebPage, number, redirect
+from aspenfs.stored.actions import RESTORED, UNCHANGED
+from aspenfs.stored.rollback import Outcome
+
+
+async def answer(visit: Visit, place: SecretPlace) -> WebPage | Response:
+    if not visit.is_post:
+        return await _page(visit, place)
+    try:
+        return redirect(f"{place.address}?done={await _roll_back(visit, place)}")
+    except errors.AspenError as error:
+        return (await _page(visit, place)).refused(error)
+
+
+def result_of(outcome: Outcome) -> str:
+    """Returns what a rollback has done, as the templates name it. Raises Conflict if it has failed."""
+    if outcome.action not in (RESTORED, UNCHANGED):
+        raise errors.Conflict(f"it was not rolled back: {outcome.note}")
+    return "restored" if outcome.action == RESTORED else "same"
+
+
+async def _roll_back(visit: Visit, place: SecretPlace) -> str:
+    async def request(operation: SecretsOperation, path: str, data: JSON) -> Any:
+        return (await place.who.request(operation, path, data)).data
+
+    require_recent(visit)
+    place.who.require(SecretsOperation.UPDATE, place.path(place.name))
+    newest = mark_of(await place.versions.read(place.name))
+    if visit.form.get("seen", newest) != newest:
+        raise errors.Conflict("somebody else has changed it meanwhile, so it was not rolled back")
+    return result_of(await SecretRollback(request, place.mount, place.name).to(number(visit.form, "action")))
+
+
+async def _page(visit: Visit, place: SecretPlace) -> WebPage:
+    def may_read(version: int) -> bool:
+        return place.may(SecretsOperation.READ, data={"version": version})
+
+    try:
+        metadata = await place.request(SecretsOperation.READ, "metadata")
+    except errors.NotFound:
+        metadata = {"versions": {}, "current_version": 0}
+    page, rows = visit.paged(sorted(map(int, metadata["versions"]), reverse=True)), []
+    for version in page["rows"]:
+        if (found := await place.versions.read(place.name, version)) is None:
+            continue
+        older = (
+            await place.versions.read(place.name, version - 1)
+            if version > 1 and may_read(version - 1)
+            else None
+        )
+        before, changes = older.value if older else None, None
+        if found.value and may_read(version) and (before or version == 1):
+            changes = await trio.to_thread.run_sync(_changes, before, found.value)
+        state = "destroyed" if found.version.destroyed else "" if found.value else "deleted"
+        rows.append((version, found.version.created_ns / 1e9, state, changes))
+    values = {
+        "rows": rows,
+        "newest": metadata["current_version"],
+        "seen": mark_of(await place.versions.read(place.name)),
+        "may_write": place.may(SecretsOperation.UPDATE),
+    }
+    return WebPage("secret_versions.html", place.heading(visit) | page | values)
+
+
+def _changes(older: SecretValue | None, newer: SecretValue) -> dict[str, list[str]]:
+    """Returns the names of fields by the kind of their change."""
+    before: JSON = older.fields() if older else {}
+    changes = FieldChanges.between(before, newer.fields())
+    return {
+        "added": [name for name in changes.written if name not in before],
+        "changed": [name for name in changes.written if name in before],
+        "removed": sorted(changes.removed),
+    }

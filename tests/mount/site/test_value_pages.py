@@ -1,0 +1,256 @@
+"""The pages of secrets and keys: in Chromium, and by plain HTTP for what goes wrong."""
+
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from aspenfs.features.secrets.web.keys import with_line_ends
+from tests.support.mount.visitors import Visitor
+from tests.support.web.browser import ENTER, chromium
+
+SMALL_LOG = True
+ALL = "\ue009a\ue000"  # Ctrl-A
+WRITES = "create read update delete list"
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as started:
+        yield started
+
+
+@pytest.fixture(params=["narrow", "wide"])
+def folder(request, team, browser):
+    """Signs in a person with rights to this folder alone, or the administrator."""
+    tops = "secret/data", "secret/metadata", "secret/undelete", "keys"
+    person = (
+        team.admin if request.param == "wide" else team.person({f"{top}/narrow/*": WRITES for top in tops})
+    )
+    browser.sign_in(team.url, person.token)
+    return request.param
+
+
+def enter(browser, selector, text):
+    with browser.next_page():
+        browser.type(selector, text + ENTER)
+
+
+def press(person, page, action, status=200, **typed):
+    """Leaves the box for JSON unchecked."""
+    return person.submit(page, action, status, **{"json": "", **typed})
+
+
+def fields(team, name):
+    return team.read(f"secret/data/{name}")["data"]
+
+
+def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, browser, folder):
+    name = f"{folder}/shop/db"
+    browser.follow("Secrets")
+    browser.click("summary")
+    enter(browser, "[name=open]", name)
+    browser.follow("Paste .env")
+    browser.type("textarea", "USER=app\nPIN='007'")
+    browser.follow("Save")
+    browser.follow("Add a field")
+    browser.type("[name=name]", "PASSWORD")
+    browser.follow("Generate")
+    browser.follow("Save")
+    password = fields(team, name)["PASSWORD"]
+    assert re.fullmatch(r"\w{32}", password)
+    assert password not in browser.evaluate("document.documentElement.outerHTML")
+    browser.follow("Reveal all")
+    assert password in browser.text("#fields")
+
+    kept = {"PIN": "007", "port": 5432, "pem": "a\r\nb\r", "more": [None, True]}
+    browser.follow("Change")
+    browser.type("textarea", ALL + "\nmine")
+    team.write(f"secret/data/{name}", data={"USER": "theirs", **kept})
+    browser.follow("Save")
+    assert "has changed 'USER' meanwhile" in browser.text("[role=alert]")
+    browser.follow("Reveal all")
+    assert "theirs" in browser.text("#fields")
+    browser.follow("Save")
+    assert json.dumps(fields(team, name)) == json.dumps({"USER": "\nmine", **kept})
+    for row in (1, 3, 4):
+        with browser.next_page():
+            browser.click(f"#fields li:nth-child({row}) [value^=change]")
+        browser.follow("Save")
+        assert "this value already" in browser.text()
+    browser.click("#fields summary")
+    browser.follow("Yes, remove")
+    assert fields(team, name) == kept
+
+    browser.follow("Versions")
+    assert re.search(r"(?s)removed USER.*changed USER.*added PASSWORD", browser.text("#versions"))
+    browser.follow("Roll back to 1")
+    browser.click("form > .bar summary")
+    browser.follow("Yes, delete")
+    assert fields(team, name) is None
+    browser.follow("Secrets")
+    enter(browser, "[name=q]", f"DB {folder}")
+    assert "deleted" in browser.text("#entries")
+    browser.follow(name)
+    browser.follow("Undelete")
+    assert fields(team, name) == {"USER": "app", "PIN": "007"}
+
+    browser.follow("Access")
+    assert "007" in Path(browser.text(".command")).read_text()
+    assert f"aspen run --env secret/{name} --" in browser.text()
+    assert ("Share it" in browser.text()) == ("Who can read" in browser.text()) == (folder == "wide")
+    if folder == "wide":
+        guest = team.person({}, "guest")
+        enter(browser, "[name=name]", "guest")
+        assert re.search(r"guest\s+policy grant-", browser.text("#readers"))
+        assert guest.api("GET", f"/v1/secret/data/{name}").ok
+        browser.type("[name=name]", "guest")
+        browser.follow("Stop sharing")
+        assert ("guest" in browser.text("#readers"), "guest 1 time" in browser.text("#reads")) == (
+            False,
+            True,
+        )
+
+
+def test_a_key_is_edited_deleted_and_rolled_back_in_a_browser(team, browser, folder):
+    key, first = f"keys/{folder}/app.ini", "\ufeffa=1\r\nb=2\nc=3\r\n"
+    team.write(key, value=first)
+    for words in ("Keys", folder, "app.ini", "Edit"):
+        browser.follow(words)
+    browser.type("textarea", "\ue009\ue010\ue000d=4\n")  # after Ctrl-End
+    team.write(key, value=first + "theirs\r\n")
+    browser.follow("Save")
+    assert ("meanwhile" in browser.text("[role=alert]"), "theirs" in browser.text("#value")) == (True, True)
+    browser.follow("Save")
+    assert team.read(key)["value"] == first + "d=4\r\n"
+    browser.click("summary")
+    browser.follow("Yes, delete")
+    assert team.admin.api("GET", f"/v1/{key}").status_code == 404
+    browser.follow("History")
+    assert (browser.text(".removed"), browser.text(".added")) == ("theirs", "d=4")
+    with browser.next_page():
+        browser.click("section:last-of-type button")
+    assert team.read(key)["value"] == first
+    browser.follow("Keys")
+    enter(browser, "[name=q]", f"ini {folder}")
+    assert browser.text(".entry") == f"{folder}/app.ini"
+
+
+@pytest.mark.parametrize("value", [b"", b"\n\r\n\r", b"a\rb\r\na\nb"])
+def test_a_text_that_was_not_edited_keeps_its_line_ends(value):
+    assert with_line_ends(re.sub(rb"\r\n?", b"\n", value), value) == value
+
+
+@pytest.mark.parametrize("kind", ["kv-v1", "kv-v2"])
+def test_forms_that_are_sent_at_once_lose_no_field_and_an_outdated_one_deletes_none(team, kind):
+    team.write(f"sys/mounts/{kind}", type=kind)
+    admin, address = team.admin, f"/secrets/{kind}/busy"
+    form = press(admin, admin.get(address), "add")
+    outdated = press(admin, form, "save", name="z", text="1")
+    with ThreadPoolExecutor(6) as pool:
+        pages = list(pool.map(lambda name: press(admin, form, "save", name=name, text=name), "abcdef"))
+    assert all("both changes are kept" in page.text() for page in pages)
+    assert press(admin, form, "save", 409, name="a", text="mine").text("textarea") == "mine"
+    press(admin, outdated, "delete", 409)
+    assert sorted(admin.get(address).texts("#fields/li/code")) == [*"abcdefz"]
+
+
+def test_a_value_needs_a_post_and_a_recent_sign_in_and_only_that_counts_as_a_read(team):
+    team.write("secret/data/guarded", data={"value": "hunter2"})
+    ann, address = team.person({"secret/*": WRITES}, "ann"), "/secrets/secret/guarded"
+    for query in ("", "?action=reveal", "?tab=versions", "?tab=access"):
+        assert "hunter2" not in ann.get(address + query).response.text
+    ann.get(address, 403, headers={"sec-fetch-dest": "image"})
+    headers = {"origin": team.url, "authorization": f"Bearer {team.admin.token}"}  # which is no sign-in
+    for tab, action in (
+        ("", "reveal"),
+        ("", 'change:"value"'),
+        ("", "delete"),
+        ("versions", "1"),
+        ("access", ""),
+    ):
+        page = Visitor(team.url).request(
+            "POST", f"{address}?tab={tab}", data={"action": action}, headers=headers
+        )
+        assert (page.status, "Sign in again" in page.text(), "hunter2" in page.text()) == (403, True, False)
+    assert "No read" in team.admin.get(f"{address}?tab=access").text("#reads")
+    assert "hunter2" in press(ann, ann.get(address), "reveal").text()
+    assert "ann 1 time" in team.admin.get(f"{address}?tab=access").text("#reads")
+
+
+def memory_of_renderers(daemon):
+    for children in Path(f"/proc/{daemon}/task").glob("*/children"):
+        for process in (Path("/proc", pid) for pid in children.read_text().split()):
+            if b"site.web.process" in (process / "cmdline").read_bytes():
+                with (process / "mem").open("rb", buffering=0) as memory:
+                    for start, end in re.findall(r"(?m)^(\w+)-(\w+) rw", (process / "maps").read_text()):
+                        memory.seek(int(start, 16))
+                        yield memory.read(int(end, 16) - int(start, 16))
+
+
+@pytest.mark.needs("tracing")
+def test_a_value_reaches_no_renderer_error_page_or_log(team):
+    admin, address, value = team.admin, "/secrets/secret/watched-name", "canary-" * 50
+    typed = {"editor": "add", "name": "a", "text": value, "body": value, "action": "save"}
+    for where, form, status, is_shown in (
+        (address, typed | {"json": "on"}, 400, True),
+        (address, typed | {"editor": "paste"}, 400, True),
+        (address, typed, 200, False),
+        (address, {"action": "reveal"}, 200, True),
+        (address, {"action": 'change:"a"'}, 200, True),
+        ("/secrets/none/watched-name", typed, 403, False),
+    ):
+        page = admin.post(where, form)
+        assert (page.status, value in page.response.text) == (status, is_shown)
+        memory = b"".join(memory_of_renderers(team.mount.pid))
+        assert (b"watched-name" in memory, b"canary-" in memory) == (True, False)
+    assert b"canary-" not in (team.mount.state / "daemon.log").read_bytes()
+
+
+@pytest.mark.parametrize("name", ["a*", "+/b", "{{identity.entity.name}}"])
+def test_a_name_that_is_a_pattern_is_not_shared(team, name):
+    assert "for a pattern" in team.admin.post(f"/secrets/secret/{name}?tab=access", {"name": "admin"}).text()
+
+
+@pytest.mark.parametrize(("top", "listed"), [("/secrets/secret", "secret/metadata"), ("/keys", "keys")])
+def test_lists_are_paged_and_a_search_finds_only_what_may_be_listed(team, top, listed):
+    names = [f"x {number:02}%" for number in range(53)]
+    for name in (*names, "y/x", "y/z/x"):
+        data = {"value": ""} if listed == "keys" else {"data": {"a": ""}}
+        team.write(f"{listed.replace('meta', '')}/many/{name}", **data)
+    person = team.person({f"{listed}/many/*": "list", f"{listed}/many/y/*": "deny"})
+    assert person.get(top).texts("#entries//a") == ["many/"]
+    for query, more in (("", ["y/"]), ("?q=x", [])):
+        first = person.get(f"{top}/many/{query}")
+        assert first.texts("#entries//a") == names[:50]
+        assert person.get(first.link("Next")).texts("#entries//a") == names[50:] + more
+
+
+def test_any_key_can_be_found_and_downloaded(team):
+    keys = sorted([b"/odd", b"odd/", b"odd/../a", b"odd//%2E?#", b"odd\xff\0\r\n"])
+    team.call(
+        "kv.txn", compares=[], then=[{"op": "put", "key": key, "value": b"\0\xff" + key} for key in keys]
+    )
+    for key, link in zip(keys, team.admin.get("/keys?q=odd").all("#entries//a"), strict=True):
+        page = team.admin.get(link.get("href"))
+        answer = team.admin.get(page.link("Download")).response
+        assert (answer.content, "Edit" in page.texts("a")) == (b"\0\xff" + key, False)
+        assert answer.headers["content-disposition"].startswith("attachment")
+
+
+def test_values_that_compaction_has_spared_need_sudo(team):
+    reader, writer, sudoer = (team.person({"keys/aged": one}) for one in ("read", WRITES, f"{WRITES} sudo"))
+    for value in ("ancient", "present"):
+        team.write("keys/aged", value=value)
+        team.write("keys/erased", value=value)
+    page = writer.get("/keys/aged?tab=history")
+    revision = page.all("main//button")[0].get("value")
+    reader.submit(page, revision, 403)
+    team.mount.aspen("kv", "history", "--erase", "erased")  # it compacts, and spares the values of other keys
+    assert "ancient" not in writer.get("/keys/aged?tab=history").text()
+    writer.get(f"/keys/aged?download={revision}", 403)
+    writer.submit(page, revision, 403)
+    assert team.read("keys/aged")["value"] == "present"
+    assert sudoer.submit(sudoer.get("/keys/aged?tab=history"), revision).text("#value") == "ancient"
