@@ -13,7 +13,7 @@ and refilled the file.
 import zlib
 from typing import Any, Final
 
-from aspenfs.vfs.records import ReaderRecord, decode
+from aspenfs.vfs.records import ReaderRecord, decode, filled
 from aspenfs.vfs.values.files import Value
 
 _RECORDED_BYTES_MAX: Final = 4096  # of a key's value in the ledger; a larger one is there as its checksum
@@ -75,7 +75,7 @@ class Reader:
             self._checksum = self._checksum or zlib.crc32(content)
             content = None
         progress = self.start, self.request, self.is_finished, self.is_loose
-        return ReaderRecord(content, self.size, self._checksum, *progress, self.origin)
+        return filled(ReaderRecord, (content, self.size, self._checksum, *progress, self.origin))
 
     @classmethod
     def adopt(cls, description: tuple[Any, ...]) -> "Reader":
