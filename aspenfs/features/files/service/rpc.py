@@ -128,6 +128,8 @@ class _Request:
         async def report(path: bytes, reason: str) -> None:
             if reason:
                 await self._call.item({"path": path, "reason": reason})
+            elif sends_names and path in restoration.doubtful:
+                await self._call.item({"path": path, "doubtful": True})
             else:
                 await (self._call.item({"path": path}) if path and sends_names else self._progress(0))
 

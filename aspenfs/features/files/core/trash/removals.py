@@ -1,7 +1,7 @@
 """Groups trash items into *removals*: what one command, such as one `rm -r`, deleted.
 
 Programs delete journals and lock files all the time, and restoring one does harm: SQLite rolls a committed
-transaction back, and git refuses to work. So these are left out. `features/files/tree/removers.py` identifies
+transaction back, and git refuses to work. So these are left out. `vfs/removers.py` identifies
 the removing process; `restore.py` restores.
 
 An item is *cleanup* if a writer removed it, and either its name is that of a journal or lock file, or that
@@ -18,10 +18,11 @@ A removal is found in these steps:
    for a command. Cleanup is left out, and so is what a writer removed before it created the youngest of its
    own items.
 3. Directories that were removed also get the items of other removers, if those were at work in them at the
-   same time. If the removal took only directories, they get what others took before it, back to a pause of 15
-   s. Neither case includes a writer's items, or a remover that took only journals and lock files.
+   same time; of a program, only what it deleted since the removal began. If the removal took only
+   directories, they get what others took before it, back to a pause of 15 s. Neither case includes a writer's
+   items, or a remover that took only journals and lock files.
 4. All unknown removers count as one. From their items, an existing directory gets no lock file, and a journal
-   only with its database.
+   only with its database. The user is told which of the others are `doubtful`.
 """
 
 import re
@@ -170,7 +171,9 @@ class Removals:
                 each.item for each in items if first.removed_ns < each.item.removed_ns < last.removed_ns
             )
             if item := next(meanwhile, None):
-                found += _unless_only_locks(_without_pause(items, item))
+                since_ns = first.removed_ns if item.remover.id and not item.remover.is_command else 0
+                burst = [each for each in _without_pause(items, item) if each.item.removed_ns > since_ns]
+                found += _unless_only_locks(burst)
                 await self._yield_to_loop()
         return found
 
@@ -200,6 +203,17 @@ class Removals:
             yield candidate
             if count % _ITEMS_A_STEP == 0:
                 await self._yield_to_loop()
+
+
+def doubtful(chosen: Collection[RestorableItem]) -> set[TrashItem]:
+    """Returns the items of unknown removers that a program may have deleted before the removal: journals,
+    lock files, and those that were gone when the last of the others was made or written.
+    """
+    files = (each for each in chosen if not each.item.directory_row)
+    written = (each.modified_ns for each in files if each.modified_ns < each.item.removed_ns)
+    worked_ns = max((0, *written, *(each.born_ns for each in chosen)))
+    unknown = (each.item for each in chosen if not each.item.remover.id)
+    return {item for item in unknown if item.removed_ns < worked_ns or _is_journal_or_lock(item)}
 
 
 def _up_to(top: bytes, path: bytes) -> Iterator[bytes]:

@@ -15,7 +15,6 @@ from aspenfs.state_machine.types import Operation, Record, RowLookup, merge, pat
 _KEY: Final = struct.Struct(">3sQqQ")  # then the name
 _VALUE: Final = struct.Struct("<q?Q")  # then, of a directory, its row and its remover
 _REMOVER: Final = struct.Struct("<Q")
-REMOVER_ID_BYTES: Final = 7  # the eighth byte has the flags
 
 
 class Remover(NamedTuple):

@@ -155,6 +155,26 @@ async def test_unknown_removers_bring_no_journal_to_a_database_that_stayed(a: Ad
 
 
 @alone_and_in_a_cluster
+async def test_what_an_unknown_remover_may_have_deleted_earlier_is_named(a: Admin) -> None:
+    app, *_ = await _programs(a, b"p/scratch", b"p/db")
+    await a.unlink(b"p/scratch")
+    await app.make(b"p/db-journal")
+    for path in (b"p/db-journal", b"p/db"):
+        await trio.sleep(0.01)
+        await a.unlink(path)
+    assert await _restored(a) == [b"p/db", b"p/db-journal", b"p/scratch"]
+    assert [item["path"] for item in a.items if not item.get("doubtful")] == [b"files/p/db"]
+
+
+@alone_and_in_a_cluster
+async def test_a_consumer_at_work_gets_back_only_the_jobs_that_the_directory_still_had(a: Admin) -> None:
+    _, consumer, rm, _ = await _programs(a, b"p/done", b"p/a", b"p/b")
+    for program, path in ((consumer, b"p/done"), (rm, b"p/a"), (consumer, b"p/b"), (rm, b"p/")):
+        await program.remove(path)
+    assert await _restored(a) == [b"p", b"p/a", b"p/b"]
+
+
+@alone_and_in_a_cluster
 async def test_a_dry_run_reports_a_name_in_use(a: Admin) -> None:
     app, rm, *_ = await _programs(a, b"p/a", b"p/b")
     await rm.remove(b"p/a", b"p/b")
