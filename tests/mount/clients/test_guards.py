@@ -25,7 +25,7 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.features.client_mounts.core import credentials, protocol
 from aspenfs.features.client_mounts.core.protocol import Notice, Reference
 from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
-from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, HANDLES_MAX, LOCKS_MAX
+from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, LOCKS_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.locks.table import END_MAX
@@ -882,12 +882,14 @@ def test_a_frame_that_no_kernel_causes_ends_the_connection(world: World, client:
 
 
 def fill_handles(world: World, client: BareClient) -> None:
+    client = world.connect(world.export(f"{world.name}-few", open_files=100))
     rw, file = client.find(world.path("files")), client.find(world.path("files"), "f")
-    opens = client.verdicts(("reopen", file, 10**6 + index, 0) for index in range(HANDLES_MAX - 10))
+    opens = client.verdicts(("reopen", file, 10**6 + index, 0) for index in range(90))
     opens += client.verdicts(("create", rw, b"n%d" % index, index, 0o644, os.O_RDWR) for index in range(40))
-    assert Counter(opens) == {"ok": HANDLES_MAX, "TooManyFiles": 30}
+    assert Counter(opens) == {"ok": 100, "TooManyFiles": 30}
     assert client.verdict("open", file, 900, 0, False) == "TooManyFiles"
     assert len(list(world.at("files", "rw").glob("n*"))) == 10
+    assert "may open only 100 files" in world.node.new_log()
 
 
 def fill_ranges(world: World, client: BareClient) -> None:
@@ -964,7 +966,7 @@ FILLS = (
 )
 
 
-@pytest.mark.parametrize("fill", FILLS[: sized(2, long=len(FILLS))])
+@pytest.mark.parametrize("fill", FILLS[: sized(3, long=len(FILLS))])
 def test_the_tables_of_a_session_are_bounded(world: World, client: BareClient, fill: Any) -> None:
     fill(world, client)
 
@@ -980,6 +982,19 @@ def test_failed_writes_keep_none_of_their_bytes(world: World, client: BareClient
     calls = [("write_behind", client.open(file, os.O_WRONLY), FILE_BYTES_MAX, data, False) for _ in range(80)]
     assert set(client.verdicts(calls, at_once=4)) == {"TooLarge"}
     assert world.resident_mib() - before < 50
+
+
+def test_reads_overtake_the_writes_to_other_files_only(world: World, client: BareClient) -> None:
+    rw, other = client.find(world.path("files")), client.find(world.path("files"), "f")
+    (log, inode), reader = client.create(rw, b"log"), client.open(other)
+    closed, locked = client.open(other), client.open(client.create(rw, b"lock")[1])
+    client.call("lock", locked, FLOCK)
+    early = [("lookup", rw, b"f"), ("read", reader, 0, 9), ("release", closed)]
+    late = [("lookup", rw, b"log"), ("getattr", inode), ("read", log, 0, 99), ("release", locked)]
+    numbers = client.start_all([*[("write_behind", log, 0, b"x", True)] * 50, *early, *late])
+    *_, found, stated, read, _ = map(client.outcome, numbers)
+    assert (found.attr.size, stated.attr.size, read.result) == (50, 50, b"x" * 50)
+    assert set(client.answered[client.answered.index(numbers[49]) + 1 :]) == set(numbers[-len(late) :])
 
 
 def test_a_huge_copy_is_cut_short(world: World, client: BareClient) -> None:
@@ -1054,7 +1069,8 @@ class Fuzzer:
         calls, weight = [], 0
         while len(calls) < 4 and weight < protocol.CALL_BYTES_MAX:
             calls.append(call := self.call())
-            weight += protocol.weight(call[0], call[1:], len(msgpack.packb(call)) + 100)  # with its path
+            arguments = protocol.CALLS[call[0]].named(call[1:])
+            weight += protocol.weight(call[0], arguments, len(msgpack.packb(call)) + 100)  # with its path
         return calls
 
     def call(self) -> tuple[Any, ...]:

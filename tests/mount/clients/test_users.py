@@ -2,7 +2,10 @@
 
 import os
 import shlex
+import shutil
+import sqlite3
 import struct
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -12,6 +15,7 @@ from aspenfs.vfs import acl
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.places import ext4_directory
+from tests.support.waiting import pause
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -132,3 +136,35 @@ def test_a_copy_without_its_acl_is_open_to_nobody_new(member: Node, host: Client
         "600",
         "644",
     ]
+
+
+def test_a_colleague_touches_a_file_while_the_member_stands_still(member: Node, host: ClientHost) -> None:
+    member.sh(
+        f"install -D -o {ANN} -g {TEAM} -m 664 /dev/null files/cache/f; touch -d 2001-01-01 files/cache/f"
+    )
+    host.attach(make_export(member, "cache", "files/cache", "--trust", "users"))
+    script = "exec 3>> files/cache/f; touch - >&3; stat - <&3 -c ready; read; exec touch - >&3"
+    how = {"cwd": host.mountpoint, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["bash", "-c", script], user=BOB, group=TEAM, **how) as job:
+        job.stdout.readline()
+        member.pause()
+        job.stdin.close()
+        pause(2.5)
+        member.resume()
+    assert job.returncode == 0
+    assert "not permitted" in run(host, BOB, "touch -d 2001-01-01 files/cache/f")
+
+
+@pytest.mark.parametrize("mode", ["open", "strict"])
+def test_the_trash_leaves_out_what_a_program_had_deleted(member: Node, host: ClientHost, mode: str) -> None:
+    member.sh(f"mkdir -p files/{mode}/app")
+    member.aspen("trash", "keep", "1h")
+    host.options = f"consistency={mode}"
+    app = host.attach(make_export(member, mode, f"files/{mode}")).mountpoint / f"files/{mode}/app"
+    for remove in (lambda path: host.run("rm", "-r", str(path)), shutil.rmtree):
+        with closing(sqlite3.connect(app / "db")) as database:
+            database.executescript("create table if not exists t(n); insert into t values(1)")
+        host.sh(f"touch {app}/old; rm {app}/old")
+        remove(app)
+        member.call("trash.restore", path=f"files/{mode}/app".encode())
+        assert os.listdir(app) == ["db"]

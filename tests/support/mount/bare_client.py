@@ -91,6 +91,7 @@ class BareClient:
         self._numbers, self._outcomes = itertools.count(1), dict[int, Any]()
         self._changed, self._sending, self._scope = threading.Condition(), trio.Lock(), trio.CancelScope()
         self.notices: list[Any] = []
+        self.answered: list[int] = []  # the numbers of the calls that have succeeded, in that order
         self.received, self.end, self.is_over, self._stays = bytearray(), None, False, False
         self._stream: TlsStream = trio.from_thread.run(self._attach, address, reads, trio_token=loop)
 
@@ -138,6 +139,7 @@ class BareClient:
                 body = msgpack.unpackb(payload, use_list=False)
                 if kind == PeerFrameType.ANSWER:
                     self._outcomes[body[0]] = Answer(*body[1])
+                    self.answered.append(body[0])
                 elif kind == PeerFrameType.FAILURE:
                     self._outcomes[body[0]] = error = decode_error(body[1])
                     error.steps = body[1].get("steps")

@@ -2,7 +2,7 @@
 
 One call of a connection begins in each turn of the loop, so a client with many waiting calls slows the others
 no more than one with a single call. When the connection breaks, calls run to their end, unless the client may
-have repeated them at another member by then.
+have repeated them at another member by then. Reads that overtake writes (`backlog.py`) have a second queue.
 """
 
 import logging
@@ -23,6 +23,7 @@ from aspenfs.features.client_mounts.core import protocol
 from aspenfs.features.client_mounts.core.export import FILES, SECRETS
 from aspenfs.features.client_mounts.core.protocol import Attach, Goodbye, Notice, WireCall
 from aspenfs.features.client_mounts.service import observing
+from aspenfs.features.client_mounts.service.backlog import WriteBacklog
 from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.features.client_mounts.service.handlers import dispatch
@@ -30,6 +31,7 @@ from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.features.client_mounts.service.throttle import Throttle
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.features.client_mounts.service.write_marks import WriteMarks
+from aspenfs.features.client_mounts.tree import portable
 from aspenfs.features.client_mounts.tree.changes import WITH_INODE, is_change
 from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
 from aspenfs.state_machine.slots import CURRENT, Slot
@@ -73,6 +75,9 @@ class ClientChannel(PeerChannel):
         self.is_idle, self.is_leaving, self.has_detached = trio.Event(), False, False
         self._tasks, self._ended = tasks, ended
         self._queue: deque[WireCall] = deque()
+        self._backlog = WriteBacklog(session, self.cache)
+        self._overtaking: deque[tuple[WireCall, set[int]]] = deque()  # each with the inodes of those writes
+        self._architecture = os if "portable" in attach.abilities else None
         self._weights: dict[int, int | None] = {}  # of the unanswered calls; None: it waits for a lock
         self._weight = self._lock_waits = self._signals = 0
         self._running: dict[int, trio.CancelScope] = {}
@@ -184,6 +189,19 @@ class ClientChannel(PeerChannel):
         self._weights[call.number] = weight
         self._weight += weight or 0
         self._lock_waits += weight is None
+        arguments = portable.decode(
+            call.name, call.arguments, self.session.member.clock.time_ns, self._architecture
+        )
+        if arguments is not call.arguments:
+            call = call._replace(arguments=arguments)
+        if ahead := self._backlog.add(call):
+            self._overtaking.append((call, ahead))
+            if len(self._overtaking) == 1:
+                self._tasks.start_soon(self._dispatch_overtaking)
+        else:
+            self._enqueue(call)
+
+    def _enqueue(self, call: WireCall) -> None:
         if not self.is_leaving:
             self._queue.append(call)
             self._changed.set()
@@ -237,9 +255,7 @@ class ClientChannel(PeerChannel):
                 await self._wait()
                 continue
             if self._throttle.rest_s:
-                rest_s, self._throttle.rest_s = self._throttle.rest_s, 0.0
-                with trio.move_on_after(rest_s):
-                    await self.over.wait()
+                await self._rest()
                 continue
             if self.session.has_sealed_draft:  # a call would fail here, and end that draft
                 self.notify((Notice.SEALED,))
@@ -261,6 +277,25 @@ class ClientChannel(PeerChannel):
         self._ended(self)
         self.is_idle.set()
 
+    async def _dispatch_overtaking(self) -> None:
+        while True:
+            await self._rest()
+            call, ahead = self._overtaking.popleft()
+            if self.is_leaving or self.queued_bytes > _UNREAD_BYTES_MAX or self.session.has_sealed_draft:
+                self._enqueue(call)
+            else:
+                scope = self._running[call.number] = trio.CancelScope()
+                self._tasks.start_soon(self._run, call, scope, 0, None, ahead)
+            if not self._overtaking:
+                return
+            await trio.lowlevel.checkpoint()
+
+    async def _rest(self) -> None:
+        if rest_s := self._throttle.rest_s:
+            with trio.move_on_after(rest_s):
+                await self.over.wait()
+            self._throttle.rest_s = max(0.0, self._throttle.rest_s - rest_s)
+
     async def _wait(self) -> None:
         if self.is_leaving and not self._running:
             await self.over.wait()
@@ -271,7 +306,14 @@ class ClientChannel(PeerChannel):
             self._changed = trio.Event()
             await self._changed.wait()
 
-    async def _run(self, wire: WireCall, scope: trio.CancelScope, written: int, slot: Slot | None) -> None:
+    async def _run(
+        self,
+        wire: WireCall,
+        scope: trio.CancelScope,
+        written: int,
+        slot: Slot | None,
+        ahead: set[int] | None = None,
+    ) -> None:
         call = ClientCall(self.session, self.cache, self._cursors, self._watched, wire)
         outcome: Any = errors.WouldBlock("the wait was cancelled")
         result = None
@@ -313,12 +355,15 @@ class ClientChannel(PeerChannel):
         if unused := call.end():
             self._tasks.start_soon(self.session.close, unused)
         del self._running[wire.number]
+        self._backlog.written.pop(wire.number, None)
         self._slow.discard(scope)
         self.call_count += 1
         self.has_detached |= wire.name == "detach"
         if self.is_leaving:
             self._changed.set()
-        if not (self.cause or self._has_given_up or (self.is_leaving and scope.cancelled_caught)):
+        if ahead and any(known.number in ahead for known, *_ in call.entries):
+            self._enqueue(wire)
+        elif not (self.cause or self._has_given_up or (self.is_leaving and scope.cancelled_caught)):
             self._answer(wire.number, call, outcome)
             self._check_memory()
 

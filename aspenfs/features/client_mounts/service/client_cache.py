@@ -25,12 +25,14 @@ from aspenfs.features.client_mounts.core.protocol import (
 )
 from aspenfs.features.client_mounts.service import receipts
 from aspenfs.features.client_mounts.service.kept_files import Unlinked
-from aspenfs.features.client_mounts.service.session import HANDLES_MAX, Session
+from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.limits import MIB
 from aspenfs.vfs.scopes import Scope
 from aspenfs.vfs.tree import Invalidation, Tree
 
-INODES_MAX: Final = 2 * HANDLES_MAX  # of one connection; the client is told to drop the oldest one
+INODES_MAX: Final = (
+    16_384  # of one connection, besides the open ones; the client is told to drop the oldest one
+)
 REMOVED_BYTES_MAX: Final = 32 * MIB  # of the removed keys among them
 _MAC_BYTES: Final = DESCRIPTION_AT - PATH_ID_BYTES
 
@@ -94,7 +96,7 @@ class ClientCache:
             if path.tree != SECRETS:
                 self._filesystem.fronts.hold(self, scope.tree, ino)
         self.known[number] = known
-        while len(self.known) > INODES_MAX:
+        while len(self.known) > INODES_MAX + len(self._session.open_counts):
             oldest = next(iter(self.known))
             if oldest in self._session.open_counts:
                 self.known[oldest] = self.known.pop(oldest)
@@ -137,7 +139,7 @@ class ClientCache:
         self.drop_unwanted()
 
     def drop_unwanted(self) -> None:
-        for number in self._unwanted - self._session.open_counts.keys():
+        for number in [one for one in self._unwanted if one not in self._session.open_counts]:
             self._unbind(number)
 
     def _unbind(self, number: int) -> None:

@@ -99,7 +99,7 @@ class SlotTable:
         self._unused = (key for key in map(self._key, count(_CALL_SLOTS)) if key not in taken)
 
     def _key(self, index: int) -> bytes:
-        return self._prefix + index.to_bytes(2, "big")
+        return self._prefix + index.to_bytes(2 if index < 1 << 16 else 3, "big")
 
     def report(self) -> SlotReport:
         self.head.fence()

@@ -1,6 +1,7 @@
 """The decoder of frames returns a call that a kernel could have caused, or raises ProtocolError."""
 
 import inspect
+import os
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from aspenfs import errors
 from aspenfs.cluster.peers import frames
 from aspenfs.features.client_mounts.core import protocol
 from aspenfs.features.client_mounts.service.handlers.dispatch import HANDLERS
+from aspenfs.features.client_mounts.tree import portable
 from tests.support.sizes import sized
 
 INODE, NAME, LOCK = (1, b"ticket"), b"name", (1, False, True, 0, 9, 7)
@@ -90,7 +92,7 @@ def with_one_wrong(value: Any) -> Iterator[Any]:
 
 def test_a_wrong_type_or_name_is_refused_in_each_place_of_each_call() -> None:
     assert CALLS.keys() == protocol.CALLS.keys()
-    for call in (*WHOLE, (*WHOLE[0], (7, 7, (8,), 0o22))):
+    for call in (*WHOLE, (*WHOLE[0], (7, 7, (8,), 0o22), 1, (5, True, False))):
         assert decode(msgpack.packb(call)) == protocol.WireCall(*call)
         for wrong in (*with_one_wrong(call), (*call[:2], (*call[2], 0), call[3])):
             with pytest.raises(errors.ProtocolError):
@@ -101,6 +103,14 @@ def test_each_handler_names_its_arguments_as_the_schema_does() -> None:
     for call in map(protocol.check_call, WHOLE):
         bound = inspect.signature(HANDLERS[call.name]).bind(None, *call.arguments)
         assert tuple(bound.arguments) == ("call", *call.arguments._fields)
+
+
+def test_flags_keep_their_meaning_between_architectures() -> None:
+    arm64 = type("arm64", (), {**vars(os), "O_TMPFILE": 0o20040000, "O_DIRECT": 0o200000})
+    for own, on_wire in ((arm64.O_TMPFILE | 2, 0o20200002), (arm64.O_DSYNC, 0o10000)):
+        given = protocol.CALLS["reopen"].named((INODE, 1, own | arm64.O_DIRECT))
+        sent = portable.encode("reopen", given, arm64)
+        assert (sent.flags, portable.decode("reopen", sent, int, arm64).flags) == (on_wire, own)
 
 
 def test_damaged_frames_raise_nothing_but_a_refusal() -> None:

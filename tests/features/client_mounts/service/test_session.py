@@ -35,14 +35,17 @@ def test_a_loss_is_reported_again_if_its_answer_may_have_ended_with_the_connecti
     trio.run(content.fsync, call, 1, False)
 
 
-def test_opens_under_way_count_as_open_files() -> None:
-    session = Session(None, b"key", b"salt", 1)
-    session.handles.update(dict.fromkeys(range(HANDLES_MAX - 1), opened(1)))
+@pytest.mark.parametrize(("level", "most"), [(6, HANDLES_MAX), (7, 9000)])
+def test_opens_under_way_count_as_open_files(level: int, most: int, caplog) -> None:
+    session = Session(Mock(), b"key", b"salt", 1)
+    session.member.files.tree.store = Mock(level=level, is_only_member=False)
+    session.grant = Mock(**{"stored.export.open_files": 9000})
+    session.handles.update(dict.fromkeys(range(most - 1), opened(1)))
     for _ in range(2):  # a failure gives its room back
         with pytest.raises(errors.TooManyFiles), session.opening(), session.opening():
             pass
     with session.opening():
-        pass
+        assert caplog.text.count(f"may open only {most} files") == 1
 
 
 @pytest.mark.parametrize("files", [1, LOCKS_MAX // limits.LOCKS_MAX])
