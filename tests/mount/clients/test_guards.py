@@ -25,7 +25,7 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.features.client_mounts.core import credentials, protocol
 from aspenfs.features.client_mounts.core.protocol import Notice, Reference
 from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
-from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, LOCKS_MAX
+from aspenfs.features.client_mounts.service.session import LARGE_SECRETS_MAX, LOCKS_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.locks.table import END_MAX
@@ -922,7 +922,7 @@ def fill_drafts(world: World, client: BareClient) -> None:
     drafts = client.verdicts(
         ("create", rw, b"n%d" % index, 900 + index, 0o600, os.O_WRONLY) for index in range(40)
     )
-    assert Counter(drafts) == {"ok": DRAFTS_MAX, "TooManyFiles": 40 - DRAFTS_MAX}
+    assert Counter(drafts) == {"ok": LARGE_SECRETS_MAX, "TooManyFiles": 40 - DRAFTS_MAX}
     assert client.content(small) == b"inside"
     client.call("detach")
     assert sorted(os.listdir(world.at(TREES[2], "rw"))) == ["d", "f"]

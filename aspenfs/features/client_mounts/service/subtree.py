@@ -28,7 +28,7 @@ async def follow_subtree(remote: RemoteExport, subtree: str) -> None:
                 await remote.filesystem.inodes.walk_to_root(os.fsencode(subtree))
                 remote.filesystem.names.all_changed()
                 remote.filesystem.coherence.inode_changed(ROOT_INODE, True)
-                remote.noticed(Notice.MOVED, 0)
+                remote.tell_inotify(Notice.MOVED, 0)
             remote.missing.discard(subtree)
         except errors.AspenError:
             pause_s = _AGAIN_S
