@@ -43,8 +43,9 @@ _SITE = {
     "/account": "your sessions, SSH keys and tokens",
     "/people /people/{id} /audit": "identities with their credentials, and the audit trail",
     "/secrets /secrets/{path*} /keys /keys/{key*}": "[secrets and keys](secrets.md#web-pages)",
+    "/second-factor": "your second factor",
     "/topics /topics/{topic} /topics/{topic}/{group}": "topics and consumer groups",
-    "/cluster": "members and problems",
+    "/cluster": "members, conditions, plots, certificates and clients",
     "/sign-in /sign-in/oidc/{mount} /sign-out": "sessions",
     "/static/{name}": "the style sheet and the icon",
 }

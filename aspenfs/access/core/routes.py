@@ -154,7 +154,8 @@ ROUTES: Final = RouteTable(
     ApiRoute("sys/mounts/{path*}", read=NONE, update=_MOUNT, delete=NONE),
     ApiRoute("sys/remount", update=Fields("from to"), sudo=True),
     ApiRoute("sys/remount/status/{migration_id}", read=NONE),
-    # lockouts
+    # second factors and lockouts
+    ApiRoute("sys/mfa/validate", update=Fields("mfa_request_id mfa_payload"), is_open=True),
     ApiRoute("sys/locked-users", read=Fields("mount_accessor")),
     ApiRoute("sys/locked-users/{mount_accessor}/unlock/{alias_identifier*}", update=NONE),
     # policies

@@ -25,7 +25,7 @@ PATHS: Final[Mapping[str, Sequence[str]]] = {
     "oidc": ("config", "role/"),
     "token": ("roles/",),
     "unix": ("users/",),
-    "userpass": ("users/",),
+    "userpass": ("users/", "second-factor"),
     "keys": (),
     "kv": ("config",),
     "pki": (

@@ -93,6 +93,8 @@ class VaultApi:
         headers = {name.decode(): value.decode("latin-1") for name, value in reversed(scope["headers"])}
         operation, path, data = _parse_request(scope, headers, body)
         misplaced = _misplaced(scope, operation, path, body)
+        if "x-vault-mfa" in headers and path.startswith("auth/") and "/login/" in path:
+            data = {**data, "code": headers["x-vault-mfa"].partition(":")[2]}  # after the method's id
 
         async def answer() -> HTTPResponse:
             response = await self._core.request(

@@ -155,9 +155,11 @@ def test_the_routes_without_a_token_and_those_with_sudo_are_the_intended_ones():
     assert named(route for route in ROUTES if route.is_open) == (
         "auth/approle/login auth/cert/login "
         "auth/jwt/login auth/jwt/oidc/auth_url auth/jwt/oidc/callback "
-        "auth/userpass/login/* "
+        "auth/userpass/login/* auth/userpass/second-factor/confirm auth/userpass/second-factor/enroll "
+        "auth/userpass/second-factor/remove "
         "sys/generate-root/attempt sys/generate-root/update sys/health sys/init "
-        "sys/leader sys/rekey/init sys/rekey/undo sys/rekey/update sys/rekey/verify sys/seal-status "
+        "sys/leader sys/mfa/validate "
+        "sys/rekey/init sys/rekey/undo sys/rekey/update sys/rekey/verify sys/seal-status "
         "sys/unseal sys/wrapping/lookup sys/wrapping/rewrap sys/wrapping/unwrap"
     )
     assert named(route for route in ROUTES if route.sudo) == (

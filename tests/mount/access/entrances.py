@@ -297,6 +297,7 @@ ENTRANCES = [
             "access/web/identity access/service/revocation",
             request("/api/v1/identity/resolve", {"name": "root"}),
         ),
+        ("the second factor's page", "any token", "site/web/second_factor", page("/second-factor")),
         ("git by password", "password", "", request(REFS + "upload-pack", proof="password")),
         (
             "git by personal token",

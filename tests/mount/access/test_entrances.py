@@ -3,11 +3,14 @@
 The administrator works on one node and the people on another. Each person is named after what happens to it.
 """
 
+import json
 import re
 from contextlib import ExitStack
+from urllib.parse import urlencode
 
 import pytest
 
+from aspenfs.access.core.logins import challenge
 from tests.mount.access.entrances import (
     ENTRANCES,
     REFS,
@@ -21,6 +24,7 @@ from tests.mount.access.entrances import (
 )
 from tests.mount.access.sites import Person, Site
 from tests.support.mount.mounting import ROOT
+from tests.support.secrets import totp
 from tests.support.secrets.people import rule
 from tests.support.sizes import sized
 from tests.support.waiting import wait_for
@@ -99,6 +103,44 @@ def check_copies(site):
     assert b"secret/yes.bak" in next(line for line in events if b"secrets.write" in line)
 
 
+def check_second_factor(site):
+    """Once a person has enrolled on another node, none of the five places is content with the password."""
+
+    def post(path, body, **headers):
+        connection = connect(person, path)
+        if path.startswith("/v"):
+            connection.request("POST", path, json.dumps(body), headers)
+        else:
+            headers["Origin"] = f"https://localhost:{connection.port}"
+            connection.request("POST", path, urlencode(body), headers)
+        response = connection.getresponse()
+        assert "Set-Cookie" not in response.headers
+        return response.read().decode()
+
+    person, admin, path = Person(site, "twice", 5300), site.admin, "auth/userpass/second-factor"
+    own, shown = {"username": "twice", "password": "5300"}, person.authorization
+    git = [request(REFS + "upload-pack", proof=one)(person) for one in ("password", "personal token")]
+    admin.call("forge.set", name="app", writers=[*EVENTS, "twice"])
+    assert [one() for one in git] == [True, True]
+    begun = admin.write(f"{path}/enroll", **own)["data"]
+    admin.write(f"{path}/confirm", **challenge.answer(begun["mfa_request_id"], totp.code(begun["key"])))
+
+    assert [one() for one in git] == [False, True]
+    assert b"use a token" in send(connect(person, "/"), REFS + "upload-pack", None, shown["password"]).read()
+    assert "use a token" in post("/v3/auth/authenticate", {"name": "twice", "password": "5300"})
+    assert "Enter your code" in post("/sign-in", {"mount": "userpass", **own})
+    new = dict.fromkeys(("new_password", "repeated_password"), "a long password")
+    form = {"action": "change-password", "user": "userpass:twice", **own, **new}
+    assert "needs a code" in post("/account", form, Cookie=shown["session"])
+    login, code = "/v1/auth/userpass/login/twice", totp.next_code(begun["key"])
+    auth = json.loads(post(login, own))["auth"]
+    assert not auth["client_token"]
+    assert admin.write(challenge.VALIDATE, **challenge.answer(challenge.id_in(auth), code))["auth"][
+        "accessor"
+    ]
+    assert "used already" in post(login, own, **{"X-Vault-MFA": f"totp:{code}"})
+
+
 @pytest.mark.mount
 def test_access_ends_at_every_entrance_and_only_where_it_should():
     with ExitStack() as stack:
@@ -110,6 +152,7 @@ def test_access_ends_at_every_entrance_and_only_where_it_should():
         check({cell: probe for cell, probe in probes.items() if cell not in lapsing})
 
         check_copies(site)
+        check_second_factor(site)
 
         for event, person in people.items():
             person.undergo(event)

@@ -6,23 +6,33 @@ failed logins.
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import cast
 
 from aspenfs import errors
-from aspenfs.access.core.audit.details import HIDDEN
+from aspenfs.access.core import fields
+from aspenfs.access.core.audit.details import HIDDEN, details_of
 from aspenfs.access.core.audit.records import AuditScope
 from aspenfs.access.core.executor import no_sleep
 from aspenfs.access.core.identity.login_owners import LoginOwners
 from aspenfs.access.core.identity.people import NAME_BYTES_MAX, People
-from aspenfs.access.core.identity.rows import ENTITY
-from aspenfs.access.core.logins import addresses
+from aspenfs.access.core.identity.rows import ENTITY, IdentitySubject
+from aspenfs.access.core.logins import addresses, challenge
 from aspenfs.access.core.logins.cert.method import CertLogins
 from aspenfs.access.core.logins.failed_logins import FailedLogins
 from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable
-from aspenfs.access.core.request import JSON, NO_DATA, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
+from aspenfs.access.core.request import (
+    DONE,
+    JSON,
+    NO_DATA,
+    NOBODY,
+    CallerIdentity,
+    SecretsRequest,
+    SecretsResponse,
+)
 from aspenfs.access.core.tokens.token_rows import ADDRESS, FIRST_TOKEN, MAKER, Token
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
 from aspenfs.seams import Clock
@@ -40,8 +50,9 @@ class Logins:
         people: People,
         store: Store,
         sleep: Callable[[float], Awaitable[None]] = no_sleep,
+        cluster_name: str = "",
     ) -> None:
-        self._sleep = sleep
+        self._sleep, self._issuer = sleep, f"aspenfs {cluster_name}".strip()
         self._people, self.owners = people, LoginOwners(store, people, mounts)
         self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
 
@@ -69,7 +80,7 @@ class Logins:
                     entry.add(holder=login.entity or f"{mount.path.removeprefix('auth/')}:{login.alias}")
                     if entity := await self._people.rows.by_alias(ENTITY, mount.accessor, login.alias):
                         entry.add(entity=entity.name, entity_id=entity.id)
-                raise errors.InvalidArgument(METHODS[mount.type].refusal) from None
+                raise errors.InvalidArgument(refusal.answer or METHODS[mount.type].refusal) from None
 
     async def recorded_path(self, path: str) -> str:
         """Returns a request's path for its audit record. An unknown user's name may be a password."""
@@ -84,8 +95,68 @@ class Logins:
 
     async def login(self, entry: AuditScope, mount: EngineMount, request: SecretsRequest) -> SecretsResponse:
         """Has the mount's method verify a login, and returns the response with the new token."""
-        login = await self._method(mount).login(request)
+        if isinstance(method := self._method(mount), PasswordUsers):
+            step = self._by_code if request.path == "second-factor/confirm" else self._by_password
+            return await step(entry, mount, method, request)
+        login = await method.login(request)
         return await self._issue(entry, mount, login, f"{mount.path}/{request.path}", request.caller.remote)
+
+    async def validate(self, entry: AuditScope, request: SecretsRequest) -> SecretsResponse:
+        """Handles sys/mfa/validate, within the limits of the login that it finishes."""
+        begun, _ = challenge.read_answer(request.data)
+        for mount in (await self._mounts.table()).values():
+            if mount.accessor == begun.accessor and isinstance(users := self._method(mount), PasswordUsers):
+                finish = partial(self._by_code, entry, mount, users, request)
+                path = f"{mount.path}/login/{begun.name}"
+                return await self.attempt(entry, mount, request.caller, finish, path, request.data)
+        raise errors.InvalidArgument(challenge.EXPIRED)
+
+    async def _by_password(
+        self, entry: AuditScope, mount: EngineMount, users: PasswordUsers, request: SecretsRequest
+    ) -> SecretsResponse:
+        """Logs in, or changes the second factor. Without a code that it needs, it returns a challenge."""
+        code = fields.text(request.data, "code", "")
+        login, factors = await users.login(request), users.factors
+        auth = await self._admit(entry, mount, login, request.caller.remote)
+        if request.path == "second-factor/remove" and factors.is_required:
+            raise errors.InvalidArgument("a second factor is required, so you can only replace yours")
+        if factors.has(login.alias):
+            if not code:
+                entry.add(result="CodeNeeded", reason="the password is right, and needs a code")
+                return (await factors.challenge(login)).response()
+            login = await self._use_code(entry, users, login, code)
+        elif login.needs_code and request.path != "second-factor/enroll":
+            raise LoginRefusal("the user lacks the required second factor", login, challenge.NOT_ENROLLED)
+        if request.path == "second-factor/enroll":
+            return (await factors.challenge(login, self._issuer)).response()
+        if request.path == "second-factor/remove":
+            await factors.reset(login.alias)
+            entry.add(details=details_of({"act": "second-factor.remove"}))
+            return DONE
+        return await self._create_token(entry, auth, login, f"{mount.path}/{request.path}")
+
+    async def _by_code(
+        self, entry: AuditScope, mount: EngineMount, users: PasswordUsers, request: SecretsRequest
+    ) -> SecretsResponse:
+        """Checks the answer to a challenge. Only sys/mfa/validate also logs in."""
+        begun, code = challenge.read_answer(request.data)
+        login, data = await users.resume(begun), None
+        auth = await self._admit(entry, mount, login, request.caller.remote)
+        if begun.key:
+            data = {"recovery_codes": await users.factors.enroll(login, begun.key, code)}
+            entry.add(details=details_of({"act": "second-factor.enroll"}))
+        else:
+            login = await self._use_code(entry, users, login, code)
+        if request.path == "second-factor/confirm":
+            return SecretsResponse(data=data)
+        return replace(
+            await self._create_token(entry, auth, login, f"{mount.path}/login/{login.alias}"), data=data
+        )
+
+    async def _use_code(self, entry: AuditScope, users: PasswordUsers, login: Login, code: str) -> Login:
+        login = await users.factors.use(login, code)
+        entry.add(reason="".join(login.warnings))
+        return login
 
     async def repeat(self, entry: AuditScope, token: Token, id_: str, remote: str) -> str:
         """Repeats the login by password that has made `token`, and returns the new token. Revoking the first
@@ -108,6 +179,10 @@ class Logins:
     async def _issue(
         self, entry: AuditScope, mount: EngineMount, login: Login, path: str, remote: str
     ) -> SecretsResponse:
+        return await self._create_token(entry, await self._admit(entry, mount, login, remote), login, path)
+
+    async def _admit(self, entry: AuditScope, mount: EngineMount, login: Login, remote: str) -> JSON:
+        """Checks a login's address and identity, and returns the description of its token."""
         cidrs = login.parameters.token_bound_cidrs if METHODS[mount.type].checks_address else ()
         if not addresses.allow(cidrs, remote):
             raise LoginRefusal("the address is outside token_bound_cidrs", login)
@@ -127,6 +202,9 @@ class Logins:
                 if login.made_ns <= await self._tokens.rows.voided_ns(*login.maker.splitlines()):
                     raise LoginRefusal("the credential is older than a revocation of its creator", login)
                 auth["login"] = {**login.renewal, MAKER: login.maker}
+        return auth
+
+    async def _create_token(self, entry: AuditScope, auth: JSON, login: Login, path: str) -> SecretsResponse:
         wanted = SecretsResponse(auth=auth, warnings=login.warnings)
         response = await self._tokens.login(wanted, path)
         assert response.auth is not None
@@ -151,6 +229,16 @@ class Logins:
         found = await self._mounts.find(path)
         method = found and self._mounts.engine(found[0])
         return isinstance(method, CertLogins) and await method.would_repeat(caller)
+
+    async def passwords_of(self, entity: IdentitySubject) -> dict[str, PasswordUsers]:
+        """Returns an entity's users of userpass, as MOUNT:NAME, each with its engine."""
+        return {
+            f"{mount.path.removeprefix('auth/')}:{alias.name.lower()}": users
+            for mount in list((await self._mounts.table()).values())
+            if (alias := entity.alias_in(mount.accessor))
+            and isinstance(users := self._mounts.engine(mount), PasswordUsers)
+            and await users.exists(alias.name)
+        }
 
     def _method(self, mount: EngineMount) -> AuthMethod:
         return cast("AuthMethod", self._mounts.engine(mount))

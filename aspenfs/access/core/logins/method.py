@@ -103,7 +103,8 @@ class Login:
     shown. `entity` is the name that tokens of AppRole have had since before identities. `groups_ttl_s` is
     how long `groups` count without another login; 0 means for ever. `issued_ns` is a certificate's start.
     `maker` is the `CallerIdentity.lineage` of the credential's creator. A revocation of that creator since
-    `made_ns` refuses the login.
+    `made_ns` refuses the login. `revision` is that of a user's row, and `needs_code` says that the user's
+    password does not suffice.
     """
 
     alias: str
@@ -120,6 +121,8 @@ class Login:
     issued_ns: int | None = None
     maker: str = ""
     made_ns: int = 0
+    revision: int = 0
+    needs_code: bool = False
 
 
 class LoginRefusal(errors.InvalidArgument):
@@ -127,12 +130,12 @@ class LoginRefusal(errors.InvalidArgument):
 
     The text is the cause, for the audit record only. It must hold nothing that the caller has sent. Any other
     error of a login reaches the caller as it is. `login` is set if the caller has named a user or role
-    that exists.
+    that exists. `answer` replaces the `refusal` once the password is proved.
     """
 
-    def __init__(self, cause: str, login: Login | None = None) -> None:
+    def __init__(self, cause: str, login: Login | None = None, answer: str = "") -> None:
         super().__init__(cause)
-        self.login = login
+        self.login, self.answer = login, answer
 
 
 class AuthMethod(SecretsEngine, Protocol):

@@ -5,6 +5,7 @@ that is unknown or locked out, so its time does not show which names exist.
 
     user/NAME       a user, with the hash in the PHC string format
     lockout/…       see `lockout.py`
+    factor/…        see `second_factor.py`
 """
 
 import hmac
@@ -22,6 +23,7 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.logins import names, role_fields
+from aspenfs.access.core.logins.challenge import Challenge
 from aspenfs.access.core.logins.lockout import Lockouts
 from aspenfs.access.core.logins.method import (
     TOKEN_FIELDS,
@@ -31,6 +33,7 @@ from aspenfs.access.core.logins.method import (
     MethodContext,
     TokenParameters,
 )
+from aspenfs.access.core.logins.second_factor import SecondFactors
 from aspenfs.access.core.request import (
     DONE,
     JSON,
@@ -65,11 +68,18 @@ _A_USER: Final = "auth/userpass/users/{username}"
 _PASSWORD: Final = Fields("password", password_hash="")  # which is one of bcrypt
 _USER: Final = TOKEN_FIELDS | _PASSWORD | Fields(" ".join(_OLDER), alias_metadata=None)
 _ROUTES: Final = (
-    ApiRoute("auth/userpass/login/{username}", update=Fields("password"), is_login=True),
+    ApiRoute("auth/userpass/login/{username}", update=Fields("password code"), is_login=True),
+    ApiRoute("auth/userpass/second-factor/enroll", update=Fields("username password code"), is_login=True),
+    ApiRoute(
+        "auth/userpass/second-factor/confirm", update=Fields("mfa_request_id mfa_payload"), is_login=True
+    ),
+    ApiRoute("auth/userpass/second-factor/remove", update=Fields("username password code"), is_login=True),
+    ApiRoute("auth/userpass/second-factor", read=NONE, update=Fields("required"), list=NONE),
     ApiRoute("auth/userpass/users", list=NONE),
     ApiRoute(_A_USER, read=NONE, create=_USER, update=_USER, delete=NONE),
     ApiRoute(f"{_A_USER}/password", update=_PASSWORD),
     ApiRoute(f"{_A_USER}/policies", update=Fields("policies token_policies")),
+    ApiRoute(f"{_A_USER}/second-factor", read=NONE, delete=NONE),
 )
 
 
@@ -100,16 +110,22 @@ class PasswordUsers:
     def __init__(self, context: MethodContext) -> None:
         self._context, self._storage = context, context.storage
         self.lockouts = Lockouts("userpass", context.storage, context.clock, context.entropy, context.tuned)
+        self.factors = SecondFactors(context, self.lockouts)
         self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)
         self._kept_key = context.entropy.random_bytes(32)
 
     async def login(self, request: SecretsRequest) -> Login:
-        name, password = request.path.removeprefix("login/").lower(), _password(request.data)
+        """Verifies the password. The caller must ask for a code if the result `needs_code`."""
+        name = request.path.partition("login/")[2] or fields.text(request.data, "username", "")
+        name, password = name.lower().encode(errors="replace").decode(), _password(request.data)
         user, _ = await self._read(name)
         hashed = user.hashed if user is not None else _DECOY
         is_right = await self._context.login_work(partial(is_password, password, hashed))
-        user, _ = await self._read(name)  # the hash may have waited for seconds
-        is_free = await self.lockouts.admits(name, is_right if user is not None else None)
+        needs_code = self.factors.is_needed(name)  # first, since a revocation ends the factor last
+        user, revision = await self._read(name)  # the hash may have waited for seconds
+        # The right password must not clear the count of wrong codes.
+        counts = user is not None and not (is_right and self.factors.has(name))
+        is_free = await self.lockouts.admits(name, is_right if counts else None)
         if user is None:
             raise LoginRefusal("unknown user")
         login = _login(name, user, is_repeatable=request.caller.stays_logged_in)
@@ -117,7 +133,15 @@ class PasswordUsers:
             raise LoginRefusal("locked out", login)
         if not is_right or user.hashed != hashed:
             raise LoginRefusal("wrong password", login)
-        return login
+        return replace(login, revision=revision, needs_code=needs_code)
+
+    async def resume(self, challenge: Challenge) -> Login:
+        """Returns the login that was answered with `challenge`. Raises LoginRefusal."""
+        user, revision = await self._read(challenge.name)
+        login = (
+            replace(_login(challenge.name, user, is_repeatable=False), revision=revision) if user else None
+        )
+        return await self.factors.verify(challenge, login)
 
     async def repeat(self, token: Token) -> Login:
         """Returns what the password of a token's login gives now. A lockout, which any stranger can cause,
@@ -126,6 +150,8 @@ class PasswordUsers:
         user, _ = await self._read(name := token.login["name"])
         if user is None or token.login.get(_PASSWORD_MARK) != _mark(user):
             raise LoginRefusal("the password has changed")
+        if self.factors.is_needed(name):
+            raise LoginRefusal("the user needs a second factor")
         return _login(name, user, is_repeatable=True)
 
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
@@ -152,10 +178,10 @@ class PasswordUsers:
         return self._kept.keep(name, (proof, token))[1]
 
     async def _proof(self, name: str, password: str) -> bytes:
-        """Returns a quick digest of a password and the user's revision; b"" if the user is locked out."""
+        """Returns a quick digest of a password and the user's revision; b"" if no password suffices now."""
         _, revision = await self._read(name)
         digest = hmac.digest(self._kept_key, f"{revision} {password}".encode(), "sha256")
-        return b"" if await self.lockouts.is_locked(name) else digest
+        return b"" if await self.lockouts.is_locked(name) or self.factors.is_needed(name) else digest
 
     async def change_password(self, name: str, password: str, login: Callable[[], Awaitable[None]]) -> None:
         """Sets a user's password after `login` has proved the present one, or raises the error of `login`.
@@ -196,6 +222,8 @@ class PasswordUsers:
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         name, _, below = request.path.removeprefix("users/").lower().partition("/")
+        if "second-factor" in (request.path.rstrip("/"), below):
+            return await self._administer_factors(request, name if below else "")
         match request.operation:
             case SecretsOperation.LIST:
                 return names.listed(self._storage.names("user/"))
@@ -214,12 +242,33 @@ class PasswordUsers:
                 return DONE
         return await self._write(names.checked(name, "username"), below, request)
 
+    async def _administer_factors(self, request: SecretsRequest, name: str) -> SecretsResponse:
+        """Handles `second-factor` of a user, or of the mount."""
+        if name and not await self.exists(name):
+            raise errors.NotFound("there is no such user")
+        match request.operation:
+            case SecretsOperation.LIST:
+                found = {one: {"enrolled": self.factors.has(one)} for one in self._storage.names("user/")}
+                return SecretsResponse(data={"keys": [*found], "key_info": found})
+            case SecretsOperation.READ if name:
+                return SecretsResponse(data=await self.factors.status(name))
+            case SecretsOperation.READ:
+                return SecretsResponse(data={"required": self.factors.is_required})
+            case SecretsOperation.DELETE:
+                await self.factors.reset(name)
+                await self.lockouts.unlock(name)
+            case _ if request.data.get("required") in (None, ""):
+                raise errors.InvalidArgument("required: give true or false")
+            case _:
+                await self.factors.require(fields.boolean(request.data, "required"))
+        return DONE
+
     async def _delete(self, name: str) -> None:
         """Deletes a user. Its alias goes first, or an interruption would leave that to a successor."""
         events = self._context.events if await self.exists(name) else None
         if events:
             await events.deleting_user(self._context.mount(), name)
-        await self._storage.commit({f"user/{name}": None})
+        await self._storage.commit({f"user/{name}": None, f"factor/{name}": None})
         if events:  # a login in between has made another entity
             await events.deleting_user(self._context.mount(), name)
 

@@ -24,7 +24,10 @@ _BUILT_IN: Final[Mapping[str, Sequence[ExposedRows]]] = {
         ExposedRows("export/", "exports' keys for tickets", "remove each export and create it again"),
     ],
     "approle": [ExposedRows("role/", "AppRoles", "give them new role IDs and secret IDs")],
-    "userpass": [ExposedRows("user/", "hashes of passwords", "set new passwords")],
+    "userpass": [
+        ExposedRows("user/", "hashes of passwords", "set new passwords"),
+        ExposedRows("factor/", "second factors", "reset them"),
+    ],
     "jwt": [ExposedRows("config", "OIDC client secrets", "change them at the provider")],
 }
 

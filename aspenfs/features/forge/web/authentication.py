@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from aspenfs import errors
 from aspenfs.access.core.decision import decide
 from aspenfs.access.core.identity.people import People
+from aspenfs.access.core.logins import challenge
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import CallerIdentity, Person, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
@@ -212,10 +213,9 @@ async def _by_password(
             answer = await service.secrets.request(
                 caller, SecretsOperation.UPDATE, path, {"password": password}
             )
+            return challenge.token_in(answer)
         except errors.InvalidArgument as error:
             raise errors.AccessDenied(str(error)) from None
-        assert answer.auth is not None
-        return str(answer.auth["client_token"])
 
     async def find(*, is_repeated: bool) -> Visitor:
         by_token = partial(identify, service, peer, is_repeated=is_repeated)

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from aspenfs import errors
+from aspenfs.access.core.logins.challenge import NOT_ENROLLED, token_in
 from aspenfs.access.core.logins.jwt.method import JwtMethod
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.router import AccessCore, CallerCredentials
@@ -46,12 +47,20 @@ class PageLogins:
                     providers[name] = role
         return OfferedLogins(passwords, providers)
 
-    async def by_password(self, visit: Visit) -> str:
-        """Returns a new token for the form's `username` and `password`. Raises AccessDenied."""
+    async def by_password(self, visit: Visit) -> SecretsResponse:
+        """Returns a new token for the form's `username` and `password`, or a challenge: for a code, or for
+        the enrolment of a required second factor. Raises AccessDenied.
+        """
         mount, name = visit.form.get("mount", ""), visit.form.get("username", "").strip()
         _require(mount in (await self.offered()).passwords)
         data = {"password": visit.form["password"]}
-        return _token(await self._request(visit, SecretsOperation.UPDATE, f"{mount}/login/{name}", data))
+        try:
+            return await self._request(visit, SecretsOperation.UPDATE, f"{mount}/login/{name}", data)
+        except errors.AccessDenied as error:
+            if str(error) != NOT_ENROLLED:
+                raise
+        data["username"] = name
+        return await self._request(visit, SecretsOperation.UPDATE, f"{mount}/second-factor/enroll", data)
 
     async def provider_url(self, visit: Visit, nonce: str) -> str:
         """Begins a login at the form's `provider`, which only the holder of `nonce` can finish.
@@ -84,7 +93,7 @@ class PageLogins:
         if "code" not in visit.query:
             raise errors.AccessDenied("the provider has not signed you in")
         data = {"state": visit.query.get("state", ""), "code": visit.query["code"], "client_nonce": nonce}
-        return _token(await self._request(visit, SecretsOperation.READ, f"{mount}/oidc/callback", data))
+        return token_in(await self._request(visit, SecretsOperation.READ, f"{mount}/oidc/callback", data))
 
     async def revoke(self, visit: Visit, token: str) -> None:
         """Revokes the token of a login, if its policies allow that and this node can."""
@@ -103,8 +112,3 @@ class PageLogins:
 def _require(is_offered: bool) -> None:
     if not is_offered:
         raise errors.AccessDenied("this node does not offer that way to sign in now")
-
-
-def _token(response: SecretsResponse) -> str:
-    assert response.auth is not None
-    return str(response.auth["client_token"])

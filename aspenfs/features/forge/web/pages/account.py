@@ -29,7 +29,10 @@ _FORMS: Final = {  # the action, with its place on the page and its fields
     "revoke-token": ("tokens", ("name",)),
     "end": ("sessions", ("accessor",)),
     "end-others": ("sessions", ()),
-    "change-password": ("password", ("user", "password", "new_password", "repeated_password")),
+    "change-password": (
+        "password",
+        ("user", "password", "one_time_password", "new_password", "repeated_password"),
+    ),
 }
 _TTLS_S: Final = tuple(days * 86_400 for days in (1, 7, 30, 90, 365))
 

@@ -164,7 +164,7 @@ class AccessImport:
         self._plan, groups = plan, self._theirs["group"]
         if has_second_factor:
             self._hindrance = ImportResult(
-                FAILED, "logins there may need a second factor, which aspenfs lacks"
+                FAILED, "logins there may need a second factor, which cannot be copied"
             )
         owners = {_key(alias): one for one in self._ours["entity"].values() for alias in one["aliases"] or ()}
         for entity in self._theirs["entity"].values():

@@ -1,0 +1,162 @@
+"""The second factors of one userpass mount: codes by TOTP (RFC 6238), and recovery codes.
+
+A code's use is committed before its login succeeds, so it counts once in the whole cluster. The password and
+the present code authorize a change of the factor: a stolen token cannot replace it, and a person of whom it
+is required can enrol without a token.
+
+    factor/NAME         a user's key, the time step of the last code, and the digests of unused recovery codes
+    factor-required     exists while every user must have one
+"""
+
+import hashlib
+import hmac
+import json
+import re
+from base64 import b32decode, b32encode
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from cryptography.hazmat.primitives.hashes import SHA1
+from cryptography.hazmat.primitives.twofactor.hotp import HOTP
+
+from aspenfs import errors
+from aspenfs.access.core.logins.challenge import EXPIRED, WRONG_FIRST_CODE, Challenge
+from aspenfs.access.core.logins.lockout import Lockouts
+from aspenfs.access.core.logins.method import Login, LoginRefusal, MethodContext
+from aspenfs.access.core.tokens.digests import StoredRandomKey
+from aspenfs.state_machine.levels import SECOND_FACTOR
+from aspenfs.state_machine.retry import Retry
+
+STEP_S: Final = 30  # with six digits and SHA-1, the only parameters that all apps support
+CHALLENGE_S: Final = 600  # between the password and the code: enough to install an app
+RECOVERY_CODES: Final = 10
+WRONG_CODE: Final = "the code is wrong or was used already, or you are locked out after failed logins"
+_KEY_BYTES: Final = 20
+_RECOVERY_BYTES: Final = 8
+_REQUIRED: Final = "factor-required"
+
+
+class _Factor(NamedTuple):
+    key: str
+    step: int = 0
+    recovery: Sequence[str] = ()
+
+    def after(self, code: str, now_s: int) -> "_Factor | None":
+        """Returns the factor without this code, or None if that is not valid. Clocks may differ by a step."""
+        digest, codes, now = _digest(code), HOTP(b32decode(self.key), 6, SHA1()), now_s // STEP_S
+        for step in (now + 1, now, now - 1):
+            if step > self.step and hmac.compare_digest(_digest(codes.generate(step).decode()), digest):
+                return self._replace(step=step)
+        left = [one for one in self.recovery if not hmac.compare_digest(one, digest)]
+        return self._replace(recovery=left) if len(left) < len(self.recovery) else None
+
+
+class SecondFactors:
+    def __init__(self, context: MethodContext, lockouts: Lockouts) -> None:
+        self._context, self._storage, self._lockouts = context, context.storage, lockouts
+        self._signing_key = StoredRandomKey(context.storage, context.entropy, "challenge-key")
+
+    @property
+    def is_required(self) -> bool:
+        return bool(self._revision(_REQUIRED))
+
+    def has(self, name: str) -> bool:
+        return bool(self._revision(_row(name)))
+
+    def is_needed(self, name: str) -> bool:
+        """Whether a user's password does not suffice."""
+        return self.has(name) or self.is_required
+
+    async def require(self, is_required: bool) -> None:
+        """Raises UpgradeNeeded while a member would not enforce it."""
+        if is_required:
+            await self._require_level()
+        await self._storage.commit({_REQUIRED: b"1" if is_required else None})
+
+    async def status(self, name: str) -> dict[str, int]:
+        factor, _ = await self._read(name)
+        return {"enrolled": factor is not None, "recovery_codes": len(factor.recovery) if factor else 0}
+
+    async def reset(self, name: str) -> None:
+        await self._storage.commit({_row(name): None})
+
+    async def challenge(self, login: Login, issuer: str = "") -> Challenge:
+        """Returns the challenge for a login's code. With the `issuer` that apps show, it has a new key."""
+        await self._require_level()
+        key = b32encode(self._context.entropy.random_bytes(_KEY_BYTES)).decode() if issuer else ""
+        made = Challenge(self._context.mount().accessor, login.alias, self._now_s + CHALLENGE_S, issuer, key)
+        return made._replace(signature=await self._sign(made, login))
+
+    async def verify(self, challenge: Challenge, login: Login | None) -> Login:
+        """Returns `login`, unless its user or factor has changed since the challenge. Raises LoginRefusal."""
+        if login and self._revision("challenge-key") and self._now_s < challenge.end_s:
+            signature = await self._sign(challenge, login)
+            if hmac.compare_digest(signature.encode(), challenge.signature.encode()):
+                return login
+        raise LoginRefusal("the request for a code is not valid", answer=EXPIRED)
+
+    async def use(self, login: Login, code: str) -> Login:
+        """Uses a code up, and returns the login. Raises LoginRefusal, which counts towards the lockout."""
+        retry = Retry()
+        while retry.attempt():
+            factor, revision = await self._read(login.alias)
+            if factor is None or self._revision(f"user/{login.alias}") != login.revision:
+                raise LoginRefusal("the user has changed", login, EXPIRED)
+            used = factor.after(code, self._now_s)
+            if not await self._lockouts.admits(login.alias, used is not None):
+                raise LoginRefusal("locked out", login, WRONG_CODE)
+            if used is None:
+                raise LoginRefusal("wrong or used code", login, WRONG_CODE)
+            with suppress(errors.Conflict):  # another member may have taken the same code
+                await self._write(login, used, revision)
+                left = f"a recovery code was used, and {len(used.recovery)} are left"
+                return replace(login, warnings=[left] * (used.step == factor.step))
+
+    async def enroll(self, login: Login, key: str, code: str) -> list[str]:
+        """Stores a key whose code the user has shown, and returns the recovery codes. Raises LoginRefusal."""
+        codes = [
+            self._context.entropy.random_bytes(_RECOVERY_BYTES).hex("-", 2) for _ in range(RECOVERY_CODES)
+        ]
+        if (factor := _Factor(key).after(code, self._now_s)) is None:
+            raise LoginRefusal("wrong code for a new key", login, WRONG_FIRST_CODE)
+        try:
+            factor = factor._replace(recovery=[*map(_digest, codes)])
+            await self._write(login, factor, self._revision(_row(login.alias)))
+        except errors.Conflict:
+            raise LoginRefusal("the user has changed", login, EXPIRED) from None
+        return codes
+
+    @property
+    def _now_s(self) -> int:
+        return self._context.clock.time_ns() // 10**9
+
+    async def _require_level(self) -> None:
+        if self._context.require_level is not None:
+            await self._context.require_level(SECOND_FACTOR)
+
+    async def _sign(self, challenge: Challenge, login: Login) -> str:
+        signed = json.dumps([*challenge[:-1], login.revision, self._revision(_row(login.alias))])
+        return hmac.digest(await self._signing_key.get(), signed.encode(), "sha256")[:16].hex()
+
+    def _revision(self, row: str) -> int:
+        return stat.revision if (stat := self._storage.stat(row)) else 0
+
+    async def _read(self, name: str) -> tuple[_Factor | None, int]:
+        entry = await self._storage.get(_row(name))
+        return (_Factor(**json.loads(entry.value)), entry.revision) if entry else (None, 0)
+
+    async def _write(self, login: Login, factor: _Factor, revision: int) -> None:
+        row, value = _row(login.alias), json.dumps(factor._asdict()).encode()
+        await self._storage.commit({row: value}, {row: revision, f"user/{login.alias}": login.revision})
+
+
+def _row(name: str) -> str:
+    return f"factor/{name[:200]}"  # longer than any name, and short for a row
+
+
+def _digest(code: str) -> str:
+    """Ignores how a code is grouped, and the prefix that Vault's clients may send."""
+    plain = re.sub(r"[^0-9a-z]", "", code[:100].lower().removeprefix("passcode="))
+    return hashlib.sha256(plain.encode()).hexdigest()
