@@ -922,7 +922,7 @@ def fill_drafts(world: World, client: BareClient) -> None:
     drafts = client.verdicts(
         ("create", rw, b"n%d" % index, 900 + index, 0o600, os.O_WRONLY) for index in range(40)
     )
-    assert Counter(drafts) == {"ok": LARGE_SECRETS_MAX, "TooManyFiles": 40 - DRAFTS_MAX}
+    assert Counter(drafts) == {"ok": LARGE_SECRETS_MAX, "TooManyFiles": 40 - LARGE_SECRETS_MAX}
     assert client.content(small) == b"inside"
     client.call("detach")
     assert sorted(os.listdir(world.at(TREES[2], "rw"))) == ["d", "f"]

@@ -74,7 +74,7 @@ def test_trusted_users_have_their_own_rights_and_root_has_none(member: Node, hos
         assert (
             run(host, ANN, f"cd {place}; mkdir d; chgrp {TEAM} d; chmod g+s d; umask 7; echo a > d/f") == ""
         )
-        assert run(host, BOB, f"cd {place}; echo b >> d/f; cat d/f; ls") == "a b d"
+        assert run(host, BOB, f"cd {place}; echo b >> d/f; touch d/f; cat d/f; ls") == "a b d"
         assert {one.sh(f"stat -c %u:%g {place}/d/f") for one in (member, host)} == {f"{ANN}:{TEAM}\n"}
         assert run(host, ANN, f"install -m 604 /etc/passwd {place}/d/g; stat -c %a {place}/d/g") == "604"
         for uid in (EVE, 0):
