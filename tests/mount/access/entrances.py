@@ -276,7 +276,12 @@ ENTRANCES = [
         ("a repository's page", "token", "", page("/forge/app/-/issues")),
         ("a secret's page", "token", "", page("/secrets/secret/app")),
         ("a topic's page", "token", "topics/web/pages", page("/topics/t")),
-        ("the cluster's page", "any token", "site/web/site site/web/logins", page("/cluster")),
+        (
+            "the cluster's page",
+            "any token",
+            "site/web/site site/web/logins site/web/cluster",
+            page("/cluster"),
+        ),
         (
             "the account's page",
             "any token",

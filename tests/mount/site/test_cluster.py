@@ -1,10 +1,12 @@
-"""The web pages over HTTPS on two nodes: one session for both, and what is left without a majority."""
+"""The cluster's page: what each person sees, one session for two nodes, and what is left in an outage."""
 
 import json
+import re
 from pathlib import Path
 
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import free_port
+from tests.support.web.browser import chromium
 from tests.support.web.self_signed import make
 
 SMALL_LOG = True
@@ -33,10 +35,39 @@ def test_a_session_holds_on_every_node_and_shows_the_health_without_a_majority(t
         assert "set-cookie: __Host-aspen=" in answer
         assert "; Secure" in answer
         assert "aspen secrets unseal" in curl(two, "/forge")
+        curl(one, "/sign-in", "-d", f"token={made['root_token']}")
+        assert sorted(re.findall(r">(sealed|unsealed)<", curl(one, "/cluster"))) == ["sealed", "unsealed"]
+        curl(one, "/sign-in", "-d", f"token={token}")
         two.aspen("secrets", "unseal", stdin=made["keys"][0].encode())
         one.aspen("forge", "create", "demo")
         assert curl(one, "/forge/demo/-/issues/new", "-d", "title=Everywhere").startswith("HTTP/1.1 303")
         assert "Everywhere" in curl(two, "/forge/demo/-/issues/1")
+        curl(two, "/sign-in", "-d", f"token={made['root_token']}")
         one.kill()
         two.wait_leaderless()
-        assert "not healthy" in curl(two, "/cluster")
+        assert "not healthy" in (page := curl(two, "/cluster"))
+        assert ('"Disk">unknown' in page, "Commit latency" in page) == (True, True)
+
+
+def test_an_administrator_sees_the_cluster_at_a_glance_and_others_only_its_health(team, tmp_path):
+    team.write("pki/root/generate/internal", common_name="CA", key_type="ec", ttl="1000h")
+    team.write("pki/roles/r", allow_any_name=True, key_type="ec", not_before_duration="9h")
+    for name, ttl in (("ending", "1h"), ("renewed", "1h"), ("renewed", "99h"), ("revoked", "1h")):
+        serial = team.write("pki/issue/r", common_name=name, ttl=ttl)["data"]["serial_number"]
+    team.write("pki/revoke", serial_number=serial)
+    team.mount.aspen("backup", str(tmp_path / "backup"))
+    team.mount.restart("-o", f"listen=127.0.0.1:{free_port()}")
+    team.mount.aspen("export", "create", "all", "kv", "--client", "laptop")
+    with chromium() as browser:
+        browser.sign_in(team.url, team.admin.token)
+        browser.follow("Cluster")
+        assert re.search(r"unsealed\s+[\d.]+ .iB free", browser.text("#members"))
+        assert re.search("just now|ago", browser.text("#backup"))
+        assert re.findall("CA|ending|renewed|revoked", browser.text("#certificates")) == ["ending"]
+        assert browser.text("#clients").split()[:3] == ["laptop", "not", "connected"]
+        for plot in ("requests", "latency"):
+            assert browser.evaluate(f"document.querySelector('#{plot} path').getBBox().height") > 0
+        browser.sign_in(team.url, team.person({"sys/clients": "read"}).token)
+        browser.follow("Cluster")
+        assert "this node" in browser.text("#members")
+        assert not re.search("unsealed|Last backup|ending|laptop|latency", browser.text())

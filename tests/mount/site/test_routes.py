@@ -36,6 +36,9 @@ READS, WRITES, LISTS = {"secret/data/*": "read"}, {"secret/data/*": "update"}, {
 HISTORY, OTHER, READS_KEYS = {"secret/metadata/*": "read"}, {"secret/data/other": "read"}, {"keys/*": "read"}
 FIELD, ACCESS = json.dumps(MARKUP), f"{SECRET}?tab=access"
 ROUTES = [
+    Route("/cluster", "GET /api/v1/metrics", {"sys/metrics": "read"}, "Commit latency", refusal=200),
+    Route("/cluster", "LIST /v1/pki/certs", {"pki/certs": "list"}, refusal=200),
+    Route("/cluster", "GET /v1/sys/clients", {"sys/clients": "read sudo"}, "Clients", refusal=200),
     Route("/people?q=leak", "LIST /v1/identity/entity/id", {"identity/entity/id/": "list"}),
     Route(PERSON, f"GET /v1/{ENTITY}", {ENTITY: "read"}),
     Route(
@@ -139,6 +142,9 @@ MENUS = {
 def _samples(shared_team):
     shared_team.person({}, "guest")
     shared_team.mount.aspen("topic", "create", "jobs")
+    shared_team.write(
+        "pki/root/generate/internal", common_name=MARKUP, key_type="ec", ttl="1h", not_before_duration="9h"
+    )
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,0 +1,71 @@
+"""The certificates that expire soon, on the cluster's page. It needs `list` on a PKI engine's `certs`."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+from cryptography import x509
+
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.features.secrets.core.pki.authority import expiry_s
+from aspenfs.features.secrets.core.pki.engine import PkiEngine
+from aspenfs.features.secrets.core.pki.mount import serial_path, serial_text
+from aspenfs.features.site.api import Visit
+from aspenfs.host.validity import ValidityPeriod
+
+EXAMINED_MAX: Final = 2000  # of one engine's valid certificates, the next to expire first
+_BATCH: Final = 50  # decrypted and parsed in one step of the loop
+
+
+async def expiring(core: AccessCore, visit: Visit, caller: Authorizer) -> Mapping[str, Any] | None:
+    """Leaves out a certificate that is revoked, or has a successor with the same names."""
+    mounts, now_s = core.opened().mounts, core.clock.time_ns() // 10**9
+    rows, is_complete = list[dict[str, Any]](), dict[str, bool]()
+    for mount in list((await mounts.table()).values()):
+        needed = SecretsOperation.LIST, f"{mount.path}/certs"
+        if (
+            mount.type == "pki"
+            and caller.may(*needed)
+            and isinstance(engine := mounts.engine(mount), PkiEngine)
+        ):
+            await caller.check(*needed)  # for its audit record
+            found, is_complete[mount.path] = await _valid(engine, now_s)
+            latest = {one["names"]: one for one in sorted(found, key=lambda one: one["end_s"])}
+            rows += (one | {"mount": mount.path} for one in latest.values() if one["is_ending"])
+    rows.sort(key=lambda one: one["end_s"])
+    cut = [path for path, is_whole in is_complete.items() if not is_whole]
+    return {**visit.paged(rows), "cut": cut, "examined": EXAMINED_MAX} if is_complete else None
+
+
+async def _valid(engine: PkiEngine, now_s: int) -> tuple[list[dict[str, Any]], bool]:
+    """Returns the issuers and the valid certificates, and whether these are all."""
+    storage, after = engine.mount.storage, f"{now_s:010x}"
+    found = [_described(one, now_s) for one in await engine.issuer_certificates()]
+    for _ in range(EXAMINED_MAX // _BATCH):
+        if not (names := storage.names("expiry/", after=after, limit=_BATCH)):
+            return found, True
+        after, serials = names[-1], [name.partition(".")[2] for name in names]
+        entries = await storage.get_many(
+            [f"cert/{one}" for one in serials if not storage.stat(f"revoked/{one}")]
+        )
+        found += (_described(x509.load_der_x509_certificate(one.value), now_s) for one in entries if one)
+        await trio.lowlevel.checkpoint()
+    return found, False
+
+
+def _described(certificate: x509.Certificate, now_s: int) -> dict[str, Any]:
+    common = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    names = [str(one.value) for one in common]
+    with suppress(x509.ExtensionNotFound, ValueError):  # a CSR may have brought a malformed extension
+        others = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names += sorted(str(one.value) for one in others)
+    period = ValidityPeriod(certificate.not_valid_before_utc.timestamp(), expiry_s(certificate))
+    return {
+        "names": ", ".join(dict.fromkeys(names)) or certificate.subject.rfc4514_string(),
+        "serial": serial_text(serial_path(abs(certificate.serial_number))),
+        "end_s": period.end_s,
+        "end": period.describe(now_s),
+        "is_ending": period.is_ending(now_s),
+    }

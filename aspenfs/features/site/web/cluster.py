@@ -1,0 +1,72 @@
+"""The page /cluster. Anybody who is signed in sees members and conditions; each panel needs its own right.
+
+The page is needed most during an outage, so a panel that fails or hangs leaves the others in place.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.features.resources import Resources
+from aspenfs.features.site.web.visit import Visit, WebPage, no_page
+from aspenfs.host.conditions import Condition
+
+PANEL_S: Final = 5  # longer than a panel waits for a silent member
+_READ: Final = SecretsOperation.READ
+
+# Returns values for `cluster.html`, or None if the caller lacks the right.
+Panel = Callable[[Visit, Authorizer], Awaitable[Mapping[str, Any] | None]]
+
+
+class ClusterPage:
+    """Features add to its `panels`."""
+
+    def __init__(
+        self,
+        secrets: AccessCore,
+        status: Callable[[], Mapping[str, Any]],
+        conditions: Callable[[], Sequence[Condition]],
+        admit: Callable[[Visit], Awaitable[None]],
+    ) -> None:
+        self._secrets, self._status, self._conditions, self._admit = secrets, status, conditions, admit
+        self.panels: dict[str, Panel] = {}
+
+    async def answer(self, visit: Visit) -> WebPage:
+        if visit.path != b"cluster":
+            raise no_page()
+        await self._admit(visit)
+        caller, panels, failures = None, dict.fromkeys(self.panels), {}
+        with suppress(errors.AccessDenied):  # that was the token's last use
+            caller = await self._secrets.authorizer(CallerCredentials(visit.token, remote=visit.peer.remote))
+
+        async def fill(name: str, caller: Authorizer) -> None:
+            try:
+                with trio.fail_after(PANEL_S):
+                    panels[name] = await self.panels[name](visit, caller)
+            except (errors.AspenError, trio.TooSlowError) as error:
+                failures[name] = str(error) or f"there was no answer within {PANEL_S} seconds"
+
+        if caller is not None:
+            async with trio.open_nursery() as nursery:
+                for name in self.panels:
+                    nursery.start_soon(fill, name, caller)
+        shown = [
+            (one if one.subject and caller and caller.may(_READ, one.subject) else one.public()).fields()
+            for one in self._conditions()
+        ]
+        return WebPage(
+            "cluster.html", {"status": self._status(), "conditions": shown, "failures": failures, **panels}
+        )
+
+
+async def figures(resources: Resources, visit: Visit, caller: Authorizer) -> Mapping[str, Any] | None:
+    """Is the panel of what the metrics have too: seals, disks, the last backup and the plots."""
+    if not caller.may(_READ, "sys/metrics") or resources.member_figures is None:
+        return None
+    await caller.check(_READ, "sys/metrics")  # for its audit record
+    return {"members": await resources.member_figures(), "minutes": resources.last_hour()}
