@@ -153,6 +153,8 @@ class PathCall(Record):
 
 
 class Refusals:
+    """The calls of all threads. The ledger has the refused `threads` and their `walks`, for a crash."""
+
     def __init__(self, inodes: MountInodes, host: ValueHost) -> None:
         self._host = host
         self._names = inodes.names
