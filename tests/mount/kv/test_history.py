@@ -139,6 +139,8 @@ CASES = {
     "deleted and later renamed": ("echo 1 > k; rm k; echo 2 > k; mv k new; echo 3 > k", "31"),
     "directory renamed": ('echo 1 > k; mv "$PWD" "$PWD.2"; mkdir "$PWD"; echo 2 > "$PWD/k"', "2"),
     "directory moved by copying": ('echo 1 > k; touch $(seq 58); mv "$PWD" "$PWD.2"; chmod 700 "$PWD.2"', ""),
+    "moved out": ("echo 1 > k; echo 2 > k; mv k ../../files/moved; echo 3 > k", "3"),
+    "directory moved out": ('echo 1 > k; mv "$PWD" ../../files/', ""),
     "exchanged": (f"echo 1 > k; echo 2 > new; {EXCHANGE}", "2"),
     "saved by editors": ("echo 1 > k; mv k k~; echo 2 > k; rm k~; sed -i.bak s/2/3/ k", "321"),
     "backup closed": ("echo 1 > k; mv k k.old; chmod 600 k.old; echo 2 > k", "2"),
