@@ -121,7 +121,7 @@ async def _revoke(
         subject = by_process(core.local.subject(by.uid, by.gid), by.pid)
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
     act = act._replace(params={**act.params, "spare_machines": True}) if spares else act
-    with recorded(subject, "cluster", act, if_failed=is_preview):
+    with recorded(subject, "cluster", act):
         if not may_disable(who, holder.ids[0] if holder.ids else ""):  # passwords and keys end too
             raise errors.AccessDenied(f"permission denied: no policy allows you to disable {holder}")
         if not is_preview and not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers]):

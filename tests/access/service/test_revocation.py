@@ -288,6 +288,7 @@ def test_a_preview_ends_nothing_and_the_sparing_form_leaves_machines_all_that_th
         assert secret_id["secret_id_accessor"] in (await revoke(secrets, "ann", "preview"))["ended"]
         shown = await revoke(secrets, "ann", "preview-own")
         assert all([await secrets.is_valid(one) for one in own + servers])
+        assert all(one in str(shown["spared"]) for one in ("(CN=web)", "(approle) of approle:ci"))
         done = await revoke(secrets, "ann", "revoke-own")
         assert (len(done["spared"]), done["spared"], done["left"]) == (3, shown["spared"], shown["left"])
         servers += [await secrets.log_in(secret_id), await secrets.show(certificate)]

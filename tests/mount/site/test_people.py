@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from aspenfs import errors
 from tests.mount.site.team import Person
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets.people import rule
@@ -66,7 +67,7 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
     for button, expected in (
         ("Suspend", [False, True]),
         ("Enable", [True, True]),
-        ("Revoke their own", [True, True]),
+        ("Revoke own", [True, True]),
         ("Revoke for good", [False, True]),
         ("Back", [False, True]),
         ("Revoke all", [False, True]),
@@ -74,7 +75,7 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
     ):
         browser.follow(button)
         assert valid(ann, server) == expected, button
-        assert button != "Revoke their own" or auth["accessor"] in browser.text("#spared")
+        assert button != "Revoke own" or auth["accessor"] in browser.text("#spared")
         assert button != "Revoke all" or auth["accessor"] in browser.text("#ended")
     browser.follow("Audit")
     with browser.next_page():
@@ -158,6 +159,12 @@ def test_revoking_ends_the_clients_that_somebody_owns_and_lists_those_with_their
     assert [one.split()[2] for one in shown["left"] if one.startswith("the client")] == ["hal-pc"]
     assert b"ended: the client tablet" in team.mount.aspen("identity", "revoke", "hal", "--spare-machines")
     assert before - valid_clients(team).keys() == {"tablet"}
+    for owner, refusal in ((None, "has an owner"), ("hla", "no identity")):
+        with pytest.raises(errors.AspenError, match=refusal):
+            team.call("client.add", name="e", client="tablet", owner=owner, ttl_s=600)
+    team.call("client.rotate", client="hal-pc", owner="hal", overlap_s=60, ttl_s=600)
+    team.call("identity.revoke", name="hal")
+    assert "hal-pc" not in valid_clients(team)
 
 
 def test_revoking_by_a_token_needs_the_right_to_disable_and_never_ends_its_own_login(team):

@@ -44,7 +44,7 @@ async def clients_held(
         if (stored := await core.opened().tokens.rows.by_accessor(one["accessor"])) is None:
             continue
         if stored.token.creator in holder.ids:
-            advice = f"`aspen client rotate {name}` gives it a new token"
+            advice = f"`aspen audit search {name}` has its reads, and `aspen client rotate` a new token"
             found.append(Held("client", label, partial(end, name), token=stored, advice=advice))
         elif not stored.token.creator and holder.names & {name.lower(), *re.split("[-_.]", name.lower())}:
             label += f", which has this name but no owner: `aspen client revoke {name}` ends it"
