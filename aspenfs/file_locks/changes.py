@@ -76,7 +76,7 @@ class Departure(DelegationEnd):
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         gone = {lock for lock in table if lock.host == self._host and lock.handle in self._handles}
         rest = tuple(lock for lock in table if lock.ticket or lock not in gone)
-        return rest if self._since is None else rest + parked(gone, self._since)
+        return rest if self._since is None else rest + parked(filter(tag_of, gone), self._since)
 
 
 class Reclaim(DelegationEnd):

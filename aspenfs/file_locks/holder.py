@@ -19,13 +19,13 @@ from aspenfs.vfs.locks.table import Lock, Table
 class DelegationHolder:
     def __init__(self, tables: LockTables, queues: LockQueues, is_committed: Callable[[], bool]) -> None:
         self.volume, self.store, self.session = tables.volume, tables.store, tables.session
-        self.tables, self.losses, self.queues = tables, tables.losses, queues
+        self.tables, self.queues = tables, queues
         self.delegations, self._is_committed = queues.delegations, is_committed
 
     def usable_delegation(self, ino: int) -> Lock | None:
         """Returns the delegation under which a file's locks can change at once, or None."""
         validity, delegation = self.delegations.open.get(ino, (None, None))
-        is_busy = self.queues.is_changing(ino) or ino in self.losses.forfeited
+        is_busy = self.queues.is_changing(ino) or ino in self.volume.fences.locks.lost
         return None if is_busy or validity != self.tables.validity else delegation
 
     def lock_delegated(self, ino: int, wanted: Lock) -> bool:
@@ -34,7 +34,7 @@ class DelegationHolder:
         if delegation is None or not self.store.is_current():
             return False
         # A further exclusive lock releases nothing, so it need not wait for this node's writes.
-        if not (self._is_committed() or (wanted.is_exclusive and ino in self.volume.fences)):
+        if not (self._is_committed() or (wanted.is_exclusive and ino in self.volume.fences.tenures)):
             return False
         request = LockRequest(wanted, waits=False)
         table = request.made(self.tables.recorded(ino), [])

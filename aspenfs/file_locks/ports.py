@@ -6,15 +6,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 
 from aspenfs import errors
+from aspenfs.file_locks.fences import Fences
+from aspenfs.file_locks.parking import QuorumAge
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Compare, Operation, TxnResult
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tasks import Tasks
-
-# The session under which this node had locks on a file when a call began; None if it had none. The call takes
-# it before its first await, because `Volume.fences` loses the entry once the node finds its locks lost.
-Fence = int | None
-
 
 # Requests to the holder of a delegation.
 RECALL_LOCKS: Final = "delegation.recall_locks"  # the body is the number of a file
@@ -31,9 +28,8 @@ class LockHost(Protocol):
     store: Store
     tasks: Tasks | None
     table: Tables
-    fences: dict[int, int]
-    forfeited: set[int]
-    with_lost_locks: set[int]
+    fences: Fences
+    quorum: QuorumAge
     now: Callable[[], int]
     monotonic_ns: Callable[[], int]
     is_member: Callable[[int], bool]
@@ -41,8 +37,6 @@ class LockHost(Protocol):
     async def ask_holder(self, holder: int, kind: str, body: object) -> Any: ...
     def is_under_way(self, ino: int) -> bool: ...
     def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> Awaitable[TxnResult]: ...
-    def fence(self, ino: int) -> Fence: ...
-    def fence_compares(self, ino: int, fence: Fence) -> list[Compare]: ...
 
 
 class LockSession(Protocol):

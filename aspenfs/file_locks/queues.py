@@ -104,7 +104,7 @@ class LockQueues:
         some = list(queue)
         try:
             await self._written(ino)
-            if ino in self.volume.fences or self.volume.is_under_way(ino):
+            if ino in self.volume.fences.tenures or self.volume.is_under_way(ino):
                 # All work, since a lock may protect other files. A loss is reported to descriptors, not here.
                 await self.store.ahead.drain()
             if ino in self.delegations.open and any(isinstance(change, LockRequest) for change in some):
@@ -120,12 +120,14 @@ class LockQueues:
     async def _commit(self, ino: int, changes: list[LockChange]) -> None:
         """Commits the changes in one transaction. A refusal is based on the local state, which may lag."""
         own = self.store.node_id
+        await self.volume.fences.wait_for_reclaims()
         if ino in self.in_doubt:
             # A node's proposals apply in order, so after this one the table shows the earlier one's outcome.
             await self.volume.txn([], [])
             self.in_doubt.remove(ino)
         retry = Retry()
         while retry.attempt():
+            await self.volume.fences.wait_for_reclaims()  # the rows lack this node's lapsed locks
             session, conditions = self.session.created, list[Compare]()
             rows = self.tables.rows(ino)
             table, lapsed = rows.table, rows.lapsed

@@ -140,7 +140,7 @@ def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
         for key, record in volume.store.range(prefix, prefix_end(prefix))
     }
     sessions, parts = dict[int, int](), dict[int, Table]()
-    left: Table = ()  # by clients
+    left: Table = ()  # by absent hosts
     for host, record in records.items():
         session, table = unpack(host, record.value)
         if is_live(volume, host, session):
@@ -154,7 +154,8 @@ def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
         return LockRows(ino, records, sessions, parts, counted, table)
     if PARKED in records:
         parts[PARKED] = unpack(PARKED, records[PARKED].value)[1]
-    in_grace, lapsed = by_age(left, volume.now(), lock_timeout_ms(volume.store) * 1_000_000)
+    grace_ns = lock_timeout_ms(volume.store) * 1_000_000
+    in_grace, lapsed = by_age(left, volume.now(), grace_ns, volume.quorum.age_ns())
     return LockRows(ino, records, sessions, parts, counted | {PARKED}, table + in_grace, lapsed)
 
 
@@ -175,7 +176,7 @@ def files(volume: LockHost, *, waited_for: bool = False) -> Iterator[int]:
 
 
 def files_with_tag(volume: LockHost, tag: int) -> set[int]:
-    """Returns the inodes with a lock or request of one client. It decodes only the rows that may have one."""
+    """Returns the inodes with a lock or request of one tag. It decodes only the rows that may have one."""
     pid = struct.pack("<I", pid_of(tag))
     return {
         int.from_bytes(key[3:11], "big")

@@ -8,25 +8,27 @@ from typing import Any
 from aspenfs.file_locks import rows as lock_rows
 from aspenfs.file_locks.changes import LockRequest
 from aspenfs.file_locks.delegations import Validity, is_delegation
+from aspenfs.file_locks.fences import Tenure
 from aspenfs.file_locks.keys import kept_locks_key
-from aspenfs.file_locks.losses import LostLocks, decode_table
 from aspenfs.file_locks.parking import shown
 from aspenfs.file_locks.ports import LockHost, LockSession
 from aspenfs.state_machine.levels import SHARED_LOCKS
 from aspenfs.state_machine.types import delete, put
+from aspenfs.vfs.locks.host_locks import decode_table
 from aspenfs.vfs.locks.table import Lock, Table, is_request, with_waiters_granted
 
 
 class LockTables:
-    def __init__(self, volume: LockHost, session: LockSession, losses: LostLocks) -> None:
-        self.volume, self.store, self.session, self.losses = volume, volume.store, session, losses
+    def __init__(self, volume: LockHost, session: LockSession) -> None:
+        self.volume, self.store, self.session = volume, volume.store, session
+        self._fences, self._locks = volume.fences, volume.fences.locks
         self.waiting: dict[int, list[LockRequest]] = {}
         # The locks of each file, while this node has been alone since the mount. None: they are in rows.
         self.kept: dict[int, Table] | None = None
         self.all_kept = False  # nothing is in rows, apart from the files `in_rows`
         self.in_rows: set[int] = set()  # the locks of clients must outlast a power loss
         self.facts = volume.table("files.locks")
-        # For a successor, by file: its fence, whether its locks are kept in memory, and this node's locks.
+        # For a successor, by file: its session, whether its locks are kept in memory, and this node's locks.
         # Under a delegation these are the only copy.
         self.records: dict[int, tuple[int, bool, Table]] = volume.table("files.held locks", _decode_record)
 
@@ -61,8 +63,7 @@ class LockTables:
 
     def recorded(self, ino: int) -> Table:
         """Returns the locks that this node holds on a file, as of its last change."""
-        record = self.records.get(ino)
-        return () if record is None else record[2]
+        return self._locks.held.get(ino, ())
 
     def all(self, answers: Mapping[tuple[int, int], Table] | None = None) -> Iterator[tuple[int, Lock]]:
         """Yields all held and waiting locks with their inodes, each file's in order of arrival. Another
@@ -89,11 +90,12 @@ class LockTables:
         self.note(ino, table, self.session.created)
 
     def note(self, ino: int, table: Table, session: int) -> None:
-        """Sets or removes the file's fence for its new table, and wakes granted requests."""
-        if any(lock.host == self.store.node_id for lock in table):
-            self.volume.fences[ino] = session
-        else:
-            self.volume.fences.pop(ino, None)
+        """Begins or ends the file's tenure for its new table, and wakes granted requests."""
+        if not any(lock.host == self.store.node_id for lock in table):
+            self._fences.tenures.pop(ino, None)
+            self._fences.lapsed.discard(ino)
+        elif self._fences.tenures.setdefault(ino, Tenure(ino, session)).session != self.session.created:
+            self._fences.lapsed.add(ino)
         self.note_held(ino, table)
         self.wake_granted(ino)
 
@@ -102,10 +104,11 @@ class LockTables:
         mine = tuple(lock for lock in table if lock.host == own and not lock.ticket)
         if mine:
             is_kept = self.kept is not None and ino in self.kept
-            self.records[ino] = self.volume.fences.get(ino, self.session.created), is_kept, mine
+            tenure = self._fences.tenures.get(ino)
+            self.records[ino] = tenure.session if tenure else self.session.created, is_kept, mine
         else:
             self.records.pop(ino, None)
-        self.losses.note_exclusive(ino, mine)
+        self._locks.change_held(ino, lambda _: mine)
 
     def wake_granted(self, ino: int) -> None:
         """Wakes this node's requests that are no longer waiting in the file's table, and those that wait for
@@ -144,8 +147,6 @@ class LockTables:
             if table and is_kept and self.kept is not None:
                 self.kept[ino] = table
             self.note(ino, table, fence)
-        for ino, table in list(self.losses.forfeited.items()):
-            self.losses.set_forfeited(ino, still_held(table))
         self.all_kept = self.kept is not None and self.store.alone
         self.in_rows = set(stored)
         return [ino for ino in stored if own in lock_rows.read(self.volume, ino).parts]

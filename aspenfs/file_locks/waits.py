@@ -34,11 +34,11 @@ class LockWaits:
         """
         tasks, session = self.volume.tasks, self.session
         until = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
-        while not session.created or self._is_rising():
+        while not session.created or self.volume.fences.lapsed or self._is_rising():
             if tasks is None or (not waits and self.volume.monotonic_ns() > until and not is_patient()):
                 raise errors.NoLocks("this host is not in touch with the others")
             try:
-                if session.created:
+                if session.created and self._is_rising():
                     await self.store.require_level(SHARED_LOCKS)
                 else:
                     await tasks.pause()

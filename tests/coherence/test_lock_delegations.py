@@ -208,7 +208,7 @@ def test_a_holder_that_is_cut_off_grants_nothing_and_loses_only_what_is_held(is_
         await trio.sleep(CUT_OFF_S)
         assert not a.tree.lock_now(INO, lock(), waits=False)
         assert not await tries(a, INO, lock(2))
-        assert (INO in a.volume.forfeited) is is_held
+        assert a.tree.locks.host.stops_writes([INO]) is is_held
 
     with_hosts(test)
 

@@ -23,6 +23,7 @@ from tests.support.coherence.locks import (
     lock,
     start_waiting,
     table,
+    take_lapsed,
     tries,
 )
 from tests.support.files.volumes import losing_races
@@ -192,6 +193,7 @@ def test_a_lock_on_a_key_shows_on_other_nodes_and_fences_writes() -> None:
         await here.tree.lock(ino, lock(), waits=False)
         a.store.cut = True
         await trio.sleep(CUT_OFF_S)
+        await take_lapsed(b)
         a.store.go_on()
         for _ in ("before the node has seen the loss", "after it"):
             with pytest.raises(errors.LockLost):

@@ -79,6 +79,7 @@ def test_a_waiting_host_gets_the_lock_after_the_grace_period_and_the_client_then
 
 def test_a_lapsed_lock_outlasts_the_locks_of_other_ranges():
     async def test(hosts, a, b, c):
+        await trio.sleep(GRACE_S)
         await depart(a, has_grace=False)
         for _ in range(2 * limits.LOCKS_IN_A_ROW):
             assert await tries(c, INO, lock(start=10))

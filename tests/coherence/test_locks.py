@@ -215,7 +215,7 @@ def test_a_host_that_was_cut_off_writes_nothing_under_the_locks_that_it_had(seed
     with_hosts(test, seed)
 
 
-def test_a_host_that_comes_back_has_no_locks() -> None:
+def test_a_host_that_comes_back_has_the_locks_that_nobody_took() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         ino = (await a.mounted.create(b"f", b"")).ino
         await a.tree.lock(ino, lock(), waits=False)
@@ -224,8 +224,8 @@ def test_a_host_that_comes_back_has_no_locks() -> None:
         await trio.sleep(CUT_OFF_S)
         a.store.go_on()
         await until(lambda: a.tree.orphans.session.created > before, pause_max_s=POLL_S)
-        await hosts.everywhere()
-        assert await tries(b, ino, lock())
+        await a.volume.fences.wait_for_reclaims()
+        assert not await tries(b, ino, lock())
 
     with_hosts(test)
 

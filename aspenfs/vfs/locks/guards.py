@@ -53,9 +53,11 @@ class LockGuards:
         """Records the request for an exclusive lock."""
         if (guard := self._guards.get(fh)) is not None and guard.uid == uid:
             return
-        if (tree := self._inodes.locate(inode)[0]).checks_paths:
+        tree, ino = self._inodes.locate(inode)
+        if tree.checks_paths or tree.has_values:
             self.opened(fh, inode)
-            name = self._opened_as.get(fh) or (self._inodes.inode_of(tree, tree.root), b"")
+            directory = tree.root if tree.checks_paths else tree.parent_of(ino)  # a secret has its path
+            name = self._opened_as.get(fh) or (self._inodes.inode_of(tree, directory), b"")
             self._drop(fh)
             self._guards[fh] = guard = _Guard(uid, *name, inode)
             self._handles.setdefault(guard[:2], set()).add(fh)
@@ -73,7 +75,7 @@ class LockGuards:
 
     def check_for(self, caller: Caller | None, tree: Tree, *directories: int) -> LockCheck:
         """Returns the check for a call that removes or replaces names in these directories of a tree."""
-        if not self._handles or caller is None or not tree.checks_paths:
+        if not self._handles or caller is None or not (tree.checks_paths or tree.has_values):
             return tuple
         above = {tree.root}
         for ino in directories:

@@ -190,10 +190,10 @@ def test_an_open_journal_does_not_overwrite_that_of_another_host(scene):
 
 
 @pytest.mark.parametrize("place", WAL_PLACES)
-def test_another_process_does_not_delete_the_log_of_an_idle_connection(scene, place):
+def test_another_process_does_not_delete_the_log_of_an_idle_connection(scene):
     own, other, programs = scene
     results = {2: once(own, "idle.db", insert(2)), 1: sql(programs["idle.db"], insert(1))}
-    assert results[2] == ("[]" if "client" in place else "failed")  # it reclaims a lock that nobody took
+    assert results == {1: "[]", 2: "[]"}  # its host has reclaimed the locks that nobody took
     programs["idle.db"].communicate("os._exit(0)\n")
     assert once(own, "idle.db", insert(3)) == "[]"
     check_stored(other, "idle.db", results | {3: "[]"})

@@ -421,6 +421,7 @@ class Hosts:
         self.chunk_store = MemoryChunks()  # replicated beside the log: every host has every chunk
         self.log: list[Entry] = []
         self.alone = self.outdated = False
+        self.has_leader = True
         self.is_left_alone = False  # there is one member, and its proposals are still in flight
         self.changed = trio.Event()
         self.hosts: list[Host] = []
@@ -463,8 +464,10 @@ class Hosts:
         while True:
             await trio.sleep(0.25)
             store.catch_up()
-            command = store.engine.expire_command()
-            if command is not None:
+            if not self.has_leader:  # the next one starts all leases anew
+                for lease, _, _ in store.leases():
+                    self.log.append(Entry(store.engine.keepalive_command(lease), 0, None))
+            elif (command := store.engine.expire_command()) is not None:
                 self.log.append(Entry(command, 0, None))
                 self.tell()
 

@@ -28,6 +28,16 @@ async def tries(host: Host, ino: int, wanted: Lock) -> bool:
     return True
 
 
+async def take_lapsed(host: Host) -> None:
+    """Takes and releases the locks of the hosts that are away, so that those cannot reclaim them."""
+    await host.store.barrier()
+    for ino in host.tree.locks.tables.files():
+        for lapsed in host.tree.locks.tables.rows(ino).lapsed:
+            wanted = lock(flock=lapsed.is_flock)
+            assert await tries(host, ino, wanted)
+            await host.tree.unlock(ino, wanted)
+
+
 def table(host: Host) -> list[tuple[int, bool]]:
     """(node, whether it waits) of each fcntl lock on INO."""
     locks = [found for ino, found in host.tree.locks.all() if ino == INO and not found.is_flock]

@@ -12,6 +12,7 @@
     pause MEMBER, resume MEMBER     keeps a member from applying the log, and lets it catch up
     mute CLIENT                     loses what it sends on its present connection, without an error
     cut HOST, reconnect HOST        takes a host off the network, and brings it back
+    outage SECONDS                  takes all members off the network for that long, and no lease ends
     crash HOST, restart HOST        ends its daemon, and waits for the successor
     sleep SECONDS
 
@@ -213,11 +214,24 @@ class Steps:
                 self._keepers[host].reconnect()
             case ["crash" | "restart" as how, host]:
                 await self._replace_daemon(self._keepers[host], crashes=how == "crash")
+            case ["outage", seconds]:
+                await self._outage(float(seconds))
             case ["sleep", seconds]:
                 await trio.sleep(float(seconds))
             case _:
                 raise ValueError(f"no such step: {words}")
         return "ok"
+
+    async def _outage(self, seconds: float) -> None:
+        members = [keeper for keeper in self._keepers.values() if keeper.node_id]
+        hosts = members[0].daemon.store.hosts
+        hosts.has_leader = False
+        for keeper in members:
+            keeper.cut()
+        await trio.sleep(seconds)
+        hosts.has_leader = True
+        for keeper in members:
+            keeper.reconnect()
 
     def _release(self, who: str) -> None:
         hold = self._world.holds.pop(who)

@@ -30,7 +30,7 @@ from aspenfs.features.files.core.layout import (
 from aspenfs.features.files.core.quotas.rows import growth_charges
 from aspenfs.features.files.core.read_ahead import ReadAhead
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.file_locks.ports import Fence
+from aspenfs.file_locks.fences import Fence
 from aspenfs.limits import (
     CHUNK_FETCH_AHEAD_BYTES,
     CHUNK_FETCH_AHEAD_MAX,

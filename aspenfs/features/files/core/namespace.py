@@ -438,7 +438,9 @@ class Namespace:
         change.then += slots.outcome()
         self.deleting.add(change.deleting)
         try:
-            return await change.apply(self.volume, LOCK_CHECK.get()())
+            if not (is_applied := await change.apply(self.volume, LOCK_CHECK.get()())):
+                await self.volume.fences.wait_for_reclaims()
+            return is_applied
         finally:
             self.deleting.discard(change.deleting)
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.file_locks.fences import Fences
 from aspenfs.state_machine.store import Store
 from aspenfs.vfs.tasks import Tasks
 
@@ -14,7 +15,7 @@ class VolumePort(Protocol):
     store: Store
     chunks: RefcountedChunks
     tasks: Tasks | None
-    fences: dict[int, int]
+    fences: Fences
     monotonic_ns: Callable[[], int]
     is_member: Callable[[int], bool]
 

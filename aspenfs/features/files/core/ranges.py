@@ -22,7 +22,7 @@ from aspenfs.features.files.core.content import (
 from aspenfs.features.files.core.layout import ALLOCATED, I64, MTIME, SIZE, TIMES2, Inode, inode_key
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import NEW_CHUNKS_MAX, FileWriter, WritePiece
-from aspenfs.file_locks.ports import Fence
+from aspenfs.file_locks.fences import Fence
 from aspenfs.limits import CHUNK_BYTES_MAX, COPY_BYTES_MAX, FILE_BYTES_MAX
 from aspenfs.state_machine.types import Operation, add, merge, patch
 

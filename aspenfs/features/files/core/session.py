@@ -97,6 +97,7 @@ class MountSession:
     def _began(self, created: int, lease: int, ttl_ms: int, now_ns: int) -> None:
         self.created, self.lease, self._ttl_ms = self._record["session"] = created, lease, ttl_ms
         self._kept_alive_ns, self._must_move = now_ns, False
+        self.volume.quorum.confirm()
 
     def on_change(self, event: Event) -> None:
         """Marks the session as ended if the event deletes its row, as happens when its lease expires."""
@@ -112,6 +113,7 @@ class MountSession:
         if not self.created:
             return await self._open(in_use)
         if self._ttl_ms == LEASE_TTL_MS_MAX and self.store.alone and not self._must_move:
+            self.volume.quorum.confirm()
             return []
         if self._must_move or self._ttl_ms != self._timeout_ms:
             await self._move(self._timeout_ms)
@@ -126,6 +128,7 @@ class MountSession:
                 self.created = 0
                 return await self._open(in_use)
             self._kept_alive_ns = now
+            self.volume.quorum.confirm()
         return []
 
     async def _open(self, in_use: Sequence[int]) -> list[int]:

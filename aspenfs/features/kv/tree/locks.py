@@ -20,7 +20,7 @@ from aspenfs.features.kv.tree.attributes import LOCK, int_attribute
 from aspenfs.features.kv.tree.inodes import FileInode, creation
 from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
-from aspenfs.state_machine.types import Compare, Record
+from aspenfs.state_machine.types import Record
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.locks.check import LockCheck
 from aspenfs.vfs.locks.table import Lock
@@ -38,12 +38,13 @@ class KeyLocks:
         self.locks, self._mount = locks, mount
         # By inode: the numbers before `locked_as` under which it may still have locks.
         self.former: dict[int, tuple[int, ...]] = mount.table("kv.former locks", tuple)
-        # By the inode of a journal: the number of its database; see `vfs/locks/journals.py`.
-        self.databases: dict[int, int] = mount.table("kv.databases")
+        # A new journal has no lock number yet, so `HostLocks.databases` also has it as its negative inode.
+        self._host, inherited = locks.host, mount.table("kv.databases")  # from release 0.5.0
+        self._host.databases.update({-ino: inherited.pop(ino) for ino in list(inherited)})
 
     @property
     def times_lost(self) -> int:
-        return self.locks.times_lost
+        return self._host.times_lost
 
     def number(self, inode: FileInode, record: Record) -> int:
         """Returns the number for a request that begins now. A file that was never stored has its own."""
@@ -56,6 +57,8 @@ class KeyLocks:
 
     def identify(self, inode: FileInode, number: int) -> None:
         """Records the number under which a file is about to be locked."""
+        for database in self._host.databases_of([-inode.ino]):
+            self._host.databases.setdefault(number, database)
         if inode.locked_as != number:
             if former := tuple(filter(self.locks.may_have, set(self._numbers(inode)) - {number})):
                 self.former[inode.ino] = former
@@ -94,23 +97,26 @@ class KeyLocks:
         return any(map(self.locks.may_have, self._numbers(inode)))
 
     def has_lost(self, inode: FileInode) -> bool:
-        return not self.locks.volume.with_lost_locks.isdisjoint(self._numbers(inode))
+        return any(map(self._host.lost_by_processes, self._numbers(inode)))
+
+    def guard_journal(self, ino: int, database: FileInode) -> None:
+        self._host.databases[-ino] = database.locked_as
+
+    def forget(self, inode: FileInode) -> None:
+        for number in -inode.ino, *self._numbers(inode):
+            self._host.databases.pop(number, None)
+        self.former.pop(inode.ino, None)
 
     def check_of(self, inode: FileInode, handle: int) -> LockCheck | None:
         """Implements `Tree.lock_check`."""
         return next(filter(None, (self.locks.check_of(one, handle) for one in self._numbers(inode))), None)
 
-    def fence(self, inode: FileInode, record: Record | None) -> Callable[[], list[Compare]]:
-        """Returns the source of the compares that fail a write, which begins now, once this host has lost its
-        lock on the key or its database. That may have been taken in secrets/keys/. Both raise LockLost.
-        """
-        if (database := self.databases.get(inode.ino, 0)) in self.locks.volume.with_lost_locks:
-            raise errors.LockLost("the locks on this journal's database were lost: close all its connections")
-        return self.locks.fence((*self._numbers(inode), database, lock_number(record) if record else 0))
+    def fence(self, inode: FileInode, record: Record | None) -> LockCheck:
+        """Returns the check for a write that begins now. Its lock may have been taken in secrets/keys/."""
+        return self.locks.fences.check(
+            -inode.ino, *self._numbers(inode), lock_number(record) if record else 0
+        )
 
     def check(self, inode: FileInode, times_lost: int) -> None:
-        """Raises LockLost if this host has lost its locks on the key since its count of losses was
-        `times_lost`.
-        """
-        if any(self.locks.lost.get(number, 0) > times_lost for number in self._numbers(inode)):
-            raise errors.LockLost("the locks on this key were lost while this host was cut off")
+        for number in self._numbers(inode):
+            self._host.check_open(number, times_lost)

@@ -14,7 +14,7 @@ from aspenfs.access.core.listing import names_below, raw_names
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.kv.rows import RAW, Fence, SecretValue, Source, StoredFields
+from aspenfs.features.secrets.core.kv.rows import RAW, Fence, SecretValue, Source, StoredFields, no_fence
 from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
@@ -73,7 +73,7 @@ class PlainKeys:
         value: bytes,
         seen: int | None = None,
         source: Source | None = None,
-        fence: Fence = tuple,
+        fence: Fence = no_fence,
         lock_number: int = 0,
     ) -> int:
         """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent.
@@ -94,11 +94,13 @@ class PlainKeys:
         if source is not None:
             unchanged.append(compare_mod_revision(_key(source[0]), EQUAL, source[1]))
             operations.append(delete(_key(source[0])))
-        try:
-            return await self._change(operations, [*unchanged, *fence()])
-        except errors.Conflict:
-            fence()  # it raises the better error
-            raise
+        while True:
+            fences = await fence()
+            try:
+                return await self._change(operations, [*unchanged, *fences])
+            except errors.Conflict:
+                if await fence() == fences:  # or its locks were reclaimed meanwhile
+                    raise
 
     async def delete(self, path: str) -> None:
         await self._change([delete(_key(path))])

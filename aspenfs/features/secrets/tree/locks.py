@@ -11,17 +11,20 @@ both names in between, so after a crash both stay locked until the file is unloc
 of other mounts go on writing to the former name, so their locks stay there.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.kv.rows import Fence
 from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
 from aspenfs.features.secrets.tree.key_names import as_bytes
 from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.locks.check import LOCK_CHECK, LockCheck
 from aspenfs.vfs.locks.journal_names import database_of
 from aspenfs.vfs.locks.table import Lock
 from aspenfs.vfs.mount import Mount
@@ -92,16 +95,16 @@ class SecretLocks:
 
         while True:
             if not is_recorded(file := await identify()):
-                self._keep(handle, file._replace(times_lost=self.manager.times_lost))
+                self._keep(handle, file._replace(times_lost=self.manager.host.times_lost))
             with suppress(errors.Conflict):
                 await self.manager.lock(file.number, wanted, waits=waits, readable=check)
                 rest = self.files.get(handle, ())[1:]
-                self.files[handle] = file._replace(times_lost=self.manager.times_lost), *rest
+                self.files[handle] = file._replace(times_lost=self.manager.host.times_lost), *rest
                 return
 
     def reclaim(self, handle: int, file: LockedFile) -> None:
         """Records that a client's open file gets its locks back."""
-        self.files[handle] = (file._replace(times_lost=self.manager.times_lost),)
+        self.files[handle] = (file._replace(times_lost=self.manager.host.times_lost),)
 
     def _all(self) -> Iterator[LockedFile]:
         return (file for names in self.files.values() for file in names)
@@ -177,14 +180,18 @@ class SecretLocks:
         name, or anybody could lock any name. Raises LockLost.
         """
         await self._wait_for_renames(lambda: (path, new_path))
-        manager, fence = self.manager, self.fence(path)
+        manager, fence = self.manager, self._check(path)
         if self.is_asked_for(path):
             check_right()
             fence()
-        old = {handle: one for handle, one in self._at(path).items() if not self._has_lost(one)}
+        old = {
+            handle: one
+            for handle, one in self._at(path).items()
+            if not manager.host.has_lost_since(one.number, one.times_lost)
+        }
         before, new = {handle: self.files[handle] for handle in old}, dict[int, LockedFile]()
         for handle, one in old.items():
-            new[handle] = LockedFile(one.ino, new_path, number or one.number, manager.times_lost)
+            new[handle] = LockedFile(one.ino, new_path, number or one.number, manager.host.times_lost)
             self.files[handle] = tuple(dict.fromkeys((*before[handle], new[handle])))
         held = {one.number for handle, one in old.items() if handle in manager.holders(one.number)}
         self.renames[path] = self.renames[new_path] = done
@@ -209,27 +216,33 @@ class SecretLocks:
 
     # --- writes under a lock that this host has lost ---
 
-    def fence(self, path: str) -> Callable[[], list[Compare]]:
-        """Returns the source of the compares for a write that begins now. A journal also has those of its
-        database (`vfs/locks/journals.py`). Both this and the source raise LockLost.
-        """
-        numbers = [file.number for file in self._all() if file.path == path]
-        if self.files and (stem := database_of(as_bytes(path))):
-            databases = [file for file in self._all() if as_bytes(file.path) == stem]
-            if any(self.has_lost_locks(file.ino) for file in databases):
-                raise errors.LockLost("the locks on this journal's database were lost")
-            numbers += [file.number for file in databases]
-        return self.manager.fence((*numbers, self.key_number(path) or 0))
+    def _check(self, path: str) -> LockCheck:
+        """Takes the fence for a write. Each user has other inodes, so a journal's database goes by path."""
+        numbers, stem = [one.number for one in self._at(path).values()], database_of(as_bytes(path))
+        databases = [file.number for file in self._all() if as_bytes(file.path) == stem]
+        return self.manager.fences.check(*numbers, self.key_number(path) or 0, databases=databases)
+
+    def fence(self, path: str) -> Fence:
+        return partial(self.compares, self._check(path))
+
+    async def compares(self, check: LockCheck = tuple) -> Sequence[Compare]:
+        """Returns those of `check`, and of the locks that guard the running call. Raises LockLost."""
+        guards = LOCK_CHECK.get()
+        if check() or guards():
+            await self.manager.fences.wait_for_reclaims()
+        return *check(), *guards()
+
+    def check_of(self, handle: int) -> LockCheck | None:
+        """Implements `Tree.lock_check`."""
+        return self.manager.check_of(self.files[handle][0].number, handle) if handle in self.files else None
 
     def has_lost_locks(self, ino: int) -> bool:
-        lost = self.manager.volume.with_lost_locks
-        return any(file.ino == ino and file.number in lost for file in self._all())
-
-    def _has_lost(self, file: LockedFile) -> bool:
-        return self.manager.lost.get(file.number, 0) > file.times_lost
+        return any(
+            file.ino == ino and self.manager.host.lost_by_processes(file.number) for file in self._all()
+        )
 
     def check(self, path: str, handle: int) -> None:
         """Implements `OpenFile.check_locks`."""
-        self.fence(path)()
-        if any(map(self._has_lost, self.files.get(handle, ())[:1])):
-            raise errors.LockLost("the locks on this secret were lost while this host was cut off")
+        self._check(path)()
+        for file in self.files.get(handle, ())[:1]:
+            self.manager.host.check_open(file.number, file.times_lost)

@@ -206,7 +206,11 @@ class PlainKeysView(EngineView, WrittenView):
         unlocked = list[Compare]()
         if source is not None and self._moving_number is not None:
             fields.lock_number, unlocked = await self._moving_number(f"{self.mount}/{source[0]}")
-        fields.only_at(seen, source, lambda: [*fence(), *unlocked])
+
+        async def compares() -> list[Compare]:
+            return [*await fence(), *unlocked]
+
+        fields.only_at(seen, source, compares)
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         self._directories.note_stored(name)
         return response.version

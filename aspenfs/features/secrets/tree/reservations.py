@@ -43,7 +43,7 @@ class Reservations:
     def _keep(self, number: int, lock: Lock) -> None:
         for former in [handle for handle, one in self.held.items() if one[:2] == (number, lock.owner)]:
             del self.held[former]  # a client has repeated its call
-        self.held[lock.handle] = Reservation(number, lock.owner, self._manager.times_lost)
+        self.held[lock.handle] = Reservation(number, lock.owner, self._manager.host.times_lost)
 
     async def reserve(self, number: int, pid: int) -> int:
         """Reserves a name, and returns the handle that the new file must have. Raises AlreadyExists. Returns
@@ -72,7 +72,7 @@ class Reservations:
 
     def check(self, handle: int) -> None:
         """Raises LockLost if an open file has lost its reservation."""
-        if (one := self.held.get(handle)) and self._manager.lost.get(one.number, 0) > one.times_lost:
+        if (one := self.held.get(handle)) and self._manager.host.has_lost_since(one.number, one.times_lost):
             raise errors.LockLost("another host may have created this secret while this one was cut off")
 
     async def free(self, handle: int) -> None:
