@@ -39,9 +39,13 @@ def test_a_branch_is_its_files(pushed: tuple[Path, Path]) -> None:
         assert run(work, "diff", "-r", "--exclude=.git", str(work), f"{shown / name}/").stdout == b""
     assert run(shown, "grep", "-rl", "needle", "branches/main/").stdout == b"branches/main/last\n"
     files = shown / "branches/main"
-    assert stat.S_IMODE((files / "bin/run").stat().st_mode) == 0o555
+    assert [stat.S_IMODE((files / one).stat().st_mode) for one in ("bin", "bin/run", "f")] == [
+        0o755,
+        0o755,
+        0o644,
+    ]
     assert os.readlink(files / "link") == "bin/run"
-    assert int((files / "last").stat().st_mtime) == int(git(work, "log", "-1", "--format=%ct"))
+    assert int((files / "../tree/last").stat().st_mtime) == int(git(work, "log", "-1", "--format=%ct"))
     assert sorted(os.listdir(shown / "branches")) == ["main", "team"]
     assert not (shown / "branches/team/old/last").exists()
     assert (shown / "branches/team/old/f").read_text() == "1\n"

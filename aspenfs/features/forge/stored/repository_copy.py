@@ -11,6 +11,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs.objects import read_object
 from aspenfs.features.forge.core.policy import RepositorySettings, pack_settings
+from aspenfs.features.forge.core.refs import dates
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.limits import TXN_OPS_MAX, VALUE_BYTES_MAX
@@ -99,7 +100,9 @@ class RepositoryCopy:
         operations = len(self._batch) + len(self._digests) + len(digests) + 2  # this row, and the settings
         if operations > TXN_OPS_MAX or self._batch_bytes + size > VALUE_BYTES_MAX:
             await self._commit()
-        self._batch.append(put(key, row.value))
+        forge = self._forge
+        date = dates.attributes(forge.store, rest, forge.clock.time_ns()) if kind == rows.REF else None
+        self._batch.append(put(key, row.value, attributes=date))
         self._digests += digests
         self._batch_bytes += size
 

@@ -12,6 +12,7 @@ import msgpack
 
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs import dates
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.state_machine.types import Operation, Record, add, append, delete, merge, prefix_end
 
@@ -38,7 +39,8 @@ def record(
     counter, start = rows.CHANGES + repository.id, rows.REFLOG + repository.id
     count = rows.counter(repository.store.get(counter))
     entry = msgpack.packb((now_ns, who.name, who.uid, who.host, who.token, changes))
-    operations = [merge(counter, add(0, 1)), merge(start + count.to_bytes(8), append(entry))]
+    counted = merge(counter, add(0, 1), *dates.of_deletions(repository, changes))
+    operations = [counted, merge(start + count.to_bytes(8), append(entry))]
     if count >= CHANGES_KEPT:
         due_ns = now_ns - repository.settings.keep_unreachable_s * 1_000_000_000
         for key, row in repository.store.range(

@@ -22,7 +22,7 @@ from aspenfs.features.forge.core.branch_protection import (
 from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, printable_ref
 from aspenfs.features.forge.core.policy import GIT, RefRule, change_settings, pack_settings
 from aspenfs.features.forge.core.ports import Principal, RefChange
-from aspenfs.features.forge.core.refs import default_branch, reflog
+from aspenfs.features.forge.core.refs import dates, default_branch, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_between, is_ancestor
 from aspenfs.features.forge.core.refs.connectivity import check_complete
 from aspenfs.features.forge.core.refs.mirrored import BY_MIRROR, check_not_mirrored
@@ -407,7 +407,10 @@ class _Attempt:
         if len({pushed.number for pushed in self.patches}) < len(self.patches):
             raise errors.InvalidArgument("two refs of one change mean the same patch: push them one by one")
         for name, _, new in self._written:
-            operations.append(delete(start + name) if new is None else put(start + name, new))
+            date = dates.of_move(self._repository, name, self._now_ns)
+            operations.append(
+                delete(start + name) if new is None else put(start + name, new, attributes=date)
+            )
         if self._written:
             operations += reflog.record(self._repository, self._written, self._who, self._now_ns)
         compares = list(dict.fromkeys(self._plan.compares))
