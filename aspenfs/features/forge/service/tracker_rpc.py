@@ -37,6 +37,7 @@ from aspenfs.features.forge.core.tracker.items import (
     TrackerItem,
 )
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
+from aspenfs.features.forge.core.tracker.stacks import stack_warnings
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
@@ -299,7 +300,8 @@ async def _merge(request: _Request) -> dict[str, Any]:
         target=request.optional("target", str),
         delete_branch=request.get("delete_branch", False),
     )
-    return _summary(merged)
+    warnings = stack_warnings(request.tracker, merged)
+    return _summary(merged) | ({"warnings": warnings} if warnings else {})
 
 
 async def _diff(request: _Request) -> dict[str, bool]:

@@ -45,7 +45,7 @@ from aspenfs.features.forge.core.tracker.patch_push import (
     PendingChangeLookup,
     follow_source,
 )
-from aspenfs.features.forge.core.tracker.stacks import retarget_stacked
+from aspenfs.features.forge.core.tracker.stacks import follow_deletion
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.state_machine.types import (
@@ -133,9 +133,8 @@ async def change_refs(
                 attempt.closed.append(number)
         for change in attempt.with_patches:
             attempt.patches += await _mark_contained_patches_merged(repository, change, who, now_ns)
-        issues = IssueStore(repository)
-        for merged in (one for one in attempt.patches if one.action == "merged"):
-            await retarget_stacked(issues, issues.item(merged.number), who, now_ns)
+        for deletion in (one for one in changes if one.new is None):
+            await follow_deletion(IssueStore(repository), deletion, who, now_ns)
     return RefUpdateResult(result.revision, tuple(attempt.patches), tuple(attempt.closed))
 
 

@@ -28,6 +28,7 @@ from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs, is
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import PatchPushResult
 from aspenfs.features.forge.core.tracker.patch_push import OPTIONS, is_patch_option
+from aspenfs.features.forge.core.tracker.stacks import stack_warnings
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.git_process import LONG_S, ConcurrencyLimit, capture_git
 from aspenfs.features.forge.service.pack_cache import append, check_room
@@ -435,6 +436,9 @@ class _Push:
         if check_repository(self._exchange.request.path_params["name"]) != self._name:
             yield renamed_note(self._repository)
         yield from map(self._note, self._patches)
+        tracker = self._service.forge.tracker(self._repository)
+        for merged in (one for one in self._patches if one.action == "merged"):
+            yield from stack_warnings(tracker, tracker.item(merged.number))
         yield from (f"issue {number} closed" for number in self._closed)
         yield from self._proposals()
         unknown = [

@@ -130,17 +130,24 @@ async def test_a_patch_is_not_merged_while_its_branch_is_elsewhere(team: Team, p
     assert (await tracker.merge(1, BOB)).merged_as == team.ref(TOPIC)
 
 
-@pytest.mark.parametrize(("way", "target"), [("merge", "main"), ("push", "main"), ("protected", "topic")])
+@pytest.mark.parametrize(("way", "target"), [("merge", "main"), ("push", "main"), ("unmerged", "topic")])
 @in_team
-async def test_a_stacked_patch_gets_the_target_of_its_merged_base(team: Team, way, target):
+async def test_a_stacked_patch_gets_the_target_of_its_merged_base_only_at_the_deletion(
+    team: Team, way, target
+):
     tracker, head = team.tracker, await team.commit(team.first)
     await team.push(TOPIC, head)
     await tracker.open_patch(ANN, "topic")
     await team.push("refs/for/topic", await team.commit(head))
     await tracker.review(2, CY, "approve")
-    if way == "protected":
-        await team.protect(TOPIC, fast_forward=True)
-    await (tracker.merge(1, BOB, delete_branch=True) if way == "merge" else team.push(MAIN, head))
+    if way == "merge":
+        await tracker.merge(1, BOB, delete_branch=True)
+    else:
+        await team.push(MAIN, head)
+        assert tracker.item(2).branch == "topic"
+        if way == "unmerged":
+            await team.push(TOPIC, await team.commit(head))
+        await team.push(TOPIC, "")
     assert (tracker.item(2).branch, bool(tracker.item(2).reviews)) == (target, target == "topic")
 
 
