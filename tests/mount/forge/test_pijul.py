@@ -117,7 +117,7 @@ def test_a_push_without_a_channel_never_reaches_main_in_place_of_another(scene):
         assert "--to-channel NAME:NAME" in scene.push(LARGE)[1]  # on a third connection
         assert ask(for_main, f"apply={AMENDED.hash}", AMENDED.data) == ""
         assert "--to-channel dev:dev" in ask(for_dev, f"apply={LARGE.hash}", LARGE.data)
-    assert scene.push(AMENDED) == (200, "")
+    assert "--to-channel NAME:NAME" in scene.push(LARGE)[1]  # whatever other connections have listed
     assert scene.push(LARGE, "&to_channel=dev") == (200, "")
     listed = json.loads(scene.mount.aspen("forge", "channel", "list", "team/app", "--json"))
     assert [tuple(one.values()) for one in listed] == [
@@ -139,6 +139,7 @@ def test_the_mount_and_the_page_show_the_log_also_across_a_restart(scene):
     status, page = scene.ask("team/app", scene.ann)
     assert status == 200
     assert all(text in page for text in (AMENDED.state, "Add &lt;b&gt;", "pushed by ann", "/-/log/dev"))
+    assert "pijul clone https://ann:TOKEN@" in page
     assert "Large" in scene.ask("team/app/-/log/dev", scene.ann)[1]
     admin = scene.token("ann", 'path "forge/*" { capabilities = ["read", "update", "sudo"] }')
     scene.call("forge.set", name="team/app", admins=["ann"])

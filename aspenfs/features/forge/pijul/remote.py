@@ -91,9 +91,8 @@ class HttpRemote:
     """The handler of /forge/NAME/.pijul. The client prints only the body of a refused push or list.
 
     Unless its user has written `--to-channel NAME:NAME`, the client lists the channel NAME and then pushes
-    without naming one, which means `main`. So such a push is accepted only if the last list on its connection
-    was that of `main`. The client may also push on a new connection. That is accepted if there is no other
-    channel, or if the same credentials have listed none on this node since they last pushed to `main`.
+    without naming one, which means `main`. So such a push is accepted only if there is no other channel,
+    or if its caller has last listed `main` on the same connection.
     """
 
     def __init__(self) -> None:
@@ -127,17 +126,14 @@ class HttpRemote:
             status, body = 404, json.dumps({"ChannelNotFound": missing}).encode()
         else:
             self._listed.keep((client, weakref.ref(connection)), title)
-            if title != MAIN or client not in self._listed:
-                self._listed.keep(client, title)
             body = await _changelist(channel, query["changelist"])
         await exchange.begin("text/plain; charset=utf-8", status)
         await exchange.end(body)
 
     def _unnamed_channel(self, pijul: PijulRepository, client: Hashable, connection: HttpConnection) -> str:
-        if (title := self._listed.get((client, weakref.ref(connection)))) is None:
-            title = MAIN if self._listed.get(client) == MAIN or pijul.channel_names() == [MAIN] else "NAME"
-        if title == MAIN:
-            return self._listed.keep(client, MAIN)
+        title = self._listed.get((client, weakref.ref(connection))) or "NAME"
+        if title == MAIN or pijul.channel_names() == [MAIN]:
+            return MAIN
         raise errors.InvalidArgument(
             f"by HTTPS, name the channel twice: pijul push --to-channel {title}:{title}"
         )
