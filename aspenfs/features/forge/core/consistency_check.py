@@ -3,6 +3,7 @@
 Chunk reference counts are checked by `features/files/core/check.py`, and git objects by `aspen forge fsck`.
 """
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -11,7 +12,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs.objects import UPLOAD_ID_BYTES, read_object
 from aspenfs.features.forge.core.names import check_ref, printable_ref
-from aspenfs.features.forge.core.policy import read_settings
+from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
 from aspenfs.features.forge.core.refs.packed import read_ref
 from aspenfs.features.forge.core.tracker.issue_store import (
     ACTIVITY,
@@ -77,6 +78,7 @@ class ForgeRowCheck:
                 where = settings.name
                 if not settings.deleted:
                     yield from ((where, fault) for fault in self._repository(identity, settings.name))
+                    yield from ((where, fault) for fault in self._rules(identity, settings))
             except _UNREADABLE as error:
                 yield where, (f"a row cannot be read: {error}", None)
         lfs = rows.LFS_OBJECT, rows.LFS_PART, rows.LFS_LOCK
@@ -119,6 +121,14 @@ class ForgeRowCheck:
             mend = put(key, b"") if key in wanted else delete(key)
             yield f"an index is wrong about number {int.from_bytes(key[-4:])}", [mend]
         yield from self._counts(rows.COUNTS + identity, listed, last)
+
+    def _rules(self, identity: bytes, settings: RepositorySettings) -> Iterator[Fault]:
+        """Finds the rules for which `--protect` of releases up to 0.5.0 took a full pattern for a branch."""
+        for rule in (one for one in settings.rules if one.refs.startswith("refs/heads/refs/")):
+            if not any(rule.matches(ref) for ref, _ in self._below(rows.REF + identity)):
+                meant = shlex.quote(rule.refs.removeprefix("refs/heads/"))
+                command = f"aspen forge set {settings.name} --protect {meant}"
+                yield f"the rule {rule.refs} protects nothing: run `{command}`", None
 
     def _channels(self, identity: bytes) -> Iterator[Fault]:
         changes = {name: records.read_change(row) for name, row in self._below(rows.PIJUL_CHANGE + identity)}

@@ -221,21 +221,33 @@ def _known(kind: type[RepositorySettings | RefRule], given: Mapping[str, Any]) -
 _Reader = Callable[[str, Any], Any]
 
 
+def ref_pattern(given: str) -> str:
+    """Returns the pattern for what a user has typed: a full one, or else that of branches."""
+    return given if given.startswith("refs/") else f"refs/heads/{given}"
+
+
 def edit_rules(former: Sequence[RefRule], wanted: Mapping[str, Any]) -> tuple[RefRule, ...]:
-    """Removes the rules of the branches `unprotect`, and then protects each BRANCH[=WHO,...] of `protect`."""
+    """Removes the rules of the patterns `unprotect`, and then protects each PATTERN[=WHO,...] of `protect`.
+
+    Both also find a rule that releases up to 0.5.0 have stored with refs/heads/ before a full pattern.
+    """
     protect, unprotect = (_list(_edit, RULES_MAX, name, wanted.get(name, ())) for name in RULE_EDITS)
     rules = [{field.name: getattr(rule, field.name) for field in fields(rule)} for rule in former]
-    for branch in unprotect:
-        if all(rule.refs != f"refs/heads/{branch}" for rule in former):
-            raise errors.InvalidArgument(f"{branch} is not protected: `aspen forge show` lists what is")
-        rules = [rule for rule in rules if rule["refs"] != f"refs/heads/{branch}"]
+    for given in unprotect:
+        spellings = ref_pattern(given), f"refs/heads/{given}"
+        if all(rule.refs not in spellings for rule in former):
+            raise errors.InvalidArgument(f"{given} is not protected: `aspen forge show` lists what is")
+        rules = [rule for rule in rules if rule["refs"] not in spellings]
     for text in protect:
-        branch, _, who = text.partition("=")
-        refs = f"refs/heads/{branch}"
-        if all(rule["refs"] != refs for rule in rules):
-            rules.append({"refs": refs})
-        rule = next(rule for rule in rules if rule["refs"] == refs)  # its approvals and checks stay
-        rule.update(who=who.split(",") if who else [], fast_forward=True)
+        given, has_people, who = text.partition("=")
+        refs = ref_pattern(given)
+        found = [rule for rule in rules if rule["refs"] in (refs, f"refs/heads/{given}")]
+        if not found:
+            rules += (found := [{}])
+        for rule in found:  # their approvals and checks stay
+            rule.update(refs=refs, fast_forward=True)
+        if has_people:
+            found[0]["who"] = who.split(",") if who else []
     return read_rules(rules)
 
 

@@ -19,7 +19,7 @@ from aspenfs.features.forge.core.policy import ROLES, change_settings
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
-from aspenfs.features.forge.service.rpc import describe_repository
+from aspenfs.features.forge.service.rpc import describe_change, describe_repository
 
 _SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s"))
 
@@ -77,7 +77,8 @@ async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
     settings = {field: given[field] for field in given if field != "name"}
     _check_stays_admin(requester, repository, {field: given[field] for field in ROLES if field in given})
     await requester.service.forge.change(name, requester.who, **settings)
-    return await _described(requester, repository)
+    await repository.store.committed(repository.store.revision)
+    return await describe_change(requester.service, repository, given)
 
 
 async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:

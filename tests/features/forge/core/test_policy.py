@@ -174,3 +174,13 @@ async def test_a_protected_tag_never_moves(team: Team) -> None:
     await team.push("refs/tags/v1", team.first)
     with pytest.raises(errors.NotPermitted, match="cannot move"):
         await team.push("refs/tags/v1", await team.commit(team.first))
+
+
+@in_team
+async def test_protect_mends_a_useless_rule_for_tags_and_keeps_its_people(team: Team) -> None:
+    await team.protect("refs/heads/refs/tags/v*", who=["ann"], fast_forward=True)
+    assert "`aspen forge set r --protect 'refs/tags/v*'`" in team.faults()[0][0]
+    for people, kept in (("", ("ann",)), ("=bob", ("bob",)), ("=", ())):
+        [rule] = (await team.forge.change("r", ADMIN, protect=[f"refs/tags/v*{people}"])).rules
+        assert (rule.refs, rule.who) == ("refs/tags/v*", kept)
+    assert not (await team.forge.change("r", ADMIN, unprotect=["refs/tags/v*"])).rules

@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.names import HEADS, check_repository, printable_ref
-from aspenfs.features.forge.core.policy import ROLES, RepositorySettings, change_settings
+from aspenfs.features.forge.core.policy import ROLES, RepositorySettings, change_settings, ref_pattern
 from aspenfs.features.forge.service.management import METHODS
 from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import Visitor
@@ -114,7 +114,7 @@ def _policy_change(settings: RepositorySettings, form: Mapping[str, str]) -> dic
         return {"rules": rules[:at] + rules[at + 1 :]}
     refs = form.get("refs", "").strip()
     rule = {
-        "refs": refs if not refs or refs.startswith("refs/") else HEADS.decode() + refs,
+        "refs": refs and ref_pattern(refs),
         "who": words_in(form.get("who", "")),
         "fast_forward": "fast_forward" in form,
         "approvals": number(form, "approvals", 0),
