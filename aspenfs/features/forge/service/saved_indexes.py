@@ -3,6 +3,7 @@ A second file names the base of each index.
 """
 
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -50,11 +51,20 @@ class SavedIndexes:
         except FileNotFoundError:
             return b""
 
+    def matched_ns(self, repository: bytes, uid: int) -> int:
+        for suffix in (".base", ""):
+            with suppress(FileNotFoundError):
+                return self._path(repository, uid, suffix).stat().st_mtime_ns
+        return 0
+
     def set_base(self, repository: bytes, uid: int, commit: bytes) -> None:
         """Neither syncs nor fails: a missing or outdated base only makes the forge refuse a commit."""
-        if commit != self.base(repository, uid):
-            with suppress(OSError):
-                self._path(repository, uid, ".base").write_bytes(commit)
+        path = self._path(repository, uid, ".base")
+        with suppress(OSError):
+            if commit != self.base(repository, uid):
+                path.write_bytes(commit)
+            now_ns = time.time_ns()  # the kernel's own stamp may precede that of the commit's reflog entry
+            os.utime(path, ns=(now_ns, now_ns))
 
     def drop_deleted(self, exists: Callable[[bytes], object]) -> None:
         for path in self._directory.glob("[0-9a-f]" * 16 + "-*"):

@@ -50,6 +50,7 @@ class Creation:
         self._makers, self._missed = makers.made, makers.missed
         self._headless: tuple[int, int] | None = None  # the uid and pid that find no HEAD
         self._hidden_ns = 0
+        self._cloner: tuple[int, int] | None = None  # the uid and pid of a clone that has yet to set HEAD
         self._settings = b""  # with the credentials of a clone, which reads its URL back from `config`
 
     @property
@@ -119,6 +120,13 @@ class Creation:
         is_recent = self._forge.clock.monotonic_ns() - self._hidden_ns < HIDDEN_NS
         return is_recent and self._headless == (caller.uid, caller.pid)
 
+    def note_head(self, caller: Caller) -> bool:
+        """Notes a write of HEAD. Returns whether it is that of a clone, whose source may be detached."""
+        is_clone = self._cloner == (caller.uid, caller.pid)
+        if is_clone and not is_unused(self._repository):
+            self._cloner = None
+        return is_clone
+
     async def follow_umask(self, mode: int, caller: Caller, who: Principal) -> None:
         """Makes the repository private if `git init` writes a HEAD with a stricter mode than `mkdir` had."""
         settings = self._repository.settings
@@ -144,6 +152,7 @@ class Creation:
     def note_settings(self, settings: bytes, caller: Caller) -> None:
         if self._is_makers_user(caller):
             self._settings = settings if self._may_be_maker(caller) else b""
+            self._cloner = (caller.uid, caller.pid) if b"[remote " in settings else None
 
     def unstored_settings(self, caller: Caller) -> bytes:
         return self._settings if self._settings and self._may_be_maker(caller) else b""

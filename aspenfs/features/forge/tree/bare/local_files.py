@@ -54,12 +54,14 @@ class IndexStore(Protocol):
     """The git indexes that this host keeps, by repository and uid. Git compares their times with files'.
 
     The *base* of an index is the commit of HEAD that it last matched, or empty if that is unknown.
+    `matched_ns` is when it did, or else when it was written, or 0.
     """
 
     async def load(self, repository: bytes, uid: int) -> tuple[bytes, int] | None: ...
     async def save(self, repository: bytes, uid: int, content: bytes, time_ns: int) -> None: ...
     async def remove(self, repository: bytes, uid: int) -> None: ...
     def base(self, repository: bytes, uid: int) -> bytes: ...
+    def matched_ns(self, repository: bytes, uid: int) -> int: ...
     def set_base(self, repository: bytes, uid: int, commit: bytes) -> None: ...
     def drop_deleted(self, exists: Callable[[bytes], object]) -> None: ...
 
@@ -81,6 +83,12 @@ class ForgeHost(Protocol):
 
     def take_spools(self, left: Any) -> Sequence[Spool] | None:
         """Returns all spools of the previous daemon in their order, or None if one is lost."""
+
+    async def find_checked_out(self, caller: Caller, files: Mapping[bytes, set[bytes]]) -> list[bytes] | None:
+        """Returns the paths at which a waiting git's work tree has one of their blobs, or None if unknown."""
+
+    def is_replicated(self, device: int) -> bool:
+        """Whether a device number is that of a mount of aspenfs."""
 
     def begin_index(self, pack: Spool) -> Callable[[], Awaitable[bytes]]:
         """Starts verifying a pack. Returns an async function that waits for the result and returns the pack's

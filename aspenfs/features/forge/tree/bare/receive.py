@@ -16,8 +16,9 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.lfs.pointers import Pointer
-from aspenfs.features.forge.core.names import PATCHES, check_ref
+from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, check_ref
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.core.refs.update import RefChange
 from aspenfs.features.forge.core.repository import pack_name
@@ -286,6 +287,8 @@ class GitWriteHandler:
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
             if self.local.get(new_path + b".lock") is not file:
                 raise errors.InvalidArgument("a ref is changed by the file that locks it")
+            if new_path == b"HEAD" and not area.creation.note_head(self._caller):
+                _check_stays_attached(file)
             is_same_head = new_path == b"HEAD" and file.content(REF_FILE_BYTES_MAX).strip() == file.base
             if is_same_head and not area.repository.settings.may_administer(self._who):
                 return True  # each checkout writes HEAD, which may take an admin
@@ -383,6 +386,15 @@ class GitWriteHandler:
         if is_alias and stored in area.repository.packs:
             area.pack_names.keep(given, stored, len(stored))
         return not is_alias or stored in area.repository.packs
+
+
+def _check_stays_attached(lock: LocalFile) -> None:
+    """Refuses to detach HEAD. If that were only ignored, a later `git reset` would move the branch."""
+    if (lock.base or b"").startswith(SYMBOLIC) and OBJECT_ID.match(lock.content(REF_FILE_BYTES_MAX)):
+        raise errors.NotPermitted(
+            "a detached HEAD would leave all users without a default branch: "
+            "check a tag or commit out with `git --work-tree=DIR read-tree --reset -u REVISION`"
+        )
 
 
 def _name_by_objects(index: bytes) -> bytes:

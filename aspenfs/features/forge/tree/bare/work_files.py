@@ -5,8 +5,10 @@ the files of another user's checkout, and git takes any file at the top for a re
 
 The branch is shared, though. A commit stores the whole index, so it would undo what other users, hosts,
 pushes and merges have added since the index last matched the branch. `WorkFiles.check_commit` refuses that.
+A work tree can be shared too, so a checkout fails if it has left deleted files there (`stale_index.py`).
 """
 
+import os
 import re
 from contextlib import suppress
 from typing import Final
@@ -19,6 +21,8 @@ from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable, is_left
+from aspenfs.features.forge.tree.bare.stale_index import MissedCheckouts
+from aspenfs.features.forge.tree.nodes import logging_refusal
 from aspenfs.limits import MIB
 from aspenfs.vfs.tree import Caller
 
@@ -30,6 +34,9 @@ WORK_FILE: Final = re.compile(
 )
 COMMIT_MESSAGE: Final = b"COMMIT_EDITMSG"
 _INDEX: Final = b"index"
+_DEVICE: Final = slice(28, 32)  # of an index's first file
+_NAMED_MAX: Final = 20  # files in a refusal
+_RECIPE: Final = "deploy with `rsync -a --delete` from branches/"
 
 
 class WorkFiles:
@@ -73,12 +80,35 @@ class WorkFiles:
     async def rename(self, name: bytes, new_name: bytes, caller: Caller) -> None:
         file = await self.find(name, caller)
         if new_name == _INDEX:
-            await self._host.indexes.save(self._id, caller.uid, file.spool.read(0, file.size), file.time_ns)
+            content = file.spool.read(0, file.size)
+            with logging_refusal(caller.uid, _INDEX):
+                await self._check_checkout(content, caller)
+            await self._host.indexes.save(self._id, caller.uid, content, file.time_ns)
             # The former index counts too: a commit or a checkout may have moved HEAD after writing it.
             await self._note_base(caller, file, self.table.file(_path(_INDEX, caller)))
         if file.names:  # unless the repository was deleted meanwhile
             self.table.add(_path(new_name, caller), file)
             await self.remove(name, caller)
+
+    async def _check_checkout(self, index: bytes, caller: Caller) -> None:
+        """Raises NotPermitted if the checkout that has written this index has left deleted files behind."""
+        host, own = self._host, (self._id, caller.uid)
+        file = self.table.file(_path(_INDEX, caller))
+        former = file.spool.read(0, file.size) if file else b""
+        missed = MissedCheckouts(self._forge.by_id(self._id), host.git)
+        files = await missed.files(index, former, host.indexes.base(*own), host.indexes.matched_ns(*own))
+        if not files:
+            return
+        left = await host.find_checked_out(caller, files)
+        if left:
+            names = ", ".join(repr(os.fsdecode(one)) for one in left[:_NAMED_MAX])
+            cause = f"deleted files remain, which your index on this host lacks ({len(left)}): {names}"
+            raise errors.NotPermitted(f"{cause}; remove them and try again, or {_RECIPE}")
+        if left is None and host.is_replicated(int.from_bytes(index[_DEVICE])):
+            raise errors.NotPermitted(
+                "your index on this host has missed deleted files, and the daemon cannot look for them in "
+                f"your work tree: {_RECIPE}"
+            )
 
     async def _note_base(self, caller: Caller, *indexes: LocalFile | None) -> None:
         """Records HEAD's commit if an index matches it. Git keeps the id of the root tree in the index, until
