@@ -714,3 +714,16 @@ def test_no_link_is_offered_for_a_ref_that_cannot_have_the_page(site: Site) -> N
     home = site.ann.get(address).text()
     assert ("of-a-commit" in home, "of-a-tree" in home) == (True, False)
     assert site.ann.get(f"{address}/-/branches").text().count("New patch") == 1
+
+
+def test_a_rename_names_the_hooks_that_stay_behind(site: Site) -> None:
+    address, _ = site.create("hooked", admins=["ann"])
+    hook = 'events = ["forge.ref_update"]\nprefix = "forge/hooked/"\ntopic.name = "builds"'
+    (file := site.mount.mountpoint / "cluster/hooks/deploy.toml").write_text(hook)
+    policy = 'policy=path "forge/*" { capabilities = ["create", "read", "update", "delete", "sudo"] }'
+    made = site.new_token("ann", "--write", "hooked")
+    site.mount.aspen("secrets", "write", f"sys/policies/acl/{made['policy']}", policy)
+    admin = Visitor(site.url).sign_in(made["token"])
+    page = admin.submit(admin.get(f"{address}/-/settings"), "rename", new_name="unhooked")
+    file.unlink()
+    assert "the hook deploy no longer runs" in alert(page)

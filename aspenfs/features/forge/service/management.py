@@ -19,7 +19,7 @@ from aspenfs.features.forge.core.policy import ROLES, change_settings
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
-from aspenfs.features.forge.service.rpc import describe_change, describe_repository
+from aspenfs.features.forge.service.rpc import describe_change, describe_rename, describe_repository
 
 _SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s"))
 
@@ -91,13 +91,14 @@ async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
     return policy_file.described(repository.settings)
 
 
-async def _rename(requester: Requester, given: JSON) -> None:
+async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any] | None:
     name, new_name, forge = _name(given), _name(given, "new_name"), requester.service.forge
     requester.find(name)
     await _permit(requester, SecretsOperation.DELETE, name)
     await _permit(requester, SecretsOperation.CREATE, new_name)
     await forge.rename(name, new_name, requester.who)
     await forge.store.committed(forge.store.revision)
+    return describe_rename(requester.service, name, new_name)
 
 
 async def _delete(requester: Requester, given: JSON) -> None:

@@ -11,16 +11,22 @@ LAGGING_S: Final = 30
 
 
 class HooksMonitor:
-    def __init__(self, described: Callable[[], Sequence[Mapping[str, Any]]], clock: Clock) -> None:
+    def __init__(
+        self,
+        described: Callable[[], Sequence[Mapping[str, Any]]],
+        clock: Clock,
+        left_behind: Callable[[], list[conditions.Finding]] = list,
+    ) -> None:
         """Takes in `described` a function that returns `HookScheduler.describe` of each hook."""
         self._described, self._recent = described, RecentLosses(clock)
+        self._left_behind = left_behind
 
     def warnings(self) -> list[conditions.Finding]:
         hooks = {hook["name"]: hook for hook in self._described()}
         dead = {name: hook["dead"] for name, hook in hooks.items()}
         gaps = self._recent.among({name: hook["gaps"] for name, hook in hooks.items()})
         lags_s = {name: hook["lag_ms"] // 1000 for name, hook in hooks.items()}
-        found = []
+        found = self._left_behind() if hooks else []
         if names := ranked_names(dead):
             advice = f"`aspen hook dead {names[0]}` shows why; then `aspen hook redrive` or `discard`"
             found.append(

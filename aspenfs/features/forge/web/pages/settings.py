@@ -44,7 +44,8 @@ async def answer(place: RepositoryVisit) -> WebPage | Response:
     requester = requester_of(place.visit, place.visitor)
     if place.visit.is_post:
         try:
-            return redirect(await _perform(place, requester, place.visit.form))
+            result = await _perform(place, requester, place.visit.form)
+            return redirect(result) if isinstance(result, str) else result
         except REFUSALS as error:
             if isinstance(error, errors.Stale):
                 place.visit.form.clear()  # so that the page shows the policy as it is now
@@ -74,8 +75,8 @@ def _edition(settings: RepositorySettings) -> str:
     return hashlib.sha256(policy_file.render(settings).encode()).hexdigest()
 
 
-async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[str, str]) -> str:
-    """Carries out a form, and returns the address that shows the result."""
+async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[str, str]) -> str | WebPage:
+    """Carries out a form, and returns the page that shows the result, or its address."""
     settings, action = place.repository.settings, form.get("action", "")
     given: dict[str, Any] = {"name": settings.name}
     match action:
@@ -93,7 +94,9 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
             return f"{place.base}/settings#{'access' if action == 'access' else 'rules'}"
         case "rename":
             new_name = check_repository(form.get("new_name", "").strip())
-            await METHODS["forge.rename"](requester, given | {"new_name": new_name})
+            if result := await METHODS["forge.rename"](requester, given | {"new_name": new_name}):
+                renamed = RepositoryVisit(place.visit, place.visitor, place.repository, b"")
+                return renamed.page("renamed.html", "settings", left=result["warnings"])
             return f"/forge/{quote(new_name)}"
         case "delete":
             if form.get("confirmation", "").strip() != settings.name:

@@ -1,0 +1,31 @@
+"""Tells whether a hook's filters select a repository only under its former name.
+
+A rename does not rewrite hooks: they are root's, and their programs and receivers know the name too.
+"""
+
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+
+from aspenfs.features.hooks.core.declaration import HookDeclaration
+
+
+def stays_behind(hook: HookDeclaration, former: str, names: Iterable[str]) -> bool:
+    """Whether the hook selects events of the repository `former` that it selects for none of `names`."""
+    if not any(one.startswith("forge.") for one in hook.selection.types):
+        return False
+    selected = _selected(hook, former)
+    return bool(selected) and not any(selected <= _selected(hook, name) for name in names)
+
+
+def _selected(hook: HookDeclaration, name: str) -> set[str]:
+    """Returns the patterns for the rest of the subjects that the hook selects in this repository."""
+    top, prefix = f"forge/{name}", hook.selection.prefix
+    is_within = prefix.startswith(f"{top}/") or top.startswith(prefix)
+    if not is_within or not any(fnmatchcase(name, one) for one in hook.where.get("data.repository", "*")):
+        return set()
+    return {
+        pattern[at:]
+        for pattern in hook.where.get("subject", "*")
+        for at, letter in enumerate(f"{pattern}/")
+        if letter == "/" and fnmatchcase(top, pattern[:at])
+    }
