@@ -727,3 +727,16 @@ def test_a_rename_names_the_hooks_that_stay_behind(site: Site) -> None:
     page = admin.submit(admin.get(f"{address}/-/settings"), "rename", new_name="unhooked")
     file.unlink()
     assert "the hook deploy no longer runs" in alert(page)
+
+
+def test_a_purge_takes_the_quoted_lines_of_dropped_commits_only(site: Site) -> None:
+    address, work = site.patch()
+    top = site.mount.mountpoint / "forge" / work.name
+    (top / "patches/1/threads/NEW").write_text("first:1\nRemove this.")
+    (top / "patches/1/state").write_text("closed")
+    for refs, quoted in (((), ["proposed"]), (("head", "1"), [])):
+        for ref in refs:
+            (top.with_suffix(".git") / "refs/patches/1" / ref).unlink()
+        site.mount.aspen("forge", "gc", work.name, "--prune", "now", "--force")
+        assert (top / "patches/1/threads/1/context").read_text().split() == quoted
+        assert site.bob.get(address).texts("#thread-1//td") == quoted

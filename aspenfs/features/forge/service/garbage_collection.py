@@ -19,7 +19,8 @@ from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.rows import StorageRecord
-from aspenfs.features.forge.core.tracker.issue_store import read_item
+from aspenfs.features.forge.core.tracker.issue_store import IssueStore, read_item, read_thread
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.pack_verification import DiskSource, links_of_loose, links_of_pack
 from aspenfs.features.forge.service.repack import (
@@ -99,8 +100,28 @@ async def collect(
             await turn.end(began_ns)
             if force:
                 await repository.git_objects.remove_retired(repository.packs, None)
+            if force or keep_s == 0:
+                await _remove_quotes(repository)
             log.info("collected repository=%s dropped=%d", repository.settings.name, dropped)
             return dropped
+
+
+async def _remove_quotes(repository: Repository) -> None:
+    """Removes the lines that threads quote from commits which are gone.
+
+    Only a purge does so: an imported thread may quote a commit that the repository never had.
+    """
+    store, start = repository.store, rows.THREAD + repository.id
+    async for key, _ in repository.git_objects.walk(start, prefix_end(start)):
+        retry = retry_of("a thread")
+        while retry.attempt() and (row := store.get(key)):
+            thread, plan = read_thread(row.value), TxnBuilder([unchanged(store, key)])
+            commit = bytes.fromhex(thread.anchor.commit)
+            if not thread.anchor.context or (commit and await repository.find(commit)):
+                break
+            emptied = thread._replace(anchor=thread.anchor._replace(context=()))
+            IssueStore(repository).write_thread(plan, int.from_bytes(key[-8:-4]), emptied)
+            await store.txn(plan.compares, plan.operations)
 
 
 async def collect_lfs(repository: Repository, copies: RepositoryCache, clock: Clock, keep_ns: int) -> int:
