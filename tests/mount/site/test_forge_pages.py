@@ -740,3 +740,12 @@ def test_a_purge_takes_the_quoted_lines_of_dropped_commits_only(site: Site) -> N
         site.mount.aspen("forge", "gc", work.name, "--prune", "now", "--force")
         assert (top / "patches/1/threads/1/context").read_text().split() == quoted
         assert site.bob.get(address).texts("#thread-1//td") == quoted
+
+
+def test_a_shortened_token_comes_with_the_command_that_allows_its_life(site: Site) -> None:
+    said = site.mount.sh("aspen forge token ci --ttl 365d 2>&1")
+    site.mount.aspen(*re.search(r"aspen (secrets write sys/.*)", said)[1].split())
+    token = site.new_token("ci", "--ttl", "365d")["token"]
+    site.mount.aspen("secrets", "write", "sys/auth/token/tune", "max_lease_ttl=768h")
+    left_s = site.mount.aspen("secrets", "write", "auth/token/lookup", f"token={token}", "--field", "ttl")
+    assert int(left_s) > 364 * 86_400

@@ -59,7 +59,10 @@ class PersonalTokens:
         if "root" in maker.policies or (own and (own.scope or own.uses or own.kind == "batch")):
             raise errors.NotPermitted("a root, batch, personal or limited-use token cannot make one: log in")
         if ttl_s > (max_s := (await self.limits()).max_s):
-            raise errors.InvalidArgument(f"ttl: the administrator allows {fields.show_duration(max_s)}")
+            raise errors.InvalidArgument(
+                f"ttl: the administrator allows {fields.show_duration(max_s)}, and can raise that with "
+                f"`aspen secrets write sys/mounts/identity/tune max_lease_ttl={fields.show_duration(ttl_s)}`"
+            )
         wanted = Token(
             accessor="",
             created_ns=0,

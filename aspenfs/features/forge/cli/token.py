@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import click
 
 from aspenfs.access.cli.requests import ask, unless_older
-from aspenfs.access.core.fields import show_duration
+from aspenfs.access.core.fields import duration_s, show_duration
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
@@ -64,6 +64,13 @@ def token(
         *_, made = [ask(settings, "update", path, data) for path, data in wanted.requests.items()]
     auth, policy = made["auth"], wanted.policy
     secret, accessor, ttl_s = auth["client_token"], auth["accessor"], auth["lease_duration"]
+    if ttl_s < duration_s({"ttl": ttl}, "ttl"):
+        click.echo(
+            f"aspen: for a token of {ttl}, raise the limit and make another. It keeps its life if you then "
+            f"set the limit, which holds for other tokens too, back to {show_duration(ttl_s)}:\n"
+            f"  aspen secrets write sys/auth/token/tune max_lease_ttl={ttl}",
+            err=True,
+        )
     if as_json:
         print_json({"token": secret, "accessor": accessor, "name": name, "policy": policy, "ttl_s": ttl_s})
         return
