@@ -456,7 +456,7 @@ def test_a_patch_shows_what_blocks_it_until_it_is_merged(site: Site) -> None:
     assert page.texts("#obstacles/li") == ["check tests: no result"]
     head = git(work, "rev-parse", "HEAD")
     site.mount.aspen("forge", "check", work.name, head, "tests", "success", "--description", MARKUP)
-    page = site.ann.submit(page, "merge", method="squash", body="Squashed")
+    page = site.ann.submit(page, "merge", method="squash", **{"body:message": "Squashed"})
     assert f"success tests {MARKUP}" in page.text("#merge")
     git(work, "fetch")
     assert git(work, "log", "-1", "--format=%s", "origin/main") == "Squashed"
@@ -495,7 +495,9 @@ def test_a_patch_is_reviewed_by_keyboard_and_merged_in_the_browser(site: Site, b
     with browser.next_page():
         browser.type("#reply textarea", f"Très *bien*{TAB}{TAB}{ENTER}")
     assert browser.text("#comment-1 p") == "Très bien"
+    browser.type("#reply textarea", "Thanks")
     browser.follow("Merge")
+    assert browser.text("#comment-2 p") == "Thanks"
     assert git(work, "ls-remote", "origin", "main").startswith(git(work, "rev-parse", "HEAD"))
 
 
@@ -749,3 +751,23 @@ def test_a_shortened_token_comes_with_the_command_that_allows_its_life(site: Sit
     site.mount.aspen("secrets", "write", "sys/auth/token/tune", "max_lease_ttl=768h")
     left_s = site.mount.aspen("secrets", "write", "auth/token/lookup", f"token={token}", "--field", "ttl")
     assert int(left_s) > 364 * 86_400
+
+
+def test_a_diff_can_ignore_whitespace(site: Site) -> None:
+    address, work = site.create(files={"a": b"x\ny\n"})
+    (work / "first").write_text("1\r\n")
+    head = commit(work, "a", "  x\nz\n")
+    git(work, "push", "origin", "main")
+    page = site.bob.get(site.bob.get(f"{address}/-/commit/{head}").link("Ignore whitespace"))
+    assert page.texts("tr[@class='removed']/td") == ["y"]
+    assert site.bob.get(page.link("Show them")).texts("tr[@class='removed']/td") == ["x", "y", "1"]
+
+
+def test_a_merge_names_the_patches_that_stay_on_its_branch(site: Site) -> None:
+    address, work = site.create(files={})
+    for ref in ("heads/develop", "for/develop"):
+        commit(work, "first", ref)
+        git(work, "push", "origin", f"HEAD:refs/{ref}")
+    site.mount.aspen("patch", "create", work.name, "develop")
+    assert "still target develop: 1;" in site.mount.sh(f"aspen patch merge {work.name} 2 2>&1")
+    assert "still target develop: #1" in site.bob.get(f"{address}/-/patches/2").text("#merge")

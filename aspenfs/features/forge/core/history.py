@@ -310,6 +310,7 @@ class GitHistory:
         binary: bool = False,
         bytes_max: int = OUTPUT_BYTES_MAX,
         context: int = 3,
+        ignores_space: bool = False,
         paths: Sequence[bytes] = (),
         rebase: Rebase | None = None,
         merge: TrialMerge | None = None,
@@ -320,19 +321,18 @@ class GitHistory:
         around a change. `paths`, if given, are the only ones compared. With `rebase`, `old` is rebased first;
         where that conflicts, the old side has git's conflict markers. The tree of `merge` replaces `new`.
         """
-        return await self._compare(
-            old, new, "--binary" if binary else f"--unified={context}", bytes_max, paths, rebase, merge
-        )
+        form = ["--binary" if binary else f"--unified={context}", *["--ignore-all-space"] * ignores_space]
+        return await self._compare(old, new, form, bytes_max, paths, rebase, merge)
 
     async def stat(self, old: bytes | None, new: bytes, merge: TrialMerge | None = None) -> GitOutput:
         """Returns the output of `git diff --stat` for two commits, which are given as for `diff`."""
-        return await self._compare(old, new, "--stat", OUTPUT_BYTES_MAX, merge=merge)
+        return await self._compare(old, new, ["--stat"], OUTPUT_BYTES_MAX, merge=merge)
 
     async def _compare(
         self,
         old: bytes | None,
         new: bytes,
-        form: str,
+        form: Sequence[str],
         bytes_max: int,
         paths: Sequence[bytes] = (),
         rebase: Rebase | None = None,
@@ -344,7 +344,14 @@ class GitHistory:
         moved = rebase and (base, (await self.commit(rebase[0])).id, (await self.commit(rebase[1])).tree)
         sides = _REBASED if moved else base, merge.tree if merge else commit.id
         return await self._run(
-            "diff", "--find-renames", form, *sides, paths=paths, bytes_max=bytes_max, moved=moved, merge=merge
+            "diff",
+            "--find-renames",
+            *form,
+            *sides,
+            paths=paths,
+            bytes_max=bytes_max,
+            moved=moved,
+            merge=merge,
         )
 
     async def renames(self, old: bytes, new: bytes, merge: TrialMerge | None = None) -> dict[bytes, bytes]:

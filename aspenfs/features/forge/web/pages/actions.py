@@ -110,15 +110,21 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             await tracker.dismiss(item.number, who, form.get("reviewer", ""))
             return "#merge"
         case "merge":
+            if unsent.MESSAGE not in form:  # a page of release 0.5.0 has only the message
+                form[unsent.MESSAGE], body = form.pop(unsent.BODY, ""), ""
             await tracker.merge(
                 item.number,
                 who,
                 head=head,
                 method=form.get("method", MERGE),
-                message=body,
+                message=form[unsent.MESSAGE],
                 target=form.get("target"),
                 delete_branch="delete_branch" in form,
             )
+            del form[unsent.MESSAGE]
+            await _send(place, item, who, form)
+            if body.strip():
+                await tracker.add_comment(item.number, who, body)
         case _ if action in VERDICTS:
             if action != WITHDRAW:  # the comments wait with a verdict that would be refused
                 tracker.check_shown(item.number, head, form.get("target"))

@@ -100,14 +100,22 @@ async def diff(
     """Returns the template values for a diff. Without git they hold a message, so the page can still be
     shown.
 
-    The query may ask for more `context`, and for one `file`, which `was` at another path.
+    The query may ask for more `context`, and for one `file`, which `was` at another path. With `w`
+    it ignores whitespace.
     """
     query = place.visit.query
     context = min(number(query, "context", _CONTEXTS[0]), _CONTEXTS[-1])
     paths = [query[field].encode() for field in ("file", "was") if query.get("file") and query.get(field)]
     try:
         output = await place.history.diff(
-            old, new, bytes_max=DIFF_BYTES_MAX, context=context, paths=paths, rebase=rebase, merge=merge
+            old,
+            new,
+            bytes_max=DIFF_BYTES_MAX,
+            context=context,
+            ignores_space=bool(query.get("w")),
+            paths=paths,
+            rebase=rebase,
+            merge=merge,
         )
     except errors.NotSupported as error:
         return {"failure": str(error)}

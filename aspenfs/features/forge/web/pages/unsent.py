@@ -3,7 +3,7 @@
 All boxes on the page of a patch belong to one form, so each of its buttons brings all texts along, and the
 next page shows those that were not sent. The daemon stores none of them. The field `body` is the comment on
 the whole patch, `body:THREAD` a reply, and `body:REVISION:SIDE:LINE:PATH` the start of a thread, with the
-path in hex.
+path in hex. `body:message` is the message for a merge.
 """
 
 import re
@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from aspenfs.features.forge.core.tracker.items import LinePosition
 
 BODY: Final = "body"
+MESSAGE: Final = "body:message"
 _REPLY: Final = re.compile(r"body:([0-9]{1,9})")
 _LINE: Final = re.compile(r"body:([0-9]{1,9}):(old|new):([0-9]{1,9}):((?:[0-9a-f]{2})+)")
 
