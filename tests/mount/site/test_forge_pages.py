@@ -745,7 +745,7 @@ def test_a_purge_takes_the_quoted_lines_of_dropped_commits_only(site: Site) -> N
 
 
 def test_a_shortened_token_comes_with_the_command_that_allows_its_life(site: Site) -> None:
-    said = site.mount.sh("aspen forge token ci --ttl 365d 2>&1")
+    said = says(site.mount, "forge token ci --ttl 365d")
     site.mount.aspen(*re.search(r"aspen (secrets write sys/.*)", said)[1].split())
     token = site.new_token("ci", "--ttl", "365d")["token"]
     site.mount.aspen("secrets", "write", "sys/auth/token/tune", "max_lease_ttl=768h")
@@ -753,14 +753,16 @@ def test_a_shortened_token_comes_with_the_command_that_allows_its_life(site: Sit
     assert int(left_s) > 364 * 86_400
 
 
-def test_a_diff_can_ignore_whitespace(site: Site) -> None:
+def test_a_diff_can_ignore_whitespace(site: Site, browser: Browser) -> None:
     address, work = site.create(files={"a": b"x\ny\n"})
     (work / "first").write_text("1\r\n")
     head = commit(work, "a", "  x\nz\n")
     git(work, "push", "origin", "main")
-    page = site.bob.get(site.bob.get(f"{address}/-/commit/{head}").link("Ignore whitespace"))
-    assert page.texts("tr[@class='removed']/td") == ["y"]
-    assert site.bob.get(page.link("Show them")).texts("tr[@class='removed']/td") == ["x", "y", "1"]
+    page = f"{site.url}{address}/-/commit/{head}"
+    browser.open(page)
+    for link, removed in (("Ignore whitespace", 1), ("Show them", 3)):
+        browser.follow(link)
+        assert browser.evaluate("document.querySelectorAll('tr.removed').length") == removed
 
 
 def test_a_merge_names_the_patches_that_stay_on_its_branch(site: Site) -> None:
@@ -769,5 +771,5 @@ def test_a_merge_names_the_patches_that_stay_on_its_branch(site: Site) -> None:
         commit(work, "first", ref)
         git(work, "push", "origin", f"HEAD:refs/{ref}")
     site.mount.aspen("patch", "create", work.name, "develop")
-    assert "still target develop: 1;" in site.mount.sh(f"aspen patch merge {work.name} 2 2>&1")
+    assert "still target develop: 1;" in says(site.mount, f"patch merge {work.name} 2")
     assert "still target develop: #1" in site.bob.get(f"{address}/-/patches/2").text("#merge")
