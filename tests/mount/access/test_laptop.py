@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.mount.clients import ClientHost, open_secrets
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.forking import UNFORKED
 from tests.support.mount.mounting import BIN
 from tests.support.mount.smart_http import Server
 from tests.support.secrets.people import rule
@@ -63,7 +64,7 @@ def test_a_login_serves_for_people_and_secrets_and_outlasts_its_member():
         assert "--host is for Unix" in ann.refused("secrets", "allow", "@ops", "secret/db", "--host", "n1")
         assert says(ann, "secrets allow @ops secret/db") == "@ops may read secret/db\n"
         says(cluster[3], "secrets seal")
-        assert says(bob, run) == "two\nb\n"
+        assert bob.sh(f"{UNFORKED}=1 {BIN}/aspen {run}") == "two\nb\n"  # a forked command cannot exec
         cluster[3].kill()
         cluster.wait_leader()
         assert says(ann, "secrets write secret/metadata/db max_versions=5") == ""
