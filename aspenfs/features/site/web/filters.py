@@ -57,6 +57,14 @@ def changed(query: Mapping[str, str], **fields: object) -> str:
     )
 
 
+def person(names: object) -> Markup:
+    """Marks each generated name in a list of people, for `person_labels.py`. It is not for attributes."""
+    marked = Markup('<bdi class="person">{}</bdi>')
+    return Markup(", ").join(
+        marked.format(one) if one.startswith("entity_") else one for one in str(names).split(", ")
+    )
+
+
 FILTERS: Final = {
     "ago": ago,
     "breakable": breakable,
@@ -65,6 +73,7 @@ FILTERS: Final = {
     "highlight": markup.highlight,
     "linked": markup.linked,
     "markdown": markup.markdown,
+    "person": person,
     "quote": quote,
     "text": text,
     "ticked": ticked,
