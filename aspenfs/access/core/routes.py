@@ -132,6 +132,8 @@ ROUTES: Final = RouteTable(
     *PREFLIGHT,
     # keys
     ApiRoute("sys/key-status", read=NONE),
+    ApiRoute("sys/imports/{source}", list=NONE, sudo=True),
+    ApiRoute("sys/imports/{source}/{row}", read=NONE, update=Fields("copies"), sudo=True),
     ApiRoute("sys/openers", read=NONE, list=NONE, sudo=True),
     ApiRoute("sys/openers/{name*}", update=Fields("recipient"), delete=NONE, sudo=True),
     ApiRoute("sys/rekey/backup", read=NONE, delete=NONE),

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import generated_name
+from aspenfs.access.core.identity.index import is_generated
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.host.setting import CLUSTER, DEFAULT, Setting, settings_of
@@ -100,10 +100,10 @@ class _Reader:
         """Leaves out what logins make: plain entities, and the members of external groups."""
         entities, groups = [await self._by_id(kind) for kind in ("entity", "group")]
         names = {id_: one["name"] for id_, one in (entities | groups).items()}
-        for id_, one in entities.items():
+        for one in entities.values():
             name, logins = one["name"], sorted(map(_login, one["aliases"]))
             values = {field: one[field] for field in ("policies", "disabled", "metadata")}
-            if any(values.values()) or len(logins) > 1 or name != generated_name("entity", id_):
+            if any(values.values()) or len(logins) > 1 or not is_generated(name):
                 self._add(path := f"identity/entity/name/{name}", values)
                 command = f"aspen identity link {shlex.quote(name)} METHOD:NAME"
                 self.found.append(Setting(f"secrets.{path}.logins", logins, CLUSTER, command))

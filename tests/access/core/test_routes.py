@@ -165,7 +165,8 @@ def test_the_routes_without_a_token_and_those_with_sudo_are_the_intended_ones():
     assert named(route for route in ROUTES if route.sudo) == (
         "auth/token/accessors auth/token/revoke-orphan auth/token/revoke-orphan/* "
         "sys/audit sys/audit/* "
-        "sys/auth/* sys/auth/*/tune sys/leases/lookup sys/leases/lookup/* sys/leases/revoke-force "
+        "sys/auth/* sys/auth/*/tune sys/imports/* sys/imports/*/* "
+        "sys/leases/lookup sys/leases/lookup/* sys/leases/revoke-force "
         "sys/leases/revoke-force/* sys/leases/revoke-prefix sys/leases/revoke-prefix/* sys/openers "
         "sys/openers/* sys/remount sys/root-key sys/root-key/exposed sys/root-key/replace "
         "sys/root-key/shares sys/rotate sys/seal"

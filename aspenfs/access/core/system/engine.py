@@ -29,7 +29,7 @@ from aspenfs.access.core.system.mount_requests import AUTH
 from aspenfs.access.core.system.rekey import RekeyHandler, shares_response, whole_share
 from aspenfs.access.core.system.root_key import RootKeyHandler
 from aspenfs.access.core.system.status import SystemStatus
-from aspenfs.access.core.unsealed import UnsealedCore
+from aspenfs.access.core.unsealed import SYSTEM, UnsealedCore
 from aspenfs.seams import Entropy
 from aspenfs.state_machine.store import Store
 
@@ -150,6 +150,8 @@ class SystemEngine:
                 await self._seal.remove_opener(name)
             case "openers/{name*}":
                 await self._seal.add_opener(name, fields.text(data, "recipient"))
+            case "imports/{source}" | "imports/{source}/{row}":
+                return await _import_records(opened, request)
             case "audit":
                 return await audit_devices.list_devices(self._audit, opened)
             case "audit/{path*}":
@@ -219,6 +221,21 @@ async def _policy(opened: UnsealedCore, request: SecretsRequest, name: str) -> S
         return SecretsResponse(
             warnings=["rules was ignored: it is the older name of policy, which was given too"]
         )
+    return DONE
+
+
+async def _import_records(opened: UnsealedCore, request: SecretsRequest) -> SecretsResponse:
+    """Keeps texts for `aspen secrets import`. They name secrets, and decide what its --prune removes."""
+    if "root" not in request.caller.policies:
+        raise errors.AccessDenied("permission denied: only root has the records of imports")
+    storage, row = opened.storage_of(SYSTEM), request.path.rstrip("/")
+    if request.operation is SecretsOperation.LIST:
+        return SecretsResponse(data={"keys": storage.names(f"{row}/")})
+    if request.operation is SecretsOperation.READ:
+        if (entry := await storage.get(row)) is None:
+            raise errors.NotFound
+        return SecretsResponse(data={"copies": entry.value.decode()})
+    await storage.commit({row: fields.text(request.data, "copies").encode()})
     return DONE
 
 

@@ -17,6 +17,8 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import routes
+from aspenfs.access.core.identity.index import is_generated
+from aspenfs.access.core.identity.rows import grant_name
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.schema import RouteMatch
 from aspenfs.features.secrets.cli.vault_import.importer import (
@@ -31,6 +33,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     ImportResult,
     LocalSecrets,
     MountPaths,
+    Origin,
 )
 from aspenfs.features.secrets.cli.vault_import.policies import PolicyPlan
 from aspenfs.features.secrets.cli.vault_import.source import CONNECTIONS_MAX, Refused, SourceVault
@@ -59,10 +62,19 @@ class _Method(NamedTuple):
 class AccessImport:
     """Imports the source's logins in two steps: `prepare` before the policies, and `finish` after them.
 
-    `unlike` maps the paths of auth methods that have another meaning here to the reason.
+    `unlike` maps the paths of auth methods that have another meaning here to the reason. `copied` has the
+    local paths of earlier imports, by those in the source.
     """
 
-    def __init__(self, there: SourceVault, here: LocalSecrets, importer: Importer, attempt: Attempt) -> None:
+    def __init__(
+        self,
+        there: SourceVault,
+        here: LocalSecrets,
+        importer: Importer,
+        attempt: Attempt,
+        copied: Mapping[str, str] = {},
+    ) -> None:
+        self._copied = copied
         self._source, self._destination, self._importer, self._attempt = there, here, importer, attempt
         self.unlike: dict[str, str] = {}
         self._methods: list[_Method] = []
@@ -127,6 +139,8 @@ class AccessImport:
             result = self._importer.decide(
                 "", partial(self._destination, "update", f"sys/{path}", data), absent=True
             )
+            origin = Origin(f"sys/{path}", f"sys/{path}", items=f"{path}/{ROLE_LISTS[kind]}/")
+            result = result._replace(origin=origin)
             ours = self._destination.read("sys/auth").get(f"{name}/")
         else:
             own = self._destination.read(f"sys/{path}/tune")
@@ -250,7 +264,8 @@ class AccessImport:
         self._check_policies(data)
         ours = self._ours[kind].get(theirs["name"].lower())
         aliases, lost = self._aliases(_own_aliases(theirs).values())
-        own = _own_aliases(ours or {})
+        own, grants = _own_aliases(ours or {}), _grants(ours or {})
+        data = {**data, "policies": [*data["policies"], *grants]}
         if ours is not None and not is_unset:
             has_others = any(name not in aliases or _differences(aliases[name], own[name]) for name in own)
             differs = _differences(data, ours) or ("it has other aliases here" if has_others else "")
@@ -258,12 +273,36 @@ class AccessImport:
         write = partial(self._write_identity, kind, {**data, "name": theirs["name"]}, ours, aliases)
         result = self._importer.decide(differs, write, absent=absent)
         self._ids[theirs["id"]] = self._ours[kind].get(theirs["name"].lower(), theirs)["id"]
-        return result._replace(left_behind=lost)
+        origin = Origin(f"identity/{kind}/id/{theirs['id']}", f"identity/{kind}/id/{self._ids[theirs['id']]}")
+        was_here = ours and not ours.get("is_new") and origin.there not in self._copied
+        return result._replace(left_behind=lost, origin=origin, is_copy=False if grants or was_here else None)
+
+    def _is_linked(self, theirs: JSON, owner: JSON) -> bool:
+        """Whether `owner`, who has the login of a generated entity, can stand for it and gain no right."""
+        if not is_generated(theirs["name"]) or any(map(theirs.get, ("policies", "metadata", "disabled"))):
+            return False
+        copy = self._copied.get(f"identity/entity/id/{theirs['id']}", "").rpartition("/")[2]
+        return not theirs.get("group_ids") or copy in _all_ids(owner)
+
+    def _has_lost_its_user(self, theirs: JSON) -> bool:
+        """Whether all logins of an entity are users that the source has deleted. Vault keeps such aliases."""
+        return bool(theirs.get("aliases")) and all(
+            one.get("mount_type") == "userpass"
+            and not self._source.read(f"{one['mount_path']}users/{one['name']}")
+            for one in theirs["aliases"]
+        )
 
     def _entity(self, theirs: JSON, owners: Mapping[Any, JSON]) -> ImportResult:
         name = theirs["name"].lower()
+        ours = self._ours["entity"].get(name, {})
+        if ours.get("disabled") and not ours["aliases"] and self._has_lost_its_user(theirs):
+            self._kept[theirs["id"]] = ours["id"]  # the deletion has disabled it here, and that must last
+            return ImportResult(UNCHANGED)
         for key in self._aliases(theirs.get("aliases") or ())[0]:
             if key in owners and owners[key]["name"].lower() != name:
+                if len(theirs["aliases"]) == 1 and self._is_linked(theirs, owners[key]):
+                    self._ids[theirs["id"]] = owners[key]["id"]
+                    return ImportResult(UNCHANGED)
                 raise errors.InvalidArgument(
                     f"an alias of it belongs to the entity {owners[key]['name']} here: delete that"
                 )
@@ -367,7 +406,7 @@ class AccessImport:
             lost = f"its password: write {path}/password"
         self._check_policies(theirs)
         data = _supported(routes.find(method.type, below, _UPDATE), theirs)
-        return self._write_role(path, data, ours, hindrance, first, lost)
+        return self._write_role(path, data, ours, hindrance, first, lost)._replace(origin=Origin(path, path))
 
     def _write_role(
         self,
@@ -421,7 +460,8 @@ class AccessImport:
                 f"{mount.here}/roles/{name}",
                 _supported(ssh.ROUTES.find(f"roles/{name}", _UPDATE), theirs),
             )
-            return self._write_role(path, data, self._find(path), hindrance, {})
+            origin = Origin(f"{mount.there}/roles/{name}", path, mount.there, "ssh")
+            return self._write_role(path, data, self._find(path), hindrance, {})._replace(origin=origin)
 
         self._attempt("keys", f"{mount.there}/config/ca", authority)
         self._each(f"{mount.there}/roles", role)
@@ -440,6 +480,15 @@ def _read_all(side: SourceVault | LocalSecrets, kind: str) -> Mapping[str, JSON]
     with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
         found = pool.map(side.read, (f"identity/{kind}/id/{key}" for key in keys))
         return {one["id"]: one for one in found if one}
+
+
+def _all_ids(item: JSON) -> list[str]:
+    return [item.get("id", ""), *(item.get("merged_entity_ids") or ())]
+
+
+def _grants(item: JSON) -> list[str]:
+    """Returns the policies from `aspen secrets allow` of a local entity or group, which an import keeps."""
+    return [name for name in map(grant_name, _all_ids(item)) if name in (item.get("policies") or ())]
 
 
 def _key(alias: JSON) -> tuple[str, str]:

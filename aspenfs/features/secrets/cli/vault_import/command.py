@@ -1,7 +1,7 @@
 """`aspen secrets import`: finds what to import from Vault or OpenBao, and reports progress and a summary.
 
 `source.py` reads the source, `importer.py` copies each item, `policies.py` decides which policies are safe to
-import, and `access.py` brings auth methods, roles and identities.
+import, and `access.py` brings auth methods, roles and identities. `copies.py` remembers what has come.
 """
 
 import re
@@ -9,7 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import cache, partial
 from itertools import islice
 from typing import Any, Final
@@ -21,7 +21,9 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.secrets.cli.vault_import.access import AccessImport
+from aspenfs.features.secrets.cli.vault_import.copies import Copies
 from aspenfs.features.secrets.cli.vault_import.importer import (
+    DELETED,
     DIFFERS,
     FAILED,
     IMPORTED,
@@ -34,6 +36,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     ImportResult,
     LocalSecrets,
     MountPaths,
+    Origin,
     kind_of,
 )
 from aspenfs.features.secrets.cli.vault_import.listings import ListedSource
@@ -57,6 +60,11 @@ _AT_ONCE: Final = 1_000  # given to the threads together: Ctrl-C waits for few
 _OWN: Final = ("system", "identity", "cubbyhole", "ns_system", "ns_identity", "ns_cubbyhole")  # of each Vault
 _ENDS: Final = (errors.Unreachable, errors.Sealed, errors.NoQuorum, errors.NoSpace)  # others: of one secret
 _BY_ID: Final = re.compile(r"identity\.[^}]*\.id\s*}}|identity/(entity|group)/id/\w")
+_ITEMS: Final = {
+    "kv-v1": "",
+    "kv-v2": "metadata/",
+    "transit": "keys/",
+}  # where each type lists all that it has
 _NAMES_SHOWN: Final = 10
 _TABLES: Final = {"sys/auth": "auth methods", "sys/audit": "audit devices"}
 SENTINEL: Final = ("sys/policies/egp", "sys/policies/rgp")
@@ -113,7 +121,8 @@ class ImportRun:
     """One run of the import, with its results.
 
     `notes` lists the items that need the user's attention, and `left_behind` what else was not imported.
-    `renames` maps mount paths of the source to local ones.
+    `renames` maps mount paths of the source to local ones. A run without `copies` records nothing, and
+    takes their local paths from `copied`.
     """
 
     def __init__(
@@ -123,11 +132,14 @@ class ImportRun:
         taking: Importer,
         reporter: ProgressReporter,
         renames: Mapping[str, str],
+        copies: Copies | None = None,
+        copied: Mapping[str, str] = {},
     ) -> None:
+        self._copies, self._copied = copies, copies.local_paths() if copies else copied
         self._source, self._destination, self._importer, self._reporter = there, here, taking, reporter
         self._renames, self._policies_here = renames, cache(here.policies)
         self._rights: PolicyPlan | None = None
-        self._access = AccessImport(there, here, taking, self._attempt)
+        self._access = AccessImport(there, here, taking, self._attempt, self._copied)
         self.counts: dict[str, Counter[str]] = {}
         self.notes: list[dict[str, str]] = []
         self.left_behind: list[dict[str, str]] = []
@@ -145,6 +157,11 @@ class ImportRun:
             raise Failure(f"--rename: {unknown[0]} is not among the mounts that are imported")
         if taken := sorted(mounts.keys() & self._renames.values()):
             raise Failure(f"--rename: {taken[0]} is the path of another mount there")
+        if self._copies:
+            kinds = {path: kind_of(mount) for path, mount in mounts.items()}
+            for copy in self._copies.unlisted(kinds, is_whole=not wanted):
+                if (result := self._try(partial(self._copies.settle, copy))).outcome != UNCHANGED:
+                    self._note(copy.kind, copy.path, result)
         if not wanted:
             self._access.prepare()
         theirs = {} if wanted else self._read_policies()
@@ -168,7 +185,7 @@ class ImportRun:
         looking = Importer(
             there, here, overwrites=self._importer.overwrites, dry_run=True, compares_values=True
         )
-        again = ImportRun(there, here, looking, self._reporter, self._renames)
+        again = ImportRun(there, here, looking, self._reporter, self._renames, copied=self._copied)
         try:
             again.run(wanted)
             only_here = list(there.only_here(here, self._renames))
@@ -227,23 +244,33 @@ class ImportRun:
                 for name, text in self._policies_here().items()
             )
         )
-        return self._importer.mount(target, mount, replaces=replaces)
+        result, kind = self._importer.mount(target, mount, replaces=replaces), kind_of(mount)
+        items = f"{target}/{_ITEMS[kind]}" if kind in _ITEMS else ""
+        origin = Origin(f"sys/mounts/{path}", f"sys/mounts/{target}", items=items)
+        return result._replace(origin=origin) if result.outcome == IMPORTED else result
 
     def _fill(self, mount: MountPaths, kind: str) -> None:
-        taking, prefix = self._importer, f"{mount.there}/"
+        taking, prefix, below = self._importer, f"{mount.there}/", _ITEMS.get(kind, "")
         if kind == "ssh":
             self._access.ssh(mount)
-        elif kind == "transit":
+            return
+        if kind == "transit":
             self._note("settings", mount.there, self._try(partial(taking.transit_settings, mount)))
-            self._each("keys", prefix, self._source.names(f"{prefix}keys"), partial(taking.key, mount))
+            take = partial(taking.key, mount)
         elif kind == "kv-v2":
             self._note("settings", mount.there, self._try(partial(taking.settings, mount)))
             take = partial(self._secret, mount, "data/", taking.secret)
-            self._each("secrets", prefix, self._walk(f"{prefix}metadata/"), take)
         else:
-            self._each(
-                "secrets", prefix, self._walk(prefix), partial(self._secret, mount, "", taking.plain_secret)
-            )
+            take = partial(self._secret, mount, "", taking.plain_secret)
+
+        def copy(name: str) -> ImportResult:
+            origin = Origin(prefix + below + name, f"{mount.here}/{below}{name}", mount.there, kind)
+            return take(name)._replace(origin=origin)
+
+        if kind == "transit":
+            self._each("keys", prefix, self._source.names(f"{prefix}keys"), copy)
+        else:
+            self._each("secrets", prefix, self._walk(prefix + below), copy)
 
     def _secret(
         self, mount: MountPaths, below: str, take: Callable[[MountPaths, str], ImportResult], name: str
@@ -298,7 +325,8 @@ class ImportRun:
                 ) from None
             if result.outcome == IMPORTED and _BY_ID.search(text or ""):
                 result = result._replace(left_behind="entities and groups have new ids here: check its paths")
-            self._note("policies", name, result)
+            path = f"sys/policies/acl/{name}"
+            self._note("policies", name, result._replace(origin=Origin(path, path)))
         return self._rights
 
     # --- walking ---
@@ -379,6 +407,8 @@ class ImportRun:
     def _note(self, kind: str, path: str, result: ImportResult) -> None:
         self.counts.setdefault(kind, Counter())[result.outcome] += 1
         self._results[kind, path] = result
+        if self._copies:
+            self._copies.note(kind, path, result)
         if result.outcome not in (IMPORTED, UNCHANGED):
             self.notes.append({"path": path, "outcome": result.outcome, "reason": result.reason})
         if result.left_behind:
@@ -386,7 +416,9 @@ class ImportRun:
 
     @property
     def is_complete(self) -> bool:
-        return not any(count[outcome] for count in self.counts.values() for outcome in (DIFFERS, FAILED))
+        return not any(
+            count[outcome] for count in self.counts.values() for outcome in (DIFFERS, DELETED, FAILED)
+        )
 
 
 def _under_sentinel(name: str, policy: SourcePolicy) -> SourcePolicy:
@@ -426,7 +458,11 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
     callback=_renames,
     help="Import MOUNT under another path; several times.",
 )
-@click.option("--overwrite", is_flag=True, help="Replace what differs here.")
+@click.option("--overwrite", is_flag=True, help="Replace what differs here; a secret keeps its versions.")
+@click.option("--prune", is_flag=True, help="Remove unchanged copies of what the source has deleted since.")
+@click.option(
+    "--destroy-keys", is_flag=True, help="Let those two destroy transit keys that the source lacks."
+)
 @click.option("--dry-run", is_flag=True, help="Write nothing; say what would be done.")
 @json_option
 @click.pass_obj
@@ -440,6 +476,8 @@ def import_(
     overwrite: bool,
     dry_run: bool,
     as_json: bool,
+    prune: bool = False,
+    destroy_keys: bool = False,
 ) -> None:
     """Take over what the Vault or OpenBao at ADDRESS has.
 
@@ -449,18 +487,25 @@ def import_(
     comes that would give somebody more rights here than there. The summary lists all that is left behind.
 
     It can be interrupted and started again: what is here already stays. What differs here is reported, and
-    replaced only with --overwrite. Exit code 1 if anything differs or failed.
+    replaced only with --overwrite. Exit code 1 if anything differs or failed, or if a copy remains of
+    something that the source has deleted.
     """
+    if destroy_keys and not (overwrite or prune):
+        raise click.UsageError("--destroy-keys needs --overwrite or --prune")
     with (
         failures(),
         ProgressReporter(quiet=as_json) as reporter,
         closing(LocalSecrets(settings.client)) as here,
     ):
         there = SourceVault(address, read_token(token_file), ca)
-        taking = Importer(there, here, overwrites=overwrite, dry_run=dry_run)
-        run = ImportRun(there, here, taking, reporter, renames)
+        taking = Importer(
+            there, here, overwrites=overwrite, dry_run=dry_run, prunes=prune, destroys_keys=destroy_keys
+        )
+        copies = _copies(there, here, taking)
+        run = ImportRun(there, here, taking, reporter, renames, copies)
         try:
-            run.run(mounts)
+            with closing(copies) if copies else nullcontext():
+                run.run(mounts)
             if not dry_run:
                 run.compare(mounts)
         except Refused as refused:
@@ -474,12 +519,27 @@ def import_(
         more = {"notes": run.notes, "left_behind": run.left_behind, "compared": run.compared}
         print_json({"dry_run": dry_run, **run.counts, **more})
     else:
-        _show(run, dry_run)
+        _show(run, dry_run, overwrite)
     if not run.is_complete:
         sys.exit(EXIT_REFUSED)
 
 
-def _show(run: ImportRun, dry_run: bool) -> None:
+def _copies(there: SourceVault, here: LocalSecrets, taking: Importer) -> Copies | None:
+    try:
+        return Copies(there.name(), there, here, taking)
+    except errors.NotFound:
+        cause = (
+            "the daemon is too old to remember copies, and to keep overwritten values: run `aspen restart`"
+        )
+    except errors.AccessDenied:
+        cause = "only an import by root remembers what it has copied"
+    if taking.prunes:
+        raise Failure(cause)
+    click.echo(f"aspen: warning: {cause}", err=True)
+    return None
+
+
+def _show(run: ImportRun, dry_run: bool, overwrites: bool) -> None:
     for note in (*({"outcome": LEFT_OUT, **left} for left in run.left_behind), *run.notes):
         click.echo(f"{note['outcome']:<11}  {printable(note['path'])}: {printable(note['reason'])}")
     for kind, count in run.counts.items():
@@ -492,4 +552,6 @@ def _show(run: ImportRun, dry_run: bool) -> None:
     if dry_run:
         click.echo("nothing was written: --dry-run")
     elif any(count[DIFFERS] for count in run.counts.values()):
-        click.echo("what differs was left as it is here; --overwrite replaces it")
+        click.echo("what differs was left as it is here" + "; --overwrite replaces it" * (not overwrites))
+    if deleted := sum(count[DELETED] for count in run.counts.values()):
+        click.echo(f"not complete: of what the source has deleted, this cluster still has {deleted}")

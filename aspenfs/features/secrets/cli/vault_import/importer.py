@@ -27,7 +27,8 @@ PART_BYTES_MAX: Final = 512 * 1024  # of values in one request here; a larger on
 PART_VERSIONS_MAX: Final = 50
 IMPORTED, OVERWRITTEN, UNCHANGED = "imported", "overwritten", "unchanged"
 DIFFERS, LEFT_OUT, FAILED = "differs", "left out", "failed"
-OUTCOMES: Final = (IMPORTED, OVERWRITTEN, UNCHANGED, DIFFERS, LEFT_OUT, FAILED)
+DELETED, REMOVED = "deleted", "removed"  # in the source alone; here too
+OUTCOMES: Final = (IMPORTED, OVERWRITTEN, REMOVED, UNCHANGED, DIFFERS, DELETED, LEFT_OUT, FAILED)
 DEFAULT_TTL_S: Final = 2_764_800  # 768 h, which Vault shows for a mount without a limit of its own
 # The types of auth methods that are imported, with the directories of their roles.
 ROLE_LISTS: Final = {
@@ -60,14 +61,26 @@ _KNOWN: Final = {
 }
 
 
+class Origin(NamedTuple):
+    """An item's API paths on both sides, and its engine in the source. `items` lists a mount's local ones."""
+
+    there: str
+    here: str
+    mount: str = ""
+    type: str = ""
+    items: str = ""
+
+
 class ImportResult(NamedTuple):
     """The outcome of importing one item. `left_behind` describes any part of it that could not be
-    imported.
+    imported. `is_copy`: whether all of the local item is from the source, if the item itself shows that.
     """
 
     outcome: str
     reason: str = ""
     left_behind: str = ""
+    origin: Origin | None = None
+    is_copy: bool | None = None
 
 
 class MountPaths(NamedTuple):
@@ -154,6 +167,7 @@ class Importer:
 
     With `overwrites`, local items that differ are replaced. With `dry_run`, nothing is written. Versions of
     a secret are equal if their numbers and times are; with `compares_values`, their values must be equal too.
+    `prunes` is for `copies.py`. Key material that the source does not give out ends only by `destroys_keys`.
     """
 
     def __init__(
@@ -164,7 +178,10 @@ class Importer:
         overwrites: bool,
         dry_run: bool,
         compares_values: bool = False,
+        prunes: bool = False,
+        destroys_keys: bool = False,
     ) -> None:
+        self.prunes, self.destroys_keys = prunes, destroys_keys
         self._source, self._destination = there, here
         self.overwrites, self.dry_run, self._compares_values = overwrites, dry_run, compares_values
         self._mounts = here("read", "sys/mounts")
@@ -299,7 +316,7 @@ class Importer:
         lost = f"the values of its deleted versions: {', '.join(deleted)}" if deleted else ""
         if self._is_new(mount):
             return ImportResult(IMPORTED, left_behind=lost)
-        request = {"metadata": metadata, "overwrite": self.overwrites, "dry_run": self.dry_run}
+        request = {"metadata": metadata, "overwrite": self.overwrites, "keep": True, "dry_run": self.dry_run}
         send = partial(self._destination, "update", f"{mount.here}/import/{path}")
         answer = send(request)
         differs, changed = "; ".join(answer["differs"]), answer["changed"]
@@ -309,20 +326,35 @@ class Importer:
         if not self.dry_run:
             for part in self._parts(mount.there, path, missing):
                 changed |= send({**request, "data": part})["changed"]
+        numbers = [int(number) for number in metadata.get("versions") or ()]
+        origins = dict(answer.get("origins") or zip(numbers, numbers, strict=True))
+        if taken := ", ".join(map(str, sorted({*numbers} - {*origins.values()}))):
+            lost += f"{'; ' * bool(lost)}its earlier versions whose numbers are taken here: {taken}"
+        result = ImportResult(UNCHANGED, left_behind=lost, is_copy=all(origins.values()))
         if differs:
-            return ImportResult(OVERWRITTEN, differs, lost)
-        if self._compares_values and not missing and (number := self._other_value(mount, path, metadata)):
+            own = max((number for number in origins if not origins[number]), default=0)
+            kept = f"; the value from here stays as version {own}" if own else ""
+            return result._replace(outcome=OVERWRITTEN, reason=differs + kept)
+        if (
+            self._compares_values
+            and not missing
+            and (number := self._other_value(mount, path, metadata, origins))
+        ):
             advice = f"delete {mount.here}/metadata/{path} here, and repeat the command"
             return ImportResult(DIFFERS, f"version {number} has another value: {advice}", lost)
-        return ImportResult(IMPORTED if changed or missing else UNCHANGED, left_behind=lost)
+        return result._replace(outcome=IMPORTED) if changed or missing else result
 
-    def _other_value(self, mount: MountPaths, path: str, metadata: JSON) -> str:
+    def _other_value(self, mount: MountPaths, path: str, metadata: JSON, origins: Mapping[int, int]) -> str:
         """Returns the number of a readable version whose value differs between the two sides, or ""."""
-        deleted = _deleted(metadata)
+        deleted, local = _deleted(metadata), {origin: number for number, origin in origins.items()}
         for number, version in (metadata.get("versions") or {}).items():
-            if not version.get("destroyed") and str(number) not in deleted:
+            if (
+                not version.get("destroyed")
+                and str(number) not in deleted
+                and (own := local.get(int(number)))
+            ):
                 theirs = self._source.object(f"{mount.there}/data/{path}", version=number)
-                ours = self._destination("read", f"{mount.here}/data/{path}", {"version": number})
+                ours = self._destination("read", f"{mount.here}/data/{path}", {"version": own})
                 if not exact_json.is_same(ours["data"], theirs["data"]):
                     return str(number)
         return ""
@@ -373,12 +405,14 @@ class Importer:
         self.note_fields(mount.here, "keys", shown)
         has_older = min(versions) > max(1, fields.integer(shown, "min_available_version"))
         lost = f"its versions below {min(versions)}; lower min_decryption_version there" if has_older else ""
-        differs, is_older = "", False
+        differs, is_older, destroys = "", False, ours is not None
         if ours is not None and not ours["exportable"]:
             differs = "it may not be exported here"
         elif ours is not None:
             own_key, own = read_export(*_export(self._destination.read, mount.here, ours), time.time_ns())
             secrets, own_secrets = _secrets(versions), _secrets(own)
+            hidden = range(max(1, fields.integer(ours, "min_available_version")), min(own))
+            destroys = not (own_secrets.items() <= secrets.items() and {*hidden} <= secrets.keys())
             if own_secrets != secrets:
                 differs = "it has other versions here"
                 is_older = (
@@ -386,6 +420,9 @@ class Importer:
                 )
             elif _comparable(own_key) != _comparable(key):
                 differs = "its settings are others here"
+        if differs and destroys and not self.destroys_keys:
+            advice = "; only --destroy-keys replaces it, which makes its own ciphertexts unreadable"
+            return ImportResult(DIFFERS, differs + advice * self.overwrites, lost)
 
         def restore() -> None:
             data = {"backup": write_backup(key, versions), "force": ours is not None}

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -49,6 +50,15 @@ class SourceVault:
 
         Raises Refused for an error status, and Failure if the server is unreachable, sealed or not a Vault.
         """
+        return self._get(path, query).get("data")
+
+    def name(self) -> str:
+        """Returns what tells this Vault from others: its cluster's id, since it may have many addresses."""
+        with suppress(Refused):
+            return str(self._get("sys/seal-status", {}).get("cluster_id") or self.address)
+        return self.address
+
+    def _get(self, path: str, query: Mapping[str, Any]) -> Mapping[str, Any]:
         target = f"/v1/{quote(path)}" + (f"?{urlencode(query)}" if query else "")
         try:
             answer = self._client.request("GET", target, self._headers)
@@ -65,11 +75,9 @@ class SourceVault:
             raise Failure(f"{self.address} is not Vault: status {answer.status} without JSON")
         if answer.status == 503:
             raise Failure(f"{self.address} is sealed, or not ready")
-        if answer.status == 404:
-            return body.get("data")  # of a deleted version
-        if answer.status != 200:
+        if answer.status not in (200, 404):  # a deleted version has data too
             raise Refused(answer.status, error_text(answer.body) or f"status {answer.status}")
-        return body.get("data")
+        return body
 
     def object(self, path: str, **query: Any) -> Mapping[str, Any]:
         """Returns the `data` at `path` like `read`, but raises Refused (404) if there is none."""

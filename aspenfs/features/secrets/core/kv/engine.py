@@ -56,7 +56,7 @@ ROUTES: Final = RouteTable(
     ),
     *(ApiRoute(f"{kind}/{{path*}}", update=Fields("versions")) for kind in ("delete", "undelete", "destroy")),
     ApiRoute("subkeys/{path*}", read=Fields("version depth")),
-    ApiRoute("import/{path*}", update=Fields("metadata data overwrite dry_run")),
+    ApiRoute("import/{path*}", update=Fields("metadata data overwrite keep dry_run")),
 )
 
 
@@ -201,8 +201,9 @@ class KvEngine(FolderEngine):
             values,
             overwrites=fields.boolean(data, "overwrite"),
             dry_run=fields.boolean(data, "dry_run"),
+            keeps=fields.boolean(data, "keep"),
         )
-        return SecretsResponse(data=outcome._asdict())
+        return SecretsResponse(data={name: one for name, one in outcome._asdict().items() if one is not None})
 
 
 def merged(target: Any, patch: Any) -> Any:

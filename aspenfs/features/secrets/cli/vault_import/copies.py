@@ -1,0 +1,158 @@
+"""Remembers what the import has copied from one source, and finds or removes what that has deleted since.
+
+The records are sealed rows of the cluster, below sys/imports/, so the next import may run on any member.
+"""
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from typing import Final, NamedTuple
+
+from aspenfs.features.secrets.cli.vault_import.importer import (
+    DELETED,
+    IMPORTED,
+    LEFT_OUT,
+    OVERWRITTEN,
+    REMOVED,
+    UNCHANGED,
+    Importer,
+    ImportResult,
+    LocalSecrets,
+    Origin,
+)
+from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
+
+_ROWS: Final = 128  # for each source; one holds some 4,000 records
+# The order of removal, in which no step changes an item of a later one.
+_KINDS: Final = ("identities", "roles", "secrets", "keys", "policies", "methods", "mounts")
+_TABLES: Final = {"methods": "sys/auth", "mounts": "sys/mounts"}
+
+
+class Copy(NamedTuple):
+    """`kind` and `path` are as in the report. `digest` is of the local item; "" unless purely a copy."""
+
+    kind: str
+    path: str
+    digest: str
+    origin: Origin
+
+
+class Copies:
+    """The records of the source `name`. Raises NotFound if the daemon is too old to keep any."""
+
+    def __init__(self, name: str, there: SourceVault, here: LocalSecrets, importer: Importer) -> None:
+        self._source, self._destination, self._importer = there, here, importer
+        self._listed, self._holders = cache(lambda folder: {*there.names(folder)}), cache(here.holders)
+        self._folder = f"sys/imports/{_digest(name)}"
+        self._copies: dict[str, Copy] = {}  # by local path
+        self._unsaved: set[int] = set()
+        self._removed: set[str] = set()
+        for row in here("list", self._folder)["keys"]:
+            for kind, path, digest, origin in json.loads(here.read(f"{self._folder}/{row}")["copies"]):
+                self._copies[Origin(*origin).here] = Copy(kind, path, digest, Origin(*origin))
+
+    def local_paths(self) -> dict[str, str]:
+        """Returns where each item was copied to, by its path in the source."""
+        return {one.origin.there: here for here, one in self._copies.items()}
+
+    def note(self, kind: str, path: str, result: ImportResult) -> None:
+        """Records an item that both sides have now. One that was here before it came gets no digest."""
+        origin, outcome = result.origin, result.outcome
+        if origin is None or self._importer.dry_run or outcome not in (IMPORTED, OVERWRITTEN, UNCHANGED):
+            return
+        former = self._copies.get(origin.here)
+        is_copy = result.is_copy
+        if is_copy is None:
+            is_copy = bool(former.digest) if former else outcome == IMPORTED
+        if (copy := Copy(kind, path, self._state(origin.here) if is_copy else "", origin)) != former:
+            self._copies[origin.here] = copy
+            self._unsaved.add(_row(origin.here))
+
+    def close(self) -> None:
+        """Stores the changed records."""
+        rows: dict[int, list[Copy]] = {row: [] for row in self._unsaved if not self._importer.dry_run}
+        for here, copy in self._copies.items():
+            rows.get(_row(here), []).append(copy)
+        for row, copies in rows.items():
+            self._destination("update", f"{self._folder}/{row}", {"copies": json.dumps(copies)})
+
+    def unlisted(self, mounts: Mapping[str, str], *, is_whole: bool) -> Iterator[Copy]:
+        """Yields the copies that the source does not list. `mounts` has the types of those being imported."""
+        groups_first = sorted(self._copies.values(), key=lambda one: ("/group/" not in one.path, one.path))
+        for copy in sorted(groups_first, key=lambda one: _KINDS.index(one.kind)):
+            origin, (folder, _, name) = copy.origin, copy.origin.there.rpartition("/")
+            if not (mounts[origin.mount] == origin.type if origin.mount in mounts else is_whole):
+                continue  # also after an upgrade of KV, which changes all paths
+            with suppress(Refused):
+                if table := _TABLES.get(copy.kind):
+                    if f"{origin.there.removeprefix(table)[1:]}/" in self._source.object(table):
+                        continue
+                elif name in self._listed(f"{folder}/"):
+                    continue
+            yield copy
+
+    def settle(self, copy: Copy) -> ImportResult:
+        """Reports or removes an unlisted copy. It is UNCHANGED if both sides have it, or neither does."""
+        here = copy.origin.here
+        if state := self._state(here):
+            try:
+                if table := _TABLES.get(copy.kind):
+                    self._source.object(table)
+                elif self._source.read(copy.origin.there) is not None:
+                    return ImportResult(UNCHANGED)
+            except Refused as refused:
+                return ImportResult(LEFT_OUT, f"its copy stays, since it cannot be read there: {refused}")
+            if obstacle := self._obstacle(copy, state):
+                return ImportResult(DELETED, f"the source has deleted it; {obstacle}")
+            if not self._importer.dry_run:
+                if copy.kind == "keys":
+                    self._destination("update", f"{here}/config", {"deletion_allowed": True})
+                self._destination("delete", here)
+            self._removed.add(here)
+        del self._copies[here]
+        self._unsaved.add(_row(here))
+        return ImportResult(REMOVED, "the source has deleted it") if state else ImportResult(UNCHANGED)
+
+    def _obstacle(self, copy: Copy, state: str) -> str:
+        """Returns why a copy stays, or ""."""
+        here = copy.origin.here
+        by_hand = f"so only `aspen secrets delete {here}` removes it"
+        if state != copy.digest:
+            return f"it {'was' if copy.digest else 'may have been made or'} changed here, {by_hand}"
+        if copy.kind == "keys" and not (self._importer.prunes and self._importer.destroys_keys):
+            return "--prune with --destroy-keys removes it, and its ciphertexts are then unreadable"
+        if not self._importer.prunes:
+            return "--prune removes it here"
+        if copy.kind in _TABLES and (not copy.origin.items or self._has_items(copy.origin.items)):
+            return f"it may hold more than copies, {by_hand}"
+        denies = copy.kind == "policies" and '"deny"' in self._destination.read(here)["policy"]
+        if denies and (holder := self._holders().get(copy.path)) and holder not in self._removed:
+            return f"it restricts {holder} here, {by_hand}"
+        return ""
+
+    def _has_items(self, folder: str) -> bool:
+        paths = (folder + name for name in self._destination.names(folder))
+        return any(self._has_items(one) if one.endswith("/") else one not in self._removed for one in paths)
+
+    def _state(self, path: str) -> str:
+        """Returns a digest of a local item, without what logins change; "" if it does not exist."""
+        if table := next((one for one in _TABLES.values() if path.startswith(f"{one}/")), None):
+            found = self._destination.read(table).get(f"{path.removeprefix(table)[1:]}/")
+        elif (found := self._destination.find(path)) and path.startswith("identity/"):
+            aliases = filter(None, found.get("aliases") or [found.get("alias")])
+            found = {
+                "aliases": sorted(one["id"] for one in aliases),
+                "members": found.get("type") == "internal" and found["member_entity_ids"],
+                **{name: found.get(name) for name in ("name", "policies", "metadata", "disabled")},
+            }
+        return "" if found is None else _digest(json.dumps(found, sort_keys=True))
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:24]
+
+
+def _row(path: str) -> int:
+    return int(_digest(path), 16) % _ROWS
