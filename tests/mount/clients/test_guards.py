@@ -882,14 +882,14 @@ def test_a_frame_that_no_kernel_causes_ends_the_connection(world: World, client:
 
 
 def fill_handles(world: World, client: BareClient) -> None:
-    client = world.connect(world.export(f"{world.name}-few", open_files=100))
+    client = world.connect(world.export(f"{world.name}-few", open_files=256))
     rw, file = client.find(world.path("files")), client.find(world.path("files"), "f")
-    opens = client.verdicts(("reopen", file, 10**6 + index, 0) for index in range(90))
+    opens = client.verdicts(("reopen", file, 10**6 + index, 0) for index in range(246))
     opens += client.verdicts(("create", rw, b"n%d" % index, index, 0o644, os.O_RDWR) for index in range(40))
-    assert Counter(opens) == {"ok": 100, "TooManyFiles": 30}
+    assert Counter(opens) == {"ok": 256, "TooManyFiles": 30}
     assert client.verdict("open", file, 900, 0, False) == "TooManyFiles"
     assert len(list(world.at("files", "rw").glob("n*"))) == 10
-    assert "may open only 100 files" in world.node.new_log()
+    assert "may open only 256 files" in world.node.new_log()
 
 
 def fill_ranges(world: World, client: BareClient) -> None:
