@@ -139,13 +139,16 @@ def test_a_copy_without_its_acl_is_open_to_nobody_new(member: Node, host: Client
 
 
 def test_a_colleague_touches_a_file_while_the_member_stands_still(member: Node, host: ClientHost) -> None:
-    member.sh(
-        f"install -D -o {ANN} -g {TEAM} -m 664 /dev/null files/cache/f; touch -d 2001-01-01 files/cache/f"
-    )
+    member.sh(f"install -D -o {ANN} -g {TEAM} -m 664 /dev/null files/cache/f")
     host.attach(make_export(member, "cache", "files/cache", "--trust", "users"))
-    script = "exec 3>> files/cache/f; touch - >&3; stat - <&3 -c ready; read; exec touch - >&3"
-    how = {"cwd": host.mountpoint, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(["bash", "-c", script], user=BOB, group=TEAM, **how) as job:
+    # After access(2) the kernel needs no other call, so the one that sets the times is the one that waits.
+    script = (
+        r'$| = 1; open F, $ARGV[0]; access $ARGV[0], W_OK; print "\n"; <STDIN>; exit !utime undef, undef, *F'
+    )
+    command = ["perl", "-MPOSIX", "-e", script, host.mountpoint / "files/cache/f"]
+    with subprocess.Popen(
+        command, user=BOB, group=TEAM, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as job:
         job.stdout.readline()
         member.pause()
         job.stdin.close()
