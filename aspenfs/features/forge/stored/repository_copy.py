@@ -100,9 +100,7 @@ class RepositoryCopy:
         operations = len(self._batch) + len(self._digests) + len(digests) + 2  # this row, and the settings
         if operations > TXN_OPS_MAX or self._batch_bytes + size > VALUE_BYTES_MAX:
             await self._commit()
-        forge = self._forge
-        date = dates.attributes(forge.store, rest, forge.clock.time_ns()) if kind == rows.REF else None
-        self._batch.append(put(key, row.value, attributes=date))
+        self._batch.append(put(key, row.value, attributes=dates.of_copy(row)))
         self._digests += digests
         self._batch_bytes += size
 

@@ -16,8 +16,7 @@ from aspenfs.features.forge.core.names import HEADS
 from aspenfs.features.forge.core.ports import RefChange
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.state_machine import levels
-from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import Attributes, Edit, max_
+from aspenfs.state_machine.types import Attributes, Edit, Record, max_
 
 _MOVED: Final = "moved"
 _DELETED_SLOT: Final = 1
@@ -36,19 +35,17 @@ def moved_s(repository: Repository, name: bytes) -> int:
 def of_move(repository: Repository, name: bytes, now_ns: int) -> Attributes | None:
     """Returns the attributes for the next write of a ref's row."""
     store = repository.store
-    if row := store.get(rows.REF + repository.id + name):
-        return attributes(store, name, now_ns, moved_s(repository, name), row.version)
-    deleted_s = rows.counter(store.get(rows.CHANGES + repository.id), _DELETED_SLOT)
-    return attributes(store, name, now_ns, deleted_s)
-
-
-def attributes(
-    store: Store, name: bytes, now_ns: int, after_s: int = 0, version: int = 0
-) -> Attributes | None:
-    """Is `of_move` for a row that has `version` now; by default for one of a new repository."""
     if not name.startswith(HEADS) or not (store.alone or store.level >= levels.BRANCH_DATES):
         return None
-    return {_MOVED: max(now_ns // 1_000_000_000, after_s) - version}
+    row, changes = store.get(rows.REF + repository.id + name), store.get(rows.CHANGES + repository.id)
+    former_s = moved_s(repository, name) if row else rows.counter(changes, _DELETED_SLOT)
+    return {_MOVED: max(now_ns // 1_000_000_000, former_s) - (row.version if row else 0)}
+
+
+def of_copy(row: Record) -> Attributes | None:
+    """Returns the attributes with which a new row has the date of `row`, if that has one."""
+    start_s = row.attributes.get(_MOVED)
+    return {_MOVED: start_s + row.version - 1} if isinstance(start_s, int) else None
 
 
 def of_deletions(repository: Repository, changes: Sequence[RefChange]) -> list[Edit]:
