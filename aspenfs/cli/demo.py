@@ -34,6 +34,7 @@ _MEMBERS: Final = "a", "b", "c"
 _ENDING: Final = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 # These variables could lead a command to a real node, login, repository or service manager.
 _DROPPED: Final = "ASPEN_", "VAULT_", "BAO_", "GIT_", "XDG_", "NOTIFY_SOCKET", "WATCHDOG_"
+_EVERYTHING: Final = 'path "*" { capabilities = ["create", "read", "update", "delete", "list", "sudo"] }'
 _PROGRAM: Final = 'from pathlib import Path\n\nport = {}\nprint("listening on", port)\n'
 
 
@@ -131,6 +132,8 @@ class _DemoCluster:
             self._add_member("a", "init", "demo")
         self._open_secrets()
         self._together(partial(self._join, "b"), partial(self._join, "c"), self._add_values, self._add_forge)
+        if self._key:
+            self._run("aspen", "secrets", "allow", "userpass:ann", "secret/app/")
 
     def _place(self, name: str) -> str:
         return name if self._has_mounts else "--no-mount"
@@ -174,17 +177,25 @@ class _DemoCluster:
     # --- the samples ---
 
     def _add_values(self) -> None:
+        self._run("aspen", "kv", "put", "app/port", "80\n")
         self._run("aspen", "kv", "put", "app/port", "8080\n")
         self._run("aspen", "kv", "put", "app/db/host", "db1.example.net\n")
         self._run("aspen", "topic", "create", "jobs")
         self._run("aspen", "topic", "publish", "jobs", "resize a.jpg", "resize b.jpg", "send the invoices")
         if self._key:
-            self._run("aspen", "secrets", "put", "secret/app/db", "user=app", "password=hunter2")
+            self._run("aspen", "secrets", "put", "secret/app/db", "user=app", "password=changeme")
+            self._run("aspen", "secrets", "patch", "secret/app/db", "password=hunter2")
             self._run("aspen", "secrets", "put", "secret/app/mail", "value=an-example-token")
+
+    def _add_people(self) -> None:
+        self._password = json.loads(self._run("aspen", "account", "add", "demo", "--json"))["password"]
+        self._run("aspen", "secrets", "write", "sys/policies/acl/admin", f"policy={_EVERYTHING}")
+        self._run("aspen", "identity", "group", "admins", "--add", "demo", "--policies", "admin")
+        self._run("aspen", "account", "add", "ann")
 
     def _add_forge(self) -> None:
         if self._key:
-            self._password = json.loads(self._run("aspen", "account", "add", "demo", "--json"))["password"]
+            self._add_people()
         if not self._has_git:
             click.echo("The demo goes on without a repository: git is not installed")
             return

@@ -56,6 +56,8 @@ def test_the_lines_show_a_failover_and_ctrl_c_removes_everything(may_mount, tmp_
         visitor = Visitor(url)
         visitor.submit(visitor.get("/sign-in"), "Sign in", username="demo", password=password)
         assert "Ready to merge" in visitor.get("/forge/app/-/patches/1").text()
+        assert "ann" in visitor.get("/secrets/secret/app/db?tab=access").text("#readers")
+        assert "Roll back" in visitor.get("/keys/app/port?tab=history").text()
     assert not any(tmp_path.iterdir())
 
 
