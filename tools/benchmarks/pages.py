@@ -1,0 +1,102 @@
+"""Measures the web pages of secrets on a node that holds many, and how long they stall its mount.
+
+Half of the secrets are in one folder, and the others in folders of a hundred. While a page is requested,
+another thread calls statfs(2) on the mount, which the daemon's loop must answer. The aims are 100 ms for a
+folder, and no call slower than that during any page. Needs root.
+"""
+
+import argparse
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final
+
+import requests
+
+from aspenfs.client.connection import ControlClient
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
+from tools.harness.figures import report
+from tools.harness.fixtures import connect, new_mount
+
+QUICK = "--secrets 20 --rounds 1"
+CLIENTS: Final = 32  # that fill the node at the same time, and so share its syncs
+
+
+def write(client: ControlClient, path: str, /, **data: Any) -> Any:
+    return client.call("secrets.request", operation="update", path=path, data=data).result
+
+
+def fill(mount: Mount, size: int, first: int) -> None:
+    with connect(mount) as client:
+        for number in range(first, size, CLIENTS):
+            folder = f"app{number // 200}" if number % 2 else "flat"
+            write(client, f"secret/data/{folder}/{number:07}", data={"user": "app", "password": "x" * 32})
+
+
+def sign_in(mount: Mount, url: str, name: str, path: str) -> requests.Session:
+    with connect(mount) as client:
+        write(client, f"sys/policy/{name}", policy=f'path "{path}" {{capabilities=["read","list","sudo"]}}')
+        token = write(client, "auth/token/create", policies=[name])["auth"]["client_token"]
+    session = requests.Session()
+    session.trust_env = False
+    session.post(f"{url}/sign-in", {"token": token}, headers={"origin": url}).raise_for_status()
+    return session
+
+
+def measure(mount: Mount, work: Callable[[], object], rounds: int) -> dict[str, object]:
+    def elapsed_ms(step: Callable[[], object]) -> float:
+        began = time.monotonic()
+        step()
+        return (time.monotonic() - began) * 1e3
+
+    def probe() -> float:
+        longest = 0.0
+        while not ended.wait(0.002):
+            longest = max(longest, elapsed_ms(partial(os.statvfs, mount.mountpoint)))
+        return longest
+
+    ended = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        stall = pool.submit(probe)
+        try:
+            first, *later = (elapsed_ms(work) for _ in range(rounds + 1))
+        finally:
+            ended.set()
+    return {"first, ms": first, "median, ms": later, "longest statfs, ms": stall.result()}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--secrets", type=int, default=100_000, help="how many the node holds")
+    parser.add_argument("--rounds", type=int, default=7, help="requests for each page, after the first")
+
+
+def run(options: argparse.Namespace) -> None:
+    if min(options.secrets, options.rounds) < 1:
+        options.parser.error("--secrets and --rounds must be at least 1")
+    address = f"127.0.0.1:{free_port()}"
+    mount, url = new_mount(f"http={address}").start(), f"http://{address}"
+    mount.aspen("secrets", "init")
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        list(pool.map(partial(fill, mount, options.secrets), range(CLIENTS)))
+    admin, narrow = sign_in(mount, url, "admin", "*"), sign_in(mount, url, "narrow", "secret/metadata/z/*")
+
+    def page(below: str, session: requests.Session = admin) -> Callable[[], object]:
+        return lambda: session.get(f"{url}/secrets/secret/{below}").raise_for_status()
+
+    cases = {
+        "no page, for comparison": partial(time.sleep, 0.1),
+        "the top folder": page(""),
+        "the large folder": page("flat/"),
+        "the middle of the large folder": page(f"flat/?after={options.secrets // 2:07}"),
+        "a search that matches nothing": page("?q=nothing"),
+        "a search whose matches are all hidden": page("?q=0", narrow),
+        "a secret's fields": page("flat/0000000"),
+        "its versions": page("flat/0000000?tab=versions"),
+        "its readers": page("flat/0000000?tab=access"),
+    }
+    rows = {title: measure(mount, work, options.rounds) for title, work in cases.items()}
+    report(options, f"{options.secrets:,} secrets", rows)
