@@ -102,7 +102,7 @@ ROUTES = [
         "PUT /v1/identity/grants",
         {"identity/*": "update", "sys/policies/*": "read update"},
         "Shared",
-        {"name": "guest"},
+        {"name": "@guests"},
         READS,
     ),
     Route(SECRET, f"DELETE {DATA}", {"secret/data/*": "delete"}, form={"action": "delete"}, also=READS),
@@ -140,7 +140,7 @@ MENUS = {
 
 @pytest.fixture(scope="module", autouse=True)
 def _samples(shared_team):
-    shared_team.person({}, "guest")
+    shared_team.write("identity/group", name="guests")
     shared_team.mount.aspen("topic", "create", "jobs")
     shared_team.write(
         "pki/root/generate/internal", common_name=MARKUP, key_type="ec", ttl="1h", not_before_duration="9h"

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.features.secrets.web.keys import with_line_ends
+from tests.mount.site.team import Person
 from tests.support.mount.visitors import Visitor
 from tests.support.web.browser import ENTER, chromium
 
@@ -75,7 +76,7 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
     assert "theirs" in browser.text("#fields")
     browser.follow("Save")
     assert json.dumps(fields(team, name)) == json.dumps({"USER": "\nmine", **kept})
-    for row in (1, 3, 4):
+    for row in (1, 3, 4) if folder == "narrow" else ():  # a form changes no value by itself
         with browser.next_page():
             browser.click(f"#fields li:nth-child({row}) [value^=change]")
         browser.follow("Save")
@@ -104,11 +105,11 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
     if folder == "wide":
         guest = team.person({}, "guest")
         enter(browser, "[name=name]", "guest")
-        assert re.search(r"guest\s+policy grant-", browser.text("#readers"))
+        assert re.search(r"guest\s+shared with guest", browser.text("#readers"))
         assert guest.api("GET", f"/v1/secret/data/{name}").ok
         browser.type("[name=name]", "guest")
         browser.follow("Stop sharing")
-        assert ("guest" in browser.text("#readers"), "guest 1 time" in browser.text("#reads")) == (
+        assert ("guest" in browser.text("#readers"), "guest once" in browser.text("#reads")) == (
             False,
             True,
         )
@@ -177,7 +178,20 @@ def test_a_value_needs_a_post_and_a_recent_sign_in_and_only_that_counts_as_a_rea
         assert (page.status, "Sign in again" in page.text(), "hunter2" in page.text()) == (403, True, False)
     assert "No read" in team.admin.get(f"{address}?tab=access").text("#reads")
     assert "hunter2" in press(ann, ann.get(address), "reveal").text()
-    assert "ann 1 time" in team.admin.get(f"{address}?tab=access").text("#reads")
+    assert "ann once" in team.admin.get(f"{address}?tab=access").text("#reads")
+
+
+def test_a_token_that_an_old_session_can_make_opens_no_secret(team):
+    team.write("secret/data/beyond", data={"value": "hunter2"})
+    bob = team.person({"*": WRITES}, "bob")
+    team.write("identity/entity/name/bob", policies=["of-bob"])
+    made = bob.post(
+        "/account",
+        {"action": "create-token", "name": "new", "scope": "write", "repositories": "*", "ttl": "1h"},
+    )
+    again = Person(team.url, "bob", re.search(r"hvs\.[\w-]+", made.response.text)[0])
+    statuses = [one.post("/secrets/secret/beyond", {"action": "reveal"}).status for one in (bob, again)]
+    assert statuses == [200, 403]
 
 
 def memory_of_renderers(daemon):

@@ -3,6 +3,7 @@
 import difflib
 import json
 import re
+import shlex
 from typing import Final
 
 from aspenfs.features.secrets.web.addresses import address_of
@@ -21,4 +22,9 @@ def changed_lines(newer: str, older: str) -> list[tuple[str, str]]:
     return [(styles[line[0]], line[1:]) if line[0] in styles else ("hunk", "…") for line in lines]
 
 
-FILTERS: Final = {"address_in": address_of, "as_json": json.dumps, "changed_lines": changed_lines}
+FILTERS: Final = {
+    "address_in": address_of,
+    "as_json": json.dumps,
+    "changed_lines": changed_lines,
+    "for_shell": shlex.quote,
+}

@@ -5,7 +5,6 @@ Its parts are `aspen access who`, `aspen audit search` and `aspen secrets allow`
 
 import json
 import re
-import shlex
 from typing import Any, Final
 
 import trio
@@ -13,6 +12,7 @@ from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.audit.records import OK
+from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.service.audit.paths import RECORDS_PATH
 from aspenfs.access.service.rights.rpc import POLICY_PATH
@@ -20,16 +20,19 @@ from aspenfs.features.secrets.web.places import SecretPlace, require_recent
 from aspenfs.features.site.api import Site, Visit, WebPage, redirect
 
 _RECORDS: Final = 1_000  # of one secret and member, which are searched for reads
+_GRANT: Final = re.compile(r"^policy grant-(\S+)(?=: )")  # with the id of its holder
 _PATTERN: Final = re.compile(r"\*\Z|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
 
 
-async def answer(site: Site, visit: Visit, place: SecretPlace, mountpoint: str) -> WebPage | Response:
+async def answer(
+    site: Site, visit: Visit, place: SecretPlace, mountpoint: str, index: IdentityIndex
+) -> WebPage | Response:
     if not visit.is_post:
-        return await _page(site, visit, place, mountpoint)
+        return await _page(site, visit, place, mountpoint, index)
     try:
         return redirect(f"{place.address}?tab=access&done={await _share(visit, place)}")
     except errors.AspenError as error:
-        return (await _page(site, visit, place, mountpoint)).refused(error)
+        return (await _page(site, visit, place, mountpoint, index)).refused(error)
 
 
 async def _share(visit: Visit, place: SecretPlace) -> str:
@@ -51,16 +54,17 @@ async def _share(visit: Visit, place: SecretPlace) -> str:
     return verb
 
 
-async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str) -> WebPage:
+async def _page(
+    site: Site, visit: Visit, place: SecretPlace, mountpoint: str, index: IdentityIndex
+) -> WebPage:
     who, path = place.who, place.top + place.name
     may_ask, may_audit = (who.may_sudo(SecretsOperation.READ, one) for one in (POLICY_PATH, RECORDS_PATH))
     if not (may_ask or may_audit):
         who.require(SecretsOperation.READ, place.path(place.name))
     file = path + "/%value" * await place.folders.has_live_below(place.name)
     values = {
-        "file": mountpoint and shlex.quote(f"{mountpoint}/secrets/{file}"),
-        "argument": shlex.quote(path),
-        "readers": await _readers(site, visit, place) if may_ask else None,
+        "file": mountpoint and f"{mountpoint}/secrets/{file}",
+        "readers": await _readers(site, visit, place, index) if may_ask else None,
         "reads": await _reads(site, visit, place) if may_audit else None,
         "may_share": who.may(SecretsOperation.UPDATE, "identity/lookup/entity"),
         "typed": visit.concealed.add(visit.form.get("name", "")),
@@ -68,13 +72,17 @@ async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str) -
     return WebPage("secret_readers.html", place.heading(visit) | values)
 
 
-async def _readers(site: Site, visit: Visit, place: SecretPlace) -> JSON:
+async def _readers(site: Site, visit: Visit, place: SecretPlace, index: IdentityIndex) -> JSON:
+    def shared(grant: re.Match[str]) -> str:
+        return f"shared with {name}" if (name := index.name_of(grant[1])) else grant[0]
+
     result, _ = await site.report(visit, "access.who", path=f"secrets/{place.top}{place.name}")
     writers = {row["name"] for row in result["rights"] if row["action"] == "write"}
     reasons: dict[str, dict[str, list[str]]] = {}
     for row in result["rights"]:
         if row["action"] == "read":
-            reasons.setdefault(row["name"], {}).setdefault(row["rule"], []).append(row["credential"])
+            rule = _GRANT.sub(shared, row["rule"])
+            reasons.setdefault(row["name"], {}).setdefault(rule, []).append(row["credential"])
     rows = [(result["known_as"].get(name, name), name in writers, reasons[name]) for name in sorted(reasons)]
     return visit.paged(rows) | {"notes": result["notes"]}
 
@@ -86,7 +94,7 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
         result, pages = await site.report(visit, "audit.search", name=name, count=_RECORDS)
     except (errors.NotFound, errors.AccessDenied) as error:
         return visit.paged([]) | {"notes": [str(error)] * isinstance(error, errors.AccessDenied)}
-    records, last = [], dict[tuple[str, bool], dict[str, Any]]()
+    records, last = list[dict[str, Any]](), dict[tuple[str, bool], dict[str, Any]]()
     for page in pages:
         records += map(json.loads, page)
         await trio.lowlevel.checkpoint()

@@ -7,6 +7,7 @@ from typing import Final
 from starlette.responses import Response
 
 from aspenfs import errors
+from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.features.kv.api import KVTree
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
@@ -58,7 +59,7 @@ async def _secrets(
         case "versions" if place.has_versions:
             return await versions.answer(visit, place)
         case "access":
-            return await readers.answer(site, visit, place, mountpoint())
+            return await readers.answer(site, visit, place, mountpoint(), IdentityIndex(core.store))
     return await FieldsPage(visit, place).answer()
 
 
