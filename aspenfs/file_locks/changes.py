@@ -1,7 +1,7 @@
 """The queued changes to one file's locks: requests, releases, deadlock checks, ends of delegations.
 
-Each defines its effect on the lock table, and what replaces it after a failed commit. The queue is in
-`queues.py`, the conflict rules in `vfs/locks/table.py`.
+A commit can time out and still take effect. So each change defines its effect on the table, and what replaces
+it after a failure: an unlock is repeated, whereas a request is undone. The queue is in `queues.py`.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -9,7 +9,7 @@ from functools import reduce
 
 from aspenfs import errors
 from aspenfs.file_locks.delegations import holders_to_recall
-from aspenfs.file_locks.parking import includes, parked, tag_of, with_tag
+from aspenfs.file_locks.parking import PARKED, includes, parked, tag_of, with_tag
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
@@ -75,8 +75,21 @@ class Departure(DelegationEnd):
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         gone = {lock for lock in table if lock.host == self._host and lock.handle in self._handles}
-        rest = tuple(lock for lock in table if lock.ticket or lock not in gone)
+        rest = tuple(lock for lock in table if lock.turn or lock not in gone)
         return rest if self._since is None else rest + parked(filter(tag_of, gone), self._since)
+
+
+class Unparking(LockChange):
+    """Removes the parked locks with a tag, whether lapsed or not."""
+
+    def __init__(self, tag: int) -> None:
+        super().__init__(self.take_lapsed)
+        self._tag, self.has_found = tag, False
+
+    def take_lapsed(self, lapsed: Table) -> Table:
+        rest = tuple(lock for lock in lapsed if lock.host != PARKED or tag_of(lock) != self._tag)
+        self.has_found |= rest != lapsed
+        return rest
 
 
 class Reclaim(DelegationEnd):
@@ -102,7 +115,7 @@ class Reclaim(DelegationEnd):
             with_tag(lock, tag_of(lock) or self._tag) if (lock.host, lock.handle) in handles else lock
             for lock in table
         )
-        held = [lock for lock in (*table, *self._lapsed) if tag_of(lock) == self._tag and not lock.ticket]
+        held = [lock for lock in (*table, *self._lapsed) if tag_of(lock) == self._tag and not lock.turn]
         rest, self.chosen = tuple(lock for lock in table if tag_of(lock) != self._tag), None
         for index, wanted in enumerate(self._choices):
             if includes(held, wanted) and len(rest) + len(wanted) <= LOCKS_MAX:
@@ -137,7 +150,7 @@ class LockCopy(DelegationEnd):
 
 class LockRequest(LockChange):
     """A request for a lock. After its commit it has an `error`, or is granted, or waits with
-    `wanted.ticket`, or `needs_recall` and has changed nothing.
+    `wanted.turn`, or `needs_recall` and has changed nothing.
     """
 
     def __init__(self, wanted: Lock, *, waits: bool) -> None:
@@ -151,7 +164,7 @@ class LockRequest(LockChange):
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         if self.is_dropped:
             return table
-        self.before, self.error, wanted = table, None, self.wanted._replace(ticket=0)
+        self.before, self.error, wanted = table, None, self.wanted._replace(turn=0)
         self.wanted = wanted
         self.needs_recall = not self.waits and bool(holders_to_recall(table, wanted))
         if self.needs_recall:

@@ -59,7 +59,7 @@ def with_recalls(table: Table, wanted: Lock) -> Table:
 
 def is_in_demand(locks: Iterable[Lock]) -> bool:
     """Whether a request waits or a delegation is recalled. Then all delegations of the file must end."""
-    return any(lock.ticket or lock.owner == RECALLED for lock in locks)
+    return any(lock.turn or lock.owner == RECALLED for lock in locks)
 
 
 def covers(delegation: Lock, locks: Table) -> bool:
@@ -116,7 +116,7 @@ class LockDelegations:
         """Records that another node's row has changed from or to these locks."""
         use = self._uses[ino]
         use.in_a_row = 0
-        if any(lock.is_exclusive or lock.ticket for lock in locks):
+        if any(lock.is_exclusive or lock.turn for lock in locks):
             use.without_writer = 0
 
     def may_take(self, ino: int, others: Table, *, is_exclusive: bool) -> bool:

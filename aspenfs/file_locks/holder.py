@@ -1,4 +1,7 @@
-"""Grants locks under this node's delegations, and takes and gives back those delegations."""
+"""Grants locks under this node's delegations, and takes and gives back those delegations.
+
+SQLite locks its database several times for each query. Under a delegation, none of these needs a commit.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress

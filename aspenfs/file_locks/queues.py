@@ -76,7 +76,7 @@ class LockQueues:
             return
         self.by_file[ino] = [change]
         try:
-            await self._turn(ino)  # on a node alone, its transaction suspends only on a full disk
+            await self._attempt(ino)  # on a node alone, its transaction suspends only on a full disk
         finally:
             if not self.by_file[ino]:
                 del self.by_file[ino]
@@ -88,7 +88,7 @@ class LockQueues:
         assert tasks is not None  # this is one of them
         try:
             while self.by_file[ino]:
-                if not await self._turn(ino):
+                if not await self._attempt(ino):
                     for _ in range(_AGAIN_PAUSES):
                         await tasks.pause()
             del self.by_file[ino]
@@ -96,7 +96,7 @@ class LockQueues:
             tasks.spawn(partial(self._run, ino))  # for the changes that were queued since
             raise
 
-    async def _turn(self, ino: int) -> bool:
+    async def _attempt(self, ino: int) -> bool:
         """Commits the queued changes of a file. Returns False if some must be retried. Cancellation leaves
         the queue unchanged.
         """

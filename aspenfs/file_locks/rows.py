@@ -41,16 +41,16 @@ from aspenfs.vfs.locks.table import Lock, Table
 
 FORMAT: Final = 1
 _HEAD: Final = struct.Struct("<BBq")  # format, whether anybody waits, revision that made the session
-_LOCK: Final = struct.Struct("<QQqqqqIB")  # owner, handle, start, end, since, ticket, pid, kind
+_LOCK: Final = struct.Struct("<QQqqqqIB")  # owner, handle, start, end, since, turn, pid, kind
 _FLOCK, _EXCLUSIVE, _DELEGATION = 1, 2, 4  # the owner of a delegation is stored without its sign
 
 
 def pack(session: int, table: Sequence[Lock]) -> bytes:
     """Encodes one node's locks on a file as a row."""
-    parts = [_HEAD.pack(FORMAT, any(lock.ticket for lock in table), session)]
-    for _, owner, is_flock, is_exclusive, start, end, handle, pid, since, ticket in table:
+    parts = [_HEAD.pack(FORMAT, any(lock.turn for lock in table), session)]
+    for _, owner, is_flock, is_exclusive, start, end, handle, pid, since, turn in table:
         kind = is_flock * _FLOCK | is_exclusive * _EXCLUSIVE | (owner < 0) * _DELEGATION
-        parts.append(_LOCK.pack(abs(owner), handle, start, end, since, ticket, pid, kind))
+        parts.append(_LOCK.pack(abs(owner), handle, start, end, since, turn, pid, kind))
     return b"".join(parts)
 
 
@@ -61,9 +61,9 @@ def unpack(host: int, value: bytes) -> tuple[int, Table]:
     table = tuple(
         Lock(
             host, -owner if kind & _DELEGATION else owner, bool(kind & _FLOCK), bool(kind & _EXCLUSIVE),
-            start, end, handle, pid, since, ticket,
+            start, end, handle, pid, since, turn,
         )
-        for owner, handle, start, end, since, ticket, pid, kind in _LOCK.iter_unpack(value[_HEAD.size :])
+        for owner, handle, start, end, since, turn, pid, kind in _LOCK.iter_unpack(value[_HEAD.size :])
     )  # fmt: skip
     return _HEAD.unpack_from(value)[2], table
 

@@ -1,5 +1,7 @@
-"""The lock table of each file as this node sees it: from the rows, or from memory on a node that has been
-alone since the mount and under a delegation.
+"""Shows each file's locks as one table, although they are kept in rows or in memory.
+
+A node that has been alone since the mount locks without a commit, and so does one with a delegation. The rows
+then lack its locks. Only those of clients are stored even on a node alone, to outlast a power loss.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -76,7 +78,7 @@ class LockTables:
                     locks.append(lock)
                 elif not lock.is_flock:
                     locks += (answers or {}).get((ino, lock.host), (lock,))
-            for lock in sorted(locks, key=lambda lock: (lock.ticket, lock.since)):
+            for lock in sorted(locks, key=lambda lock: (lock.turn, lock.since)):
                 yield ino, shown(lock)
 
     def keep(self, ino: int, table: Table) -> None:
@@ -101,7 +103,7 @@ class LockTables:
 
     def note_held(self, ino: int, table: Table) -> None:
         own = self.store.node_id
-        mine = tuple(lock for lock in table if lock.host == own and not lock.ticket)
+        mine = tuple(lock for lock in table if lock.host == own and not lock.turn)
         if mine:
             is_kept = self.kept is not None and ino in self.kept
             tenure = self._fences.tenures.get(ino)
@@ -115,9 +117,9 @@ class LockTables:
         the end of delegations.
         """
         if ino in self.waiting:
-            by_ticket = {lock.ticket: lock for lock in self.rows(ino).table}
+            by_turn = {lock.turn: lock for lock in self.rows(ino).table}
             for request in self.waiting[ino]:
-                lock = by_ticket.get(request.wanted.ticket)
+                lock = by_turn.get(request.wanted.turn)
                 is_over = lock is None or not is_request(lock, request.wanted)
                 if (is_over or request.awaits_delegations) and request.over is not None:
                     request.over.set()

@@ -1,5 +1,5 @@
 """The waits of a lock request: for this node's session, the recall of other delegations, and its grant.
-A request that would wait for itself is refused here.
+If two processes each wait for a file that the other has locked, one of them gets EDEADLK here.
 """
 
 from functools import partial

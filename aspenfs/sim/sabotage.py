@@ -794,7 +794,7 @@ _ALL: Final = (
     _of_locks(
         "shared-covers-exclusive",
         "a node grants an exclusive lock under a shared delegation",
-        (lock_holder, "covers", lambda delegation, locks: not any(lock.ticket for lock in locks)),
+        (lock_holder, "covers", lambda delegation, locks: not any(lock.turn for lock in locks)),
         "locks-exclusion",
         roaming=1.0,
     ),

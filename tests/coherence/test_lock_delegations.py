@@ -148,7 +148,7 @@ def test_waiting_requests_come_before_the_next_one_of_the_holder():
             start_waiting(host)
             await trio.sleep(0.1)
         await a.tree.unlock(INO, lock(2))
-        assert [(found.host, bool(found.ticket)) for _, found in a.tree.locks.all()] == [
+        assert [(found.host, bool(found.turn)) for _, found in a.tree.locks.all()] == [
             (2, False),
             (3, True),
             (1, True),

@@ -32,7 +32,7 @@ from tests.support.waiting import until
 
 
 async def hold_with_a_fast_clock(host: Host) -> None:
-    """Locks INO and leaves a flock request waiting, with a ticket that later tickets count on from."""
+    """Locks INO and leaves a flock request waiting, with a turn that later turns count on from."""
     host.volume.now = lambda: host.hosts.clock.time_ns() + 5 * 10**9
     assert await tries(host, INO, lock())
     assert await tries(host, INO, lock(2, flock=True))
@@ -55,7 +55,7 @@ def test_a_request_that_commits_after_its_timeout_is_released() -> None:
     with_hosts(test)
 
 
-def test_undoing_a_lost_request_spares_another_with_the_same_ticket() -> None:
+def test_undoing_a_lost_request_spares_another_with_the_same_turn() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         await hold_with_a_fast_clock(c)
         keep_session(hosts, a, c)
@@ -70,7 +70,7 @@ def test_undoing_a_lost_request_spares_another_with_the_same_ticket() -> None:
     with_hosts(test)
 
 
-def test_a_granted_request_returns_although_its_ticket_is_in_use_again() -> None:
+def test_a_granted_request_returns_although_its_turn_is_in_use_again() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         await hold_with_a_fast_clock(c)
         a.store.paused = True

@@ -226,3 +226,28 @@ def test_a_member_that_was_left_alone_keeps_its_session_when_the_timeout_changes
         assert [row.create_revision for _, row in hosts.rows(layout.SESSION_PREFIX)] == [created]
 
     run(main)
+
+
+def test_a_member_that_has_mounted_again_drops_the_locks_of_its_former_processes():
+    async def test(hosts, a, b, c):
+        a.kill()
+        again = await hosts.host(1)
+        await hosts.everywhere()
+        await b.tree.locks.tidy()
+        assert b.tree.locks.tables.rows(INO).lapsed
+        await hosts.everywhere()
+        await again.tree.locks.tidy()
+        assert not list(hosts.rows(layout.LOCK_PREFIX))
+
+    with_holder(test, lock(7))
+
+
+@pytest.mark.parametrize("absence_s", [0, 2 * GRACE_S])
+def test_a_client_that_is_evicted_while_it_is_away_reclaims_nothing(absence_s):
+    async def test(hosts, a, b, c):
+        await depart(a)
+        await trio.sleep(absence_s + 1)
+        assert [await c.tree.locks.drop_parked(tag) for tag in (OTHER_TAG, TAG)] == [0, 1]
+        assert not await reclaims(b)
+
+    with_holder(test)

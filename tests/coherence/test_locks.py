@@ -113,7 +113,7 @@ def test_an_interrupted_request_leaves_nothing_behind(seed: int) -> None:
             if scope.cancelled_caught:
                 await trio.sleep(0.1)
                 mine = [one for _, one in b.tree.locks.all() if one.host == 2]
-                assert [(one.start, one.end, one.is_exclusive, one.ticket) for one in mine] == [
+                assert [(one.start, one.end, one.is_exclusive, one.turn) for one in mine] == [
                     (0, 9, False, 0)
                 ]
             else:

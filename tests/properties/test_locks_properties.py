@@ -37,7 +37,7 @@ Model = dict[tuple[int, int, int], bool]  # host, owner, byte -> for writing
 def model_of(table: Table) -> Model:
     model: Model = {}
     for lock in table:
-        for at in range(lock.start, lock.end + 1) if not lock.ticket else ():
+        for at in range(lock.start, lock.end + 1) if not lock.turn else ():
             assert (lock.host, lock.owner, at) not in model, "no byte twice"
             model[lock.host, lock.owner, at] = lock.is_exclusive
     return model
@@ -87,16 +87,16 @@ def test_nobody_waits_without_a_reason_and_nobody_shares_what_is_exclusive(
         table = with_waiters_granted(table)
         after = model_of(table)
         assert before.keys() <= after.keys(), "who gets a lock takes nothing from anybody"
-        held = [one for one in table if not one.ticket]
+        held = [one for one in table if not one.turn]
         assert not any(conflict(one, other) for one in held for other in held)
         for one in table:
-            if one.ticket:
+            if one.turn:
                 assert blocking_locks(table, one) or earlier_requests(table, one)
     # When all that is held is let go of, again and again, everybody has had his turn.
     while table:
-        owners = [one for one in table if not one.ticket]
+        owners = [one for one in table if not one.turn]
         assert owners, "somebody always has his lock"
         for one in owners:
             table = with_waiters_granted(
-                tuple(other for other in table if other.ticket or not same_owner(one, other))
+                tuple(other for other in table if other.turn or not same_owner(one, other))
             )

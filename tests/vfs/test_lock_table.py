@@ -32,12 +32,12 @@ def lock(
 
 def held(table: Table, owner: int) -> list[tuple[int, int, bool]]:
     return sorted(
-        (one.start, one.end, one.is_exclusive) for one in table if one.owner == owner and not one.ticket
+        (one.start, one.end, one.is_exclusive) for one in table if one.owner == owner and not one.turn
     )
 
 
 def queue(table: Table) -> list[int]:
-    return [one.owner for one in sorted(table, key=lambda one: one.ticket) if one.ticket]
+    return [one.owner for one in sorted(table, key=lambda one: one.turn) if one.turn]
 
 
 def test_a_lock_in_the_middle_splits_the_owners_former_one() -> None:

@@ -267,10 +267,10 @@ class LockProgram:
 
     def _waiting(self, ino: int, wanted: Lock) -> set[tuple[Lock, int]]:
         """Returns the conflicting requests that wait, each with its node's session. A request loses its place
-        with that session, and may then queue again with the same ticket.
+        with that session, and may then queue again with the same turn.
         """
         rows = lock_rows.read(self._tree.volume, ino)
-        waiting = (lock for lock in rows.table if lock.ticket and conflict(lock, wanted))
+        waiting = (lock for lock in rows.table if lock.turn and conflict(lock, wanted))
         return {(lock, rows.sessions[lock.host]) for lock in waiting}
 
     async def _count(self, claim: Claim) -> int:

@@ -1,5 +1,6 @@
 """Refuses the renames and removals by which a program that has lost its file lock would publish its result.
 
+In `flock app/lock sh -c 'sort ... > app/new; mv app/new app/list'`, a late mv would undo another host's work.
 A rename names no lock owner, so a rule stands in for one: an exclusive lock *guards* the renames and removals
 of the user who took it, in the directory of its file and below. They fail once it is lost, and until it is
 released. A guarded call gets its check before it waits for anything, and the tree runs that check with each

@@ -2,7 +2,8 @@
 
 SQLite locks only the database while it writes `NAME-journal` or `NAME-wal`. A process that has lost the lock
 would overwrite another host's journal, or leave one that rolls that host's commits back. So while a process
-relies on a lost lock of NAME, its host can neither write nor open these files.
+relies on a lost lock of NAME, its host can neither write nor open these files. This module finds the
+database of a journal, and `HostLocks.stops_writes` applies the rule.
 
 WAL mode relies on each write being shared and kept at once, whereas an open secret is a private draft. So in
 secrets/ it is left to one connection on a single node, as release 0.4.0 allowed. The tree refuses a second.

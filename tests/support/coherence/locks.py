@@ -41,7 +41,7 @@ async def take_lapsed(host: Host) -> None:
 def table(host: Host) -> list[tuple[int, bool]]:
     """(node, whether it waits) of each fcntl lock on INO."""
     locks = [found for ino, found in host.tree.locks.all() if ino == INO and not found.is_flock]
-    return [(found.host, bool(found.ticket)) for found in locks]
+    return [(found.host, bool(found.turn)) for found in locks]
 
 
 def start_waiting(host: Host, ino: int = INO) -> list[object]:

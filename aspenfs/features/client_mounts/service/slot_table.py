@@ -29,7 +29,7 @@ TABLES_MAX: Final = 16_384  # of a cluster; then the one that has been unused fo
 _CALL_SLOTS: Final = 2 * CALLS_MAX + DOUBTS_MAX  # those of handles follow
 
 
-async def take_over(store: Store, name: bytes, client: str) -> Head:
+async def take_over(store: Store, name: bytes, client: str, tag: int = 0) -> Head:
     """Makes or takes the table `name` for a new connection. No call of an earlier one lands after that."""
     key, retry = HEAD_PREFIX + name, Retry()
     while retry.attempt():
@@ -37,7 +37,7 @@ async def take_over(store: Store, name: bytes, client: str) -> Head:
             await _make_room(store)
         lease = row.lease if row else await store.lease_grant(LIFE_MS)
         same = compare_mod_revision(key, EQUAL, row.mod_revision if row else 0)
-        result = await store.txn([same], [put(key, client.encode(), lease)])
+        result = await store.txn([same], [put(key, client.encode(), lease, {"tag": tag})])
         if result.succeeded:
             await store.committed(result.revision)
             return Head(store, key, result.revision, lease)
@@ -56,6 +56,12 @@ async def _make_room(store: Store) -> None:
 def heads_of(store: Store, clients: Iterable[str]) -> list[Head]:
     names, rows = set(map(str.encode, clients)), store.scan(HEAD_PREFIX, prefix_end(HEAD_PREFIX))
     return [Head(store, key, row.mod_revision, row.lease) for key, row in rows if row.value in names]
+
+
+def lock_tag(head: Head) -> int:
+    """Returns the tag of the locks of a table's mount, or 0 if an older release has served it."""
+    row = head.store.get(head.key)
+    return int(row.attributes.get("tag", 0)) if row else 0
 
 
 def prefix_of(head: Head, kind: bytes) -> bytes:

@@ -47,7 +47,7 @@ def lock_status_rows(
             "inode": ino if ino >> INO_BITS else inode_of(ino),  # those of keys are whole already
             "host": names.get(lock.host, f"node {lock.host}" if lock.host else "client"),
             "pid": lock.pid,
-            "state": "kept" if is_delegation(lock) else "waits" if lock.ticket else "held",
+            "state": "kept" if is_delegation(lock) else "waits" if lock.turn else "held",
             "kind": "any" if is_delegation(lock) else "flock" if lock.is_flock else "fcntl",
             "mode": "exclusive" if lock.is_exclusive else "shared",
             "bytes": _range(lock),

@@ -21,7 +21,6 @@ from aspenfs.features.kv.tree.inodes import FileInode, creation
 from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Record
-from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.locks.check import LockCheck
 from aspenfs.vfs.locks.table import Lock
 from aspenfs.vfs.mount import Mount
@@ -52,7 +51,7 @@ class KeyLocks:
             return inode.locked_as
         return lock_number(record) if record.create_revision else KEYS | inode.ino
 
-    def _numbers(self, inode: FileInode) -> tuple[int, ...]:
+    def numbers(self, inode: FileInode) -> tuple[int, ...]:
         return (inode.locked_as, *self.former.get(inode.ino, ())) if inode.locked_as else ()
 
     def identify(self, inode: FileInode, number: int) -> None:
@@ -60,7 +59,7 @@ class KeyLocks:
         for database in self._host.databases_of([-inode.ino]):
             self._host.databases.setdefault(number, database)
         if inode.locked_as != number:
-            if former := tuple(filter(self.locks.may_have, set(self._numbers(inode)) - {number})):
+            if former := tuple(filter(self.locks.may_have, set(self.numbers(inode)) - {number})):
                 self.former[inode.ino] = former
             inode.locked_as = number
             self._mount.inode_changed(inode.ino)
@@ -84,39 +83,15 @@ class KeyLocks:
             with suppress(errors.Conflict):
                 return await self.locks.lock(number, wanted, waits=waits, readable=check)
 
-    async def unlock(self, inode: FileInode, owner: Lock) -> None:
-        for number in self._numbers(inode):
-            await self.locks.unlock(number, owner)
-
-    def release_locks(self, inode: FileInode, owner: int, handle: int) -> Signal | None:
-        locks, numbers = self.locks, self._numbers(inode)
-        signals = [locks.released(one, handle) if handle else locks.closed(one, owner) for one in numbers]
-        return next((signal for signal in signals if signal is not None), None)
-
-    def may_have(self, inode: FileInode) -> bool:
-        return any(map(self.locks.may_have, self._numbers(inode)))
-
-    def has_lost(self, inode: FileInode) -> bool:
-        return any(map(self._host.lost_by_processes, self._numbers(inode)))
-
-    def guard_journal(self, ino: int, database: FileInode) -> None:
-        self._host.databases[-ino] = database.locked_as
-
     def forget(self, inode: FileInode) -> None:
-        for number in -inode.ino, *self._numbers(inode):
+        for number in -inode.ino, *self.numbers(inode):
             self._host.databases.pop(number, None)
         self.former.pop(inode.ino, None)
 
-    def check_of(self, inode: FileInode, handle: int) -> LockCheck | None:
-        """Implements `Tree.lock_check`."""
-        return next(filter(None, (self.locks.check_of(one, handle) for one in self._numbers(inode))), None)
-
     def fence(self, inode: FileInode, record: Record | None) -> LockCheck:
         """Returns the check for a write that begins now. Its lock may have been taken in secrets/keys/."""
-        return self.locks.fences.check(
-            -inode.ino, *self._numbers(inode), lock_number(record) if record else 0
-        )
+        return self.locks.fences.check(-inode.ino, *self.numbers(inode), lock_number(record) if record else 0)
 
     def check(self, inode: FileInode, times_lost: int) -> None:
-        for number in self._numbers(inode):
+        for number in self.numbers(inode):
             self._host.check_open(number, times_lost)

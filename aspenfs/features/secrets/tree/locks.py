@@ -106,7 +106,7 @@ class SecretLocks:
         """Records that a client's open file gets its locks back."""
         self.files[handle] = (file._replace(times_lost=self.manager.host.times_lost),)
 
-    def _all(self) -> Iterator[LockedFile]:
+    def all(self) -> Iterator[LockedFile]:
         return (file for names in self.files.values() for file in names)
 
     def _numbers(self, ino: int) -> set[int]:
@@ -121,12 +121,9 @@ class SecretLocks:
         }
 
     async def unlock(self, ino: int, owner: Lock) -> None:
-        await self._wait_for_renames(lambda: (file.path for file in self._all() if file.ino == ino))
+        await self._wait_for_renames(lambda: (file.path for file in self.all() if file.ino == ino))
         for number in self._numbers(ino):
             await self.manager.unlock(number, owner)
-
-    def may_have(self, ino: int) -> bool:
-        return any(self.manager.may_have(file.number) for file in self._all() if file.ino == ino)
 
     def release(self, ino: int, owner: int, handle: int) -> Signal | None:
         """Implements `Tree.release_locks`."""
@@ -219,7 +216,7 @@ class SecretLocks:
     def _check(self, path: str) -> LockCheck:
         """Takes the fence for a write. Each user has other inodes, so a journal's database goes by path."""
         numbers, stem = [one.number for one in self._at(path).values()], database_of(as_bytes(path))
-        databases = [file.number for file in self._all() if as_bytes(file.path) == stem]
+        databases = [file.number for file in self.all() if as_bytes(file.path) == stem]
         return self.manager.fences.check(*numbers, self.key_number(path) or 0, databases=databases)
 
     def fence(self, path: str) -> Fence:
@@ -231,15 +228,6 @@ class SecretLocks:
         if check() or guards():
             await self.manager.fences.wait_for_reclaims()
         return *check(), *guards()
-
-    def check_of(self, handle: int) -> LockCheck | None:
-        """Implements `Tree.lock_check`."""
-        return self.manager.check_of(self.files[handle][0].number, handle) if handle in self.files else None
-
-    def has_lost_locks(self, ino: int) -> bool:
-        return any(
-            file.ino == ino and self.manager.host.lost_by_processes(file.number) for file in self._all()
-        )
 
     def check(self, path: str, handle: int) -> None:
         """Implements `OpenFile.check_locks`."""

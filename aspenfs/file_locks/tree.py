@@ -1,0 +1,40 @@
+"""Passes a tree's calls to the manager, which knows a file by the same *lock number* on all hosts.
+
+That of `files/app/db` is its inode. A key can have several after a rename, and each call then goes to all.
+"""
+
+from collections.abc import Sequence
+
+from aspenfs.file_locks.manager import Locks
+from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.locks.check import LockCheck
+from aspenfs.vfs.locks.table import Lock
+from aspenfs.vfs.tree import Tree
+
+
+class LockingTree(Tree):
+    locks: Locks  # a tree without a manager has no lock numbers
+
+    def lock_numbers(self, ino: int) -> Sequence[int]:
+        """Returns the numbers under which this node may have locks on a file."""
+        return (ino,)
+
+    async def unlock(self, ino: int, owner: Lock) -> None:
+        for number in self.lock_numbers(ino):
+            await self.locks.unlock(number, owner)
+
+    def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
+        first = None
+        for one in self.lock_numbers(ino):
+            over = self.locks.released(one, handle) if handle else self.locks.closed(one, owner)
+            first = over if first is None else first
+        return first
+
+    def may_have_locks(self, ino: int) -> bool:
+        return bool(numbers := self.lock_numbers(ino)) and any(map(self.locks.may_have, numbers))
+
+    def has_lost_locks(self, ino: int) -> bool:
+        return any(self.locks.host.lost_by_processes(one) for one in self.lock_numbers(ino))
+
+    def lock_check(self, ino: int, handle: int) -> LockCheck | None:
+        return next(filter(None, (self.locks.check_of(one, handle) for one in self.lock_numbers(ino))), None)
