@@ -2,7 +2,9 @@
 
 from typing import Final
 
-SESSION_PREFIX: Final = b"f/s"
+from aspenfs.state_machine import leases
+
+SESSION_PREFIX: Final = leases.SESSION_PREFIX
 LOCK_PREFIX: Final = b"f/l"
 KEPT_LOCKS_PREFIX: Final = b"f/k"
 TIMEOUT_KEY: Final = b"f/j"

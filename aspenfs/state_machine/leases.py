@@ -20,6 +20,7 @@ _ROW = Struct("<QQ")
 _TIME = Struct("<Q")
 _LEASES_END = prefix_end(keys.LEASE)
 NOTHING = b""
+SESSION_PREFIX = b"f/s"
 
 
 class Lease(NamedTuple):
@@ -80,6 +81,12 @@ def is_of_user(state: State, lease: int) -> bool:
         (prefix + prefix_end(keys.LEASE_OWNERS), prefix_end(prefix)),
     )
     return all(next(iter(state.items(start, end)), None) is None for start, end in outside)
+
+
+def outlasts_outages(state: State, lease: int) -> bool:
+    """Whether a lease is a user's, or that of a mount's session, on which its file locks depend."""
+    sessions = keys.attached_prefix(lease) + SESSION_PREFIX
+    return any(state.items(sessions, prefix_end(sessions))) or is_of_user(state, lease)
 
 
 def deadline_of(row: Record) -> int:

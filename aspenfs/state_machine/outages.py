@@ -4,8 +4,8 @@ They do not count against a user's lease. The deadline in the state stays unchan
 longer before it proposes LEASE_EXPIRE. So evaluation is the same in every release, and a node that has
 recorded too many outages ends a lease late, never early. `cluster/store/outage_detector.py` detects them.
 
-Leases that hold keys outside `k/`, such as the sessions of mounts, are not prolonged. But a leader does not
-let one expire before its TTL, at most two minutes, has passed on its own clock since it applied the last
+Of a daemon's leases, which hold keys outside `k/`, only the sessions of mounts are prolonged. A leader lets
+none expire before its TTL, at most two minutes, has passed on its own clock since it applied the last
 renewal: a node that has just started stamps an old log time, and its new session would expire with the next
 stamp of a node that has stayed up.
 

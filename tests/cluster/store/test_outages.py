@@ -17,16 +17,16 @@ from tests.support.state_machine.entries import run, settle
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
-USERS, MOUNTS = 1, 2
+USERS, DAEMONS = 1, 2
 
 
 class Node:
-    """Has a lease of a user and one of a mount, of 60 s each. Time passes only in `see`."""
+    """Has a lease of a user and one of a daemon, of 60 s each. Time passes only in `see`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, daemons_key: bytes = b"f/h1") -> None:
         self.directory, self.base, self.clock = directory, MemoryState(), FakeClock()
         self.engine = Engine(self.base, self.clock, FakeEntropy(), trio.Event)
-        for lease, key in (USERS, b"k/a"), (MOUNTS, b"f/s1"):
+        for lease, key in (USERS, b"k/a"), (DAEMONS, daemons_key):
             self.engine.submit(self.engine.grant_command(60_000, lease))
             run(self.engine, put(key, b"", lease))
         self.watch = OutageDetector(self.engine, directory)
@@ -67,24 +67,24 @@ class Node:
     [("leader", 2, True), ("voter", 2, True), ("voter", 1, False), ("bystander", 2, False)],
 )
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_only_an_outage_of_the_cluster_prolongs_a_lease_and_only_a_users(
+def test_only_an_outage_of_the_cluster_prolongs_a_users_lease(
     tmp_path: Path, role: str, term: int, is_outage: bool, is_frozen: bool
 ) -> None:
     node = Node(tmp_path)
     node.see(10, 1, "voter")
     node.see(100, 1, "voter" if is_frozen else "none", step_ms=100_000 if is_frozen else 250)
     node.see(10, term, role)
-    assert node.engine.expired_leases() == ([MOUNTS] if is_outage else [USERS, MOUNTS])
+    assert node.engine.expired_leases() == ([DAEMONS] if is_outage else [USERS, DAEMONS])
     assert node.left_s == pytest.approx(40 if is_outage else 0, abs=1)
     node.see(41, term, role)
-    assert node.engine.expired_leases() == [USERS, MOUNTS]
+    assert node.engine.expired_leases() == [USERS, DAEMONS]
 
 
 def test_changes_of_the_leader_do_not_start_a_lease_anew(tmp_path: Path) -> None:
     node = Node(tmp_path)
     for term in range(2, 8):
         node.see(10, term, "leader" if term % 2 else "voter")
-    assert node.engine.expired_leases() == [USERS, MOUNTS]
+    assert node.engine.expired_leases() == [USERS, DAEMONS]
 
 
 @pytest.mark.parametrize("role", ["leader", "voter"])
@@ -93,7 +93,7 @@ def test_a_restarted_node_learns_of_the_outage_from_another_nodes_stamp(tmp_path
     node.restart(100, is_alone=False)
     node.see(1, 1, "none")
     node.see(1, 2, role)
-    node.engine.submit(Command(LEASE_KEEPALIVE, node.clock.time_ns(), None, (MOUNTS,)))
+    node.engine.submit(Command(LEASE_KEEPALIVE, node.clock.time_ns(), None, (DAEMONS,)))
     node.see(9, 2, role)
     assert node.left_s == pytest.approx(51, abs=1.5)
 
@@ -103,12 +103,12 @@ def test_a_session_with_the_old_stamp_of_a_restarted_node_gets_its_whole_ttl(tmp
     node.engine.submit(node.engine.revoke_command(USERS))
     before_ns = node.engine.log_clock.now_ns()
     node.see(100, 1, "none")
-    node.engine.submit(Command(LEASE_KEEPALIVE, before_ns, None, (MOUNTS,)))
+    node.engine.submit(Command(LEASE_KEEPALIVE, before_ns, None, (DAEMONS,)))
     node.see(59, 2)
-    assert node.engine.expired_leases() == [MOUNTS]
+    assert node.engine.expired_leases() == [DAEMONS]
     assert node.engine.expire_command(is_alone=False) is None
     node.see(1, 2)
-    assert node.engine.expire_command(is_alone=False).body == (MOUNTS,)
+    assert node.engine.expire_command(is_alone=False).body == (DAEMONS,)
 
 
 def test_a_lease_on_a_node_alone_goes_on_where_it_was_after_each_crash(tmp_path: Path) -> None:
@@ -153,3 +153,12 @@ def test_a_lease_outlasts_a_lost_majority(tmp_path: Path) -> None:
             assert 3_600_000 - left_ms < (trio.current_time() - began) * 1000 - 500
 
     trio.run(main)
+
+
+def test_the_session_of_a_mount_outlasts_an_outage_since_it_has_the_file_locks(tmp_path: Path) -> None:
+    node = Node(tmp_path, b"f/s1")
+    node.see(100, role="none")
+    node.see(50, term=2)
+    assert node.engine.expired_leases() == []
+    node.see(20, term=2)
+    assert DAEMONS in node.engine.expired_leases()

@@ -464,7 +464,7 @@ class Hosts:
         while True:
             await trio.sleep(0.25)
             store.catch_up()
-            if not self.has_leader:  # the next one starts all leases anew
+            if not self.has_leader:  # this stands in for `Outages.prolonged`
                 for lease, _, _ in store.leases():
                     self.log.append(Entry(store.engine.keepalive_command(lease), 0, None))
             elif (command := store.engine.expire_command()) is not None:
