@@ -50,9 +50,8 @@ class WriteBacklog:
                 return opened.number if opened else None
             case "release" if opened := self._session.handles.get(call.arguments.handle):
                 tree = self._session.scopes[opened.path.tree].tree
-                return (
-                    None if tree.may_have_locks(opened.ino) else opened.number
-                )  # a lock may guard the writes
+                may_guard_writes = tree.may_have_locks(opened.ino)
+                return None if may_guard_writes else opened.number
             case "open" if not call.arguments.flags & (os.O_ACCMODE | os.O_TRUNC):
                 number, _ = call.arguments.reference
                 return number if number in self._cache.known else None

@@ -77,7 +77,7 @@ class ClientChannel(PeerChannel):
         self._queue: deque[WireCall] = deque()
         self._backlog = WriteBacklog(session, self.cache)
         self._overtaking: deque[tuple[WireCall, set[int]]] = deque()  # each with the inodes of those writes
-        self._architecture = os if "portable" in attach.abilities else None
+        self._architecture = portable.HOST if "portable" in attach.abilities else None
         self._weights: dict[int, int | None] = {}  # of the unanswered calls; None: it waits for a lock
         self._weight = self._lock_waits = self._signals = 0
         self._running: dict[int, trio.CancelScope] = {}

@@ -25,23 +25,25 @@ _WIRE_FLAGS: Final = {
     "O_SYNC": 0o4010000,
     "O_TMPFILE": 0o20200000,
 }
+# What has this architecture's flags, or None if they need no translation.
+HOST: Final = os if any(getattr(os, name) != bits for name, bits in _WIRE_FLAGS.items()) else None
 _WITH_FLAGS: Final = frozenset({"open", "reopen", "create", "restore_draft"})
 _WITH_TIMES: Final = frozenset({"setattr", "check_attributes", "store"})
 
 
-def encode(name: str, arguments: Any, host: object = os) -> Any:
-    """Returns the arguments of a call as they are sent. `host` has this architecture's flags."""
-    if name in _WITH_FLAGS:
+def encode(name: str, arguments: Any, host: object = HOST) -> Any:
+    """Returns the arguments of a call as they are sent."""
+    if host and name in _WITH_FLAGS:
         return arguments._replace(flags=_translate(arguments.flags, host, sends=True))
     if name in _WITH_TIMES:
         return arguments._replace(fields=[NOW if isinstance(one, Now) else one for one in arguments.fields])
     return arguments
 
 
-def decode(name: str, arguments: Any, time_ns: Callable[[], int], host: object | None = os) -> Any:
+def decode(name: str, arguments: Any, time_ns: Callable[[], int], host: object) -> Any:
     """Reverses `encode`. Without `host` the flags stay as they are, for a client that lacks the ability."""
-    if name in _WITH_FLAGS and host and (flags := _translate(arguments.flags, host)) != arguments.flags:
-        return arguments._replace(flags=flags)
+    if host and name in _WITH_FLAGS:
+        return arguments._replace(flags=_translate(arguments.flags, host))
     if name in _WITH_TIMES and NOW in arguments.fields:
         now = Now(time_ns())
         return arguments._replace(fields=[now if one == NOW else one for one in arguments.fields])
