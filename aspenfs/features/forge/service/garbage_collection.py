@@ -114,7 +114,7 @@ async def _remove_quotes(repository: Repository) -> None:
     store, start = repository.store, rows.THREAD + repository.id
     async for key, _ in repository.git_objects.walk(start, prefix_end(start)):
         retry = retry_of("a thread")
-        while retry.attempt() and (row := store.get(key)):
+        while (row := store.get(key)) and retry.attempt():
             thread, plan = read_thread(row.value), TxnBuilder([unchanged(store, key)])
             commit = bytes.fromhex(thread.anchor.commit)
             if not thread.anchor.context or (commit and await repository.find(commit)):
