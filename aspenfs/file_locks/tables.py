@@ -18,6 +18,7 @@ from aspenfs.state_machine.levels import SHARED_LOCKS
 from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.locks.host_locks import decode_table
 from aspenfs.vfs.locks.table import Lock, Table, is_request, with_waiters_granted
+from aspenfs.vfs.records import HeldLocks, filled
 
 
 class LockTables:
@@ -32,7 +33,7 @@ class LockTables:
         self.facts = volume.table("files.locks")
         # For a successor, by file: its session, whether its locks are kept in memory, and this node's locks.
         # Under a delegation these are the only copy.
-        self.records: dict[int, tuple[int, bool, Table]] = volume.table("files.held locks", _decode_record)
+        self.records: dict[int, HeldLocks] = volume.table("files.held locks", _decode_record)
 
     @property
     def alone(self) -> bool:
@@ -107,7 +108,8 @@ class LockTables:
         if mine:
             is_kept = self.kept is not None and ino in self.kept
             tenure = self._fences.tenures.get(ino)
-            self.records[ino] = tenure.session if tenure else self.session.created, is_kept, mine
+            fence = tenure.session if tenure else self.session.created
+            self.records[ino] = filled(HeldLocks, (fence, is_kept, mine))
         else:
             self.records.pop(ino, None)
         self._locks.change_held(ino, lambda _: mine)
@@ -171,6 +173,6 @@ class LockTables:
             await self.volume.txn([], [delete(key) if value is None else put(key, value)])
 
 
-def _decode_record(record: Any) -> tuple[int, bool, Table]:
+def _decode_record(record: Any) -> HeldLocks:
     fence, is_kept, locks = record
-    return fence, is_kept, decode_table(locks)
+    return HeldLocks(fence, is_kept, decode_table(locks))

@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
-from aspenfs.vfs.records import HandleRecord, decode, decode_table
+from aspenfs.vfs.records import HandleRecord, decode, decode_items
 
 FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
@@ -258,5 +258,5 @@ class Ledger:
                 else:
                     tables[subject] = rest[0]
         self._tables = {
-            name: LoggedTable(name, self._append, decode_table(name, items)) for name, items in tables.items()
+            name: LoggedTable(name, self._append, decode_items(name, items)) for name, items in tables.items()
         }

@@ -12,7 +12,7 @@ known, as on a node that was alone at the open, the lock guards its whole tree. 
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.host import conditions
@@ -20,17 +20,11 @@ from aspenfs.state_machine.types import Compare
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel.names import Name
 from aspenfs.vfs.locks.check import LockCheck
+from aspenfs.vfs.records import GuardRecord
 from aspenfs.vfs.tree import Caller, Tree
 
 _WARNINGS_MAX: Final = 10
 _DEPTH_MAX: Final = 2048  # of a path in a warning
-
-
-class _Guard(NamedTuple):
-    uid: int
-    directory: int
-    name: bytes  # empty if it is not known
-    inode: int
 
 
 class LockGuards:
@@ -40,7 +34,7 @@ class LockGuards:
         self._inodes, self._names = inodes, inodes.names
         self._handed_over: dict[int, Name] = inodes.table("guards.names")
         self._opened_as = dict(self._handed_over)  # by handle, like the next
-        self._guards: dict[int, _Guard] = inodes.table("guards.locks", _Guard._make)
+        self._guards: dict[int, GuardRecord] = inodes.table("guards.locks")
         self._handles: dict[tuple[int, int], set[int]] = {}  # by user and directory
         for fh, guard in self._guards.items():
             self._handles.setdefault(guard[:2], set()).add(fh)
@@ -60,7 +54,7 @@ class LockGuards:
             directory = tree.root if tree.checks_paths else tree.parent_of(ino)  # a secret has its path
             name = self._opened_as.get(fh) or (self._inodes.inode_of(tree, directory), b"")
             self._drop(fh)
-            self._guards[fh] = guard = _Guard(uid, *name, inode)
+            self._guards[fh] = guard = GuardRecord(uid, *name, inode)
             self._handles.setdefault(guard[:2], set()).add(fh)
 
     def released(self, fh: int) -> None:
@@ -110,7 +104,7 @@ class LockGuards:
             for guard in list(self._lost())[:_WARNINGS_MAX]
         ]
 
-    def _lost(self) -> Iterator[_Guard]:
+    def _lost(self) -> Iterator[GuardRecord]:
         for fh, guard in self._guards.items():
             try:
                 (self._check(fh) or tuple)()
@@ -118,7 +112,7 @@ class LockGuards:
                 if isinstance(error, errors.LockLost):
                     yield guard
 
-    def _path(self, guard: _Guard) -> str:
+    def _path(self, guard: GuardRecord) -> str:
         """Returns the path of a file below the mountpoint, in quotes."""
         at, parts = guard.directory, [guard.name]
         while at in self._names.directories and len(parts) < _DEPTH_MAX:
