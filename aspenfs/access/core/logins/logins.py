@@ -69,6 +69,8 @@ class Logins:
 
         Raises Overloaded if the caller has failed too often, and InvalidArgument for a `LoginRefusal`.
         """
+        if path.startswith(f"{mount.path}/second-factor/"):  # these can guess a user's password too
+            path = f"{mount.path}/login/{data.get('username')}"
         with self._failures.attempt(mount.storage, caller, path, data) as wait_s:
             if wait_s:
                 await self._sleep(wait_s)
@@ -143,7 +145,7 @@ class Logins:
         login, data = await users.resume(begun), None
         auth = await self._admit(entry, mount, login, request.caller.remote)
         if begun.key:
-            data = {"recovery_codes": await users.factors.enroll(login, begun.key, code)}
+            data = {"recovery_codes": await users.factors.enroll(login, begun, code)}
             entry.add(details=details_of({"act": "second-factor.enroll"}))
         else:
             login = await self._use_code(entry, users, login, code)

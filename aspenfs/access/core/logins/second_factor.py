@@ -114,16 +114,18 @@ class SecondFactors:
                 left = f"a recovery code was used, and {len(used.recovery)} are left"
                 return replace(login, warnings=[left] * (used.step == factor.step))
 
-    async def enroll(self, login: Login, key: str, code: str) -> list[str]:
+    async def enroll(self, login: Login, challenge: Challenge, code: str) -> list[str]:
         """Stores a key whose code the user has shown, and returns the recovery codes. Raises LoginRefusal."""
+        revision = self._revision(_row(login.alias))
+        await self.verify(challenge, login)  # for this revision: another enrolment may have been faster
         codes = [
             self._context.entropy.random_bytes(_RECOVERY_BYTES).hex("-", 2) for _ in range(RECOVERY_CODES)
         ]
-        if (factor := _Factor(key).after(code, self._now_s)) is None:
+        if (factor := _Factor(challenge.key).after(code, self._now_s)) is None:
             raise LoginRefusal("wrong code for a new key", login, WRONG_FIRST_CODE)
         try:
             factor = factor._replace(recovery=[*map(_digest, codes)])
-            await self._write(login, factor, self._revision(_row(login.alias)))
+            await self._write(login, factor, revision)
         except errors.Conflict:
             raise LoginRefusal("the user has changed", login, EXPIRED) from None
         return codes

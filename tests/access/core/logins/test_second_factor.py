@@ -6,9 +6,10 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.logins import challenge, userpass
+from aspenfs.access.core.logins import challenge, failed_logins, userpass
 from aspenfs.access.core.logins.challenge import Challenge
 from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.service import revocation
 from aspenfs.state_machine.levels import SECOND_FACTOR
 from tests.support.secrets import totp
 from tests.support.secrets.cores import Secrets
@@ -160,5 +161,51 @@ def test_nobody_gets_a_factor_while_an_older_member_would_ignore_it(monkeypatch)
         for request in (ann.enroll(), ann("update", FACTOR, {"required": True})):
             with pytest.raises(errors.UpgradeNeeded):
                 await request
+
+    run(main)
+
+
+def test_an_enrolment_does_not_replace_one_that_has_overtaken_it(monkeypatch):
+    async def main():
+        ann = await Ann().start(enrolled=False)
+        late, owners = (await ann.send(f"{FACTOR}/enroll")).data, ann.core.opened().logins.owners
+        ann.key, log_in = late["key"], owners.log_in
+
+        async def overtaken(*given):
+            monkeypatch.setattr(owners, "log_in", log_in)
+            await ann.enroll()
+            return await log_in(*given)
+
+        monkeypatch.setattr(owners, "log_in", overtaken)
+        await refused(ann.finish(ann.code(), late["mfa_request_id"]), "begin again")
+        assert challenge.token_in(await ann.finish(ann.recovery[0]))
+
+    run(main)
+
+
+def test_all_routes_that_take_a_password_share_the_limit_of_its_user(monkeypatch):
+    monkeypatch.setattr(failed_logins, "BURST", 2)
+    monkeypatch.setattr(failed_logins, "WAIT_NS_MAX", 0)
+
+    async def main():
+        ann = await Ann().start(enrolled=False)
+        await refused(ann.send(password="1", username="other"), "invalid")
+        await refused(ann.send(f"{FACTOR}/remove", password="2"), "invalid")
+        with pytest.raises(errors.Overloaded):
+            await ann.send(f"{FACTOR}/enroll", password="3", role="ignored")
+        await refused(ann.send(f"{FACTOR}/enroll", username="bob"), "invalid")
+
+    run(main)
+
+
+def test_a_revocation_that_cannot_end_the_password_leaves_the_factor(monkeypatch):
+    async def full(*_):
+        raise errors.NoSpace("full")
+
+    async def main():
+        ann, root = await Ann().start(), CallerCredentials(uid=0, gid=0)
+        monkeypatch.setattr(userpass.PasswordUsers, "revoke_password", full)
+        await revocation.collected(ann.core, root, "identity.revoke", {"name": "userpass:ann"})
+        assert await ann.begin()
 
     run(main)
