@@ -94,7 +94,7 @@ class VaultApi:
         operation, path, data = _parse_request(scope, headers, body)
         misplaced = _misplaced(scope, operation, path, body)
         if "x-vault-mfa" in headers and path.startswith("auth/") and "/login/" in path:
-            data = {**data, "code": headers["x-vault-mfa"].partition(":")[2]}  # after the method's id
+            data = {**data, "code": headers["x-vault-mfa"].rpartition(":")[2]}  # after any method's id
 
         async def answer() -> HTTPResponse:
             response = await self._core.request(

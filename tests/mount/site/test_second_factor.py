@@ -87,5 +87,9 @@ def test_a_laptop_enrols_and_logs_in_by_command(team, tmp_path):
     assert "give it with --code" in log_in().stderr
     done = log_in("--code", recovery[0])
     assert (done.returncode, "9 are left" in done.stderr) == (0, True)
-    team.mount.aspen("account", "second-factor", "reset", "cy")
+    bare = {"json": {"password": PASSWORD}, "headers": {"x-vault-mfa": recovery[1]}}
+    assert (
+        "8 are left" in Visitor(team.url).request("POST", "/v1/auth/userpass/login/cy", **bare).response.text
+    )
+    team.mount.aspen("account", "second-factor", "reset", "userpass:cy")
     assert team.write("auth/userpass/login/cy", password=PASSWORD)["auth"]["client_token"]
