@@ -91,7 +91,8 @@ FOREIGN = {
 
 def test_paths_and_classes_in_the_pages_for_developers_exist() -> None:
     """A path may lack its beginning. The member in `Class.member` must occur in the file of that class."""
-    files = [path for place in ("aspenfs", "docs", "tests", "tools") for path in (ROOT / place).rglob("*")]
+    places = ("aspenfs", "docs", "requirements", "tests", "tools")
+    files = [path for place in places for path in (ROOT / place).rglob("*")]
     paths = "".join(f"/{path.relative_to(ROOT)}/\n" for path in files if "__pycache__" not in path.parts)
     classes = defaultdict(str)
     for source in map(Path.read_text, (ROOT / "aspenfs").rglob("*.py")):
