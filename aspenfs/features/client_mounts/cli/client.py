@@ -58,9 +58,6 @@ def print_line(
     made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bool, owner: str | None = None
 ) -> None:
     """Prints the line that mounts an export. `echo` is built into the shell, so ps(1) shows no token."""
-    if made.get("owner") != owner:
-        advice = f"run `aspen restart`, and then `aspen client rotate {made['client']} --owner {owner}`"
-        raise Failure("this daemon is older than the command, and ignores --owner", advice=advice)
     command = f"echo {made['credentials']} | aspen attach /mnt/{export}"
     if as_json:
         print_json({name: made[name] for name in made if name not in _NOTES} | {"command": command})
@@ -87,6 +84,9 @@ def print_line(
         click.echo(
             "note: it works on this host alone, since the members have only loopback addresses", err=True
         )
+    if made.get("owner") != owner:  # last, since a rotation has ended the former token
+        advice = f"run `aspen restart`, and then `aspen client rotate {made['client']} --owner {owner}`"
+        raise Failure("this daemon is older than the command, and ignores --owner", advice=advice)
 
 
 @click.group(
