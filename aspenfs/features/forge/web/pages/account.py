@@ -84,6 +84,7 @@ async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebP
         return WebPage("no_account.html", {"cause": str(error)})
     ttls_s = {account["default_ttl_s"], account["max_ttl_s"]}
     ttls_s |= {ttl_s for ttl_s in _TTLS_S if ttl_s < account["max_ttl_s"]}
-    sessions = [one for one in await accounts.sessions(requester, {}) if one["kind"] != "personal-token"]
+    held = await accounts.sessions(requester, {}) if "tokens" in account["may_change"] else []
+    sessions = [one for one in held if one["kind"] != "personal-token"]
     values = {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s), **visit.paged(sessions)}
     return WebPage("account.html", {**values, "password_chars_min": accounts.PASSWORD_CHARS_MIN})
