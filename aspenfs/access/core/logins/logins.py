@@ -135,7 +135,12 @@ class Logins:
             await factors.reset(login.alias)
             entry.add(details=details_of({"act": "second-factor.remove"}))
             return DONE
-        return await self._create_token(entry, auth, login, f"{mount.path}/{request.path}")
+        response = await self._create_token(entry, auth, login, f"{mount.path}/{request.path}")
+        if not await users.is_current(login):  # whoever has ended the user's logins may have missed this one
+            if response.auth and (made := await self._tokens.rows.by_accessor(response.auth["accessor"])):
+                await self._tokens.rows.revoke(made.id)
+            raise LoginRefusal("the password has changed", login)
+        return response
 
     async def _by_code(
         self, entry: AuditScope, mount: EngineMount, users: PasswordUsers, request: SecretsRequest

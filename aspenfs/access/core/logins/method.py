@@ -123,6 +123,7 @@ class Login:
     made_ns: int = 0
     revision: int = 0
     needs_code: bool = False
+    salt: str = ""  # of the password that was checked
 
 
 class LoginRefusal(errors.InvalidArgument):

@@ -133,7 +133,12 @@ class PasswordUsers:
             raise LoginRefusal("locked out", login)
         if not is_right or user.hashed != hashed:
             raise LoginRefusal("wrong password", login)
-        return replace(login, revision=revision, needs_code=needs_code)
+        return replace(login, revision=revision, needs_code=needs_code, salt=_mark(user))
+
+    async def is_current(self, login: Login) -> bool:
+        """Whether the user still has the password that `login` has checked."""
+        user, _ = await self._read(login.alias)
+        return user is not None and _mark(user) == login.salt
 
     async def resume(self, challenge: Challenge) -> Login:
         """Returns the login that was answered with `challenge`. Raises LoginRefusal."""
