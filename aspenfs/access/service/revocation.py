@@ -34,7 +34,7 @@ from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.state_machine.levels import OWN_CREDENTIALS, REVOKED_HOLDERS
 
-REVOKE_PATH: Final = "auth/token/revoke-accessor"
+_REVOKE_PATH: Final = "auth/token/revoke-accessor"
 _PASSES_MAX: Final = 10  # a credential can make another before it ends, so the last pass must find none
 _UNNAMED: Final = frozenset({"root", "token"})  # the names of tokens that have no holder of their own
 _UPDATE: Final = SecretsOperation.UPDATE
@@ -60,6 +60,11 @@ async def collected(
         items.append(item)
 
     return await METHODS[method](core, by, params, keep), items
+
+
+def may_revoke(who: Authorizer) -> bool:
+    """It needs `sudo`, since passwords, second factors and the logins of machines end too."""
+    return who.may_sudo(_UPDATE, _REVOKE_PATH)
 
 
 def may_disable(who: Authorizer, entity: str) -> bool:
@@ -92,7 +97,7 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
         if one.mount.type != "approle"
         or who.may(SecretsOperation.READ, f"{one.mount.path}/role/{one.name}/role-id")
     ]
-    with_tokens = params.get("with_tokens") and may_disable(who, entity)
+    with_tokens = params.get("with_tokens") and may_revoke(who) and may_disable(who, entity)
     tokens = await inventory.held_by(core, holder, tokens_only=True) if with_tokens else []
     return {
         "name": holder.name,
@@ -110,7 +115,14 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
 async def _revoke(
     core: AccessCore, by: CallerCredentials, params: JSON, item: _Item, *, spares: bool, is_preview: bool
 ) -> JSON:
-    who = await core.permit(by, _UPDATE, REVOKE_PATH, lambda one: one.may(_UPDATE, REVOKE_PATH))
+    def allows(who: Authorizer) -> bool:
+        if not may_revoke(who):
+            raise errors.AccessDenied(
+                f"permission denied: no policy allows update and sudo on {_REVOKE_PATH}"
+            )
+        return True
+
+    who = await core.permit(by, _UPDATE, _REVOKE_PATH, allows)
     if unknown := params.keys() - {"name"}:  # it may ask to end less
         raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name")
     holder, notes, _ = await _resolved(core, params)
@@ -122,7 +134,7 @@ async def _revoke(
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
     act = act._replace(params={**act.params, "spare_machines": True}) if spares else act
     with recorded(subject, "cluster", act):
-        if not may_disable(who, holder.ids[0] if holder.ids else ""):  # passwords and keys end too
+        if not may_disable(who, holder.ids[0] if holder.ids else ""):
             raise errors.AccessDenied(f"permission denied: no policy allows you to disable {holder}")
         if not is_preview and not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers]):
             raise errors.NotPermitted(
@@ -183,9 +195,9 @@ class _Revocation:
                 held += (found := await kind(self._core, self._holder))
                 await self._end([one for one in found if one.relation in self._ending])
             if self._ended == before:
-                return held
+                return inventory.distinct(held)
         self._failed["it keeps getting new tokens"] = "run `aspen identity disable`, and then this again"
-        return held
+        return inventory.distinct(held)
 
     async def _end(self, held: list[inventory.Held]) -> None:
         await inventory.revoke_tokens(self._core, held)
@@ -243,9 +255,9 @@ class _Revocation:
             if not store.is_only_member and store.level < level:
                 self.left.append(f"{text}, at members with release {release} or older")
         self.left.append(
-            "its orphan tokens, the secret IDs that it has created at release 0.4.0 or older, the tokens "
-            "that those releases have given for its secret IDs and certificates, and the secrets that it "
-            "has read: `aspen audit search` shows these requests"
+            "its unlisted orphan tokens, the secret IDs that it has created at release 0.4.0 or older, the "
+            "tokens that those releases have given for its secret IDs and certificates, and the secrets "
+            "that it has read: `aspen audit search` shows these requests"
         )
 
     async def _report(self, credential: str) -> None:

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.access.core.identity.ssh_keys import read_key
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.service.revocation import identity_commands
+from aspenfs.access.service.revocation import collected, identity_commands
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
 from tests.support.secrets.people import new_key, rule
@@ -336,5 +336,70 @@ def test_a_revocation_by_accessor_ends_all_descendants_or_is_refused_with_a_name
         else:
             assert "child tokens" in str((await revoke(secrets, accessor))["left"])
         assert [await secrets.is_valid(one) for one in (token, last)] == [False, False]
+
+    run(main)
+
+
+@pytest.mark.parametrize("method", ["preview-own", "revoke-own", "revoke"])
+def test_a_leased_certificate_is_reported_to_end_with_its_token(method):
+    async def main():
+        secrets, serials = await Chains().start(), []
+        await secrets("patch", "pki/roles/web", {"generate_lease": True})
+        ann = await secrets.token("auth/userpass/login/ann", password="p")
+        for token in (ann, await secrets.step(ann)):
+            issued = await secrets("update", "pki/issue/web", {"common_name": "web"}, token=token)
+            serials.append(issued.data["serial_number"])
+        answer = await revoke(secrets, "ann", method)
+        assert [answer["ended"].count(one) for one in serials] == [1, method == "revoke"]
+        assert [str(answer["spared"]).count(one) for one in serials] == [0, method != "revoke"]
+        ended = [bool((await secrets("read", f"pki/cert/{one}")).data["revocation_time"]) for one in serials]
+        assert ended == [method != "preview-own", method == "revoke"]
+
+    run(main)
+
+
+def test_the_orphans_that_somebody_has_made_stay_and_are_named():
+    async def main():
+        secrets, orphans = await Chains().start(), []
+        for name in ("ann", "bob"):
+            login = await secrets.token(f"auth/userpass/login/{name}", password="p")
+            orphans.append(await secrets.token("auth/token/create-orphan", login))
+            orphans.append(await secrets.token("auth/token/create-orphan", orphans[-1]))
+        left = str((await revoke(secrets, "ann"))["left"])
+        assert [one for one in orphans if (await secrets.identity(one)).token in left] == orphans[:2]
+
+    run(main)
+
+
+def test_revoking_and_seeing_accessors_need_sudo():
+    async def main():
+        secrets = await Chains().start()
+        ann = await secrets.token("auth/userpass/login/ann", password="p")
+        bob = CallerCredentials(await secrets.token("auth/userpass/login/bob", password="p"))
+        for method in ("preview", "revoke"):
+            with pytest.raises(errors.AccessDenied, match="sudo"):
+                await collected(secrets.core, bob, f"identity.{method}", {"name": "ann"})
+        found, _ = await collected(
+            secrets.core, bob, "identity.resolve", {"name": "ann", "with_tokens": True}
+        )
+        assert (found["tokens"], await secrets.is_valid(ann)) == ([], True)
+
+    run(main)
+
+
+def test_a_login_whose_password_ends_before_its_token_is_stored_gets_none(monkeypatch):
+    async def main():
+        secrets = await Chains().start()
+        rows = secrets.core.opened().tokens.rows
+        add, before = rows.add, rows.accessors()
+
+        async def add_late(*arguments):
+            await revoke(secrets, "ann")
+            return await add(*arguments)
+
+        monkeypatch.setattr(rows, "add", add_late)
+        with pytest.raises(errors.InvalidArgument, match="invalid username"):
+            await secrets.token("auth/userpass/login/ann", password="p")
+        assert rows.accessors() == before
 
     run(main)

@@ -136,6 +136,8 @@ def test_a_session_is_ended_only_by_its_owner_with_the_right_and_never_by_a_pers
     assert ed.api("POST", "/api/v1/account/end", {"accessor": made["accessor"]}).ok
     team.write("identity/entity/name/ed", policies=[])
     assert ed.api("POST", "/api/v1/account/end", named).status_code == 403
+    assert ed.api("POST", "/api/v1/account/list").status_code == 403
+    assert session["accessor"] not in ed.get("/account").text()
     assert valid(ed, personal) == [True, False]
 
 
@@ -168,7 +170,7 @@ def test_revoking_ends_the_clients_that_somebody_owns_and_lists_those_with_their
 
 
 def test_revoking_by_a_token_needs_the_right_to_disable_and_never_ends_its_own_login(team):
-    ivy, revoker = add(team, "ivy"), team.person({"auth/token/revoke-accessor": "update"})
+    ivy, revoker = add(team, "ivy"), team.person({"auth/token/revoke-accessor": "update sudo"})
     for who, body, status in (
         (revoker, {"name": "ivy"}, 403),
         (team.admin, {"name": "admin"}, 403),

@@ -57,7 +57,7 @@ ROUTES = [
         Route(
             PERSON.replace("ci", role),
             f"POST /api/v1/identity/{one}",
-            {"auth/token/revoke-accessor": "update"},
+            {"auth/token/revoke-accessor": "update sudo"},
             form={"action": one},
             also={"identity/entity/id/*": "read update"},
         )

@@ -8,7 +8,7 @@ If an engine fails to revoke a lease, the lease remains and `tidy` retries each 
 """
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple, Protocol
@@ -148,6 +148,11 @@ class SecretLeases:
                 left += [path + name for name in self._storage.names(f"lease/{path}")]
             elif found := await self._find(path):
                 await self._storage.commit(dict.fromkeys((f"lease/{path}", *_links(path, found[0]))))
+
+    async def of_token(self, accessor: str) -> AsyncIterator[StoredLease]:
+        for row in list(self._storage.walk(prefix := f"token/{accessor}/")):
+            if found := await self._find(row.removeprefix(prefix)):
+                yield found[0]
 
     async def end_of_tokens(self, accessors: Sequence[str]) -> None:
         """Revokes the secret leases of the tokens with these accessors. `tidy` retries those that fail."""
