@@ -10,6 +10,7 @@ import pytest
 from aspenfs.features.secrets.web.keys import with_line_ends
 from tests.mount.site.team import Person
 from tests.support.mount.visitors import Visitor
+from tests.support.waiting import wait_for
 from tests.support.web.browser import ENTER, chromium
 
 SMALL_LOG = True
@@ -129,7 +130,8 @@ def test_a_key_is_edited_deleted_and_rolled_back_in_a_browser(team, browser, fol
     browser.click("summary")
     browser.follow("Yes, delete")
     assert team.admin.api("GET", f"/v1/{key}").status_code == 404
-    browser.follow("History")
+    for words in ("Keys", "Deleted keys", f"{folder}/app.ini"):
+        browser.follow(words)
     assert (browser.text(".removed"), browser.text(".added")) == ("theirs", "d=4")
     with browser.next_page():
         browser.click("section:last-of-type button")
@@ -268,3 +270,59 @@ def test_values_that_compaction_has_spared_need_sudo(team):
     writer.submit(page, revision, 403)
     assert team.read("keys/aged")["value"] == "present"
     assert sudoer.submit(sudoer.get("/keys/aged?tab=history"), revision).text("#value") == "ancient"
+
+
+def test_deleted_keys_are_listed_for_those_who_may_read_them_and_a_moved_value_needs_sudo(team):
+    folder = team.mount.mountpoint / "kv/bin"
+    for name in ("kept", "kept", "lost", "closed", "moved"):
+        team.write(f"keys/bin/{name}", value=f"the {name} one")
+    for name in ("lost", "closed"):
+        (folder / name).unlink()
+    (folder / "moved").rename(folder.parent / "private")
+    person = team.person({"keys/bin/*": WRITES, "keys/bin/closed": "list"})
+    assert "the moved one" not in person.get("/keys/bin/moved?tab=history").text()
+    assert "the moved one" in team.admin.get("/keys/bin/moved?tab=history").text()
+    assert person.get("/keys/bin/?deleted=1").texts("#entries//a") == ["lost"]
+    assert not team.person({"keys/bin/*": "read"}).get("/keys/bin/?deleted=1").all("#entries")
+    (folder / "kept").unlink()  # so that the folder is gone too
+    assert person.get("/keys?deleted=1&q=lo").texts("#entries//a") == ["bin/lost"]
+
+
+def test_the_trail_records_what_a_page_has_shown(team):
+    team.write("secret/data/viewed", data={"a": "b"})
+    team.person({"secret/data/*": "read"}, "viewer").get("/secrets/secret/viewed")
+    pages = team.admin.api("POST", "/api/v1/audit/search", {"name": "viewer"}).json()["items"]
+    found = [(one["operation"], one["path"]) for page in pages for one in map(json.loads, page)]
+    assert found[0] == ("list", "secret/data/viewed")
+    assert found.count(("read", "forge")) == 1  # the sign-in
+
+
+def test_signing_in_again_ends_the_former_session(team):
+    team.write("sys/auth/userpass", type="userpass")
+    team.write("auth/userpass/users/twice", password="a long password")
+    person, thief = Visitor(team.url), Visitor(team.url)
+    for _ in range(2):
+        thief.cookies = person.cookies.copy()
+        person.submit(person.get("/sign-in"), "Sign in", username="twice", password="a long password")
+    thief.get("/secrets", 401)
+    person.get("/secrets")
+
+
+def test_a_typed_value_outlasts_its_session(team, browser):
+    person = team.person({"secret/*": WRITES})
+    browser.sign_in(team.url, person.token)
+    browser.open(f"{team.url}/secrets/secret/late")
+    browser.follow("Paste .env")
+    browser.type("textarea", "PIN=hunter2")
+    team.write("auth/token/revoke", token=person.token)
+    browser.follow("Save")
+    assert "reload this one" in browser.text()
+    assert "hunter2" not in browser.evaluate("document.documentElement.outerHTML")
+    browser.type("[name=token]", team.admin.token + ENTER)
+
+    def is_saved():
+        browser.reload()
+        return "Saved" in browser.text()
+
+    assert wait_for(is_saved, 20), browser.text()
+    assert fields(team, "late") == {"PIN": "hunter2"}

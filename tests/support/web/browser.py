@@ -58,6 +58,9 @@ class Browser:
     def back(self) -> None:
         _call(f"{self._session}/back", {})
 
+    def reload(self) -> None:
+        _call(f"{self._session}/refresh", {})
+
     def sign_in(self, url: str, token: str) -> None:
         """`url`: scheme, host and port."""
         self.open(f"{url}/sign-in")

@@ -46,7 +46,8 @@ class FieldsPage:
         place = self._place
         if not place.may(SecretsOperation.CREATE):
             place.who.require(SecretsOperation.READ, place.path(place.name))
-        self._found = await place.versions.read(place.name, self._number)
+        with place.who.record(SecretsOperation.LIST, place.path(place.name)):  # the names of its fields
+            self._found = await place.versions.read(place.name, self._number)
         try:
             if self._visit.is_post and (done := await self._act()):
                 return redirect(f"{place.address}?done={done}")

@@ -31,14 +31,18 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
         who.require(SecretsOperation.LIST, listing)
     may_list = who.may(SecretsOperation.LIST, listing)
     after = unquote(visit.query.get("after", ""), errors="replace" if place.top else "surrogateescape")
-    if words:
+    are_deleted = False
+    if isinstance(place, KeyPlace) and visit.query.get("deleted"):
+        with who.record(SecretsOperation.LIST, listing):
+            names, are_deleted = await place.deleted(words, after, ROWS + 1), True
+    elif words:
         with who.record(SecretsOperation.LIST, listing):
             names = await _search(place, words, after)
     elif may_list:
         names = list(await place.names(after, ROWS + 1))
     else:
         names = [name for name in _way(place, folder) if name > after]
-    rows = [(name, bool(words) or not name.endswith("/")) for name in names[:ROWS]]
+    rows = [(name, bool(words) or are_deleted or not name.endswith("/")) for name in names[:ROWS]]
     readable = [
         name
         for name, is_value in rows
@@ -50,6 +54,7 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
         "facts": await place.described(readable),
         "after": quote(rows[-1][0], errors="surrogateescape") if len(names) > ROWS else "",
         "may_list": may_list,
+        "are_deleted": are_deleted,
         "may_create": who.may(SecretsOperation.CREATE, place.path(f"{folder}*"))
         or who.may_create_below(place.path(folder).removesuffix("/")),
     }

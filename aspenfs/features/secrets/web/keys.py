@@ -3,6 +3,7 @@
 import re
 from collections import Counter, defaultdict
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -21,7 +22,6 @@ from aspenfs.features.secrets.web.versions import result_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 from aspenfs.state_machine.endings import written_ns
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import Record
 
 _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1a]")
@@ -33,6 +33,7 @@ class KeyPage:
     def __init__(self, visit: Visit, place: KeyPlace, tree: KVTree) -> None:
         self._visit, self._who, self._name, self._path = visit, place.who, place.name, place.path(place.name)
         self._tree, self._store, self._key = tree, tree.space.store, KEYS + as_bytes(place.name)
+        self._may_read = partial(place.may_read, place.name)
 
     async def answer(self) -> WebPage | Response:
         visit = self._visit
@@ -50,16 +51,6 @@ class KeyPage:
             return redirect(f"{address_of(self._name, 'keys', is_value=True)}?done={await self._act()}")
         except errors.AspenError as error:
             return self._page(is_overtaken=isinstance(error, errors.Conflict)).refused(error)
-
-    def _may_read(self, value: PastValue) -> bool:
-        """An earlier value needs `sudo`, unless etcd's API would give it: by a read at an old revision."""
-        if not value.ended or self._who.may_sudo(SecretsOperation.READ, self._path):
-            return True
-        with suppress(errors.Compacted):
-            then = self._store.get(self._key, revision=value.ended - 1)
-            is_served = then is not None and then.value == value.record.value
-            return is_served and self._who.may_freely(SecretsOperation.READ, self._path)
-        return False
 
     def _value(self, revision: int) -> bytes:
         for value in self._store.past_values(self._key):

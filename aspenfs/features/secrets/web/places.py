@@ -20,6 +20,11 @@ from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.site.api import Visit, no_page
 from aspenfs.limits import KEY_BYTES_MAX, KIB
 from aspenfs.state_machine.endings import written_ns
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.past_values import PastValue
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import prefix_end
+from aspenfs.stored.rollback import is_scratch
 
 EDITED_BYTES_MAX: Final = 64 * KIB  # of a value in a form, whose encoding can take six times as much
 
@@ -84,14 +89,14 @@ class SecretPlace:
 
 
 class KeyPlace:
-    """A key or folder of kv/. Its methods are those that `folders.py` uses of a `SecretPlace`."""
+    """A key or folder of kv/. It has the methods that `folders.py` uses of a `SecretPlace`."""
 
     top = ""
 
-    def __init__(self, who: Authorizer, name: str, keys: PlainKeys) -> None:
+    def __init__(self, who: Authorizer, name: str, keys: PlainKeys, store: Store) -> None:
         if len(as_bytes(name)) > KEY_BYTES_MAX:
             raise errors.NameTooLong(f"a key has at most {KEY_BYTES_MAX} bytes")
-        self.who, self.name, self._keys = who, name, keys
+        self.who, self.name, self._keys, self._store = who, name, keys, store
 
     def path(self, name: str) -> str:
         return ExactPath(f"keys/{name}")
@@ -119,6 +124,44 @@ class KeyPlace:
             if record := self._keys.get(self.name + name):
                 found[name] = f"{len(record.value):,} B", written_ns(record) / 1e9
         return found
+
+    def may_read(self, name: str, value: PastValue) -> bool:
+        """Judges a value of a key that the visitor may read. An earlier one needs `sudo`, unless etcd's API
+        would give it, by a read at an old revision. So does one that has moved, perhaps into secrets/.
+        """
+        if not value.ended or self.who.may_sudo(SecretsOperation.READ, self.path(name)):
+            return True
+        with suppress(errors.Compacted):
+            then = self._store.get(KEYS + as_bytes(name), revision=value.ended - 1)
+            is_served = then is not None and then.value == value.record.value and not value.has_left
+            return is_served and self.who.may_freely(SecretsOperation.READ, self.path(name))
+        return False
+
+    async def deleted(self, words: Sequence[str], after: str, limit: int) -> list[str]:
+        """Returns the deleted keys below this folder whose last value the visitor may read, and whose own
+        folder it may list. Like a folder's rollback, it omits leased and renamed keys and editors' files.
+        """
+        begin, found = KEYS + as_bytes(self.name), list[str]()
+        start = begin + as_bytes(after) + b"\0"
+        while len(found) < limit and (key := self._store.first_with_history(start, prefix_end(begin))):
+            await trio.lowlevel.checkpoint()
+            start, below = key + b"\0", as_text(key[len(begin) :])
+            if all(map(below.casefold().__contains__, words)) and self._can_return(self.name + below):
+                found.append(below)
+        return found
+
+    def _can_return(self, name: str) -> bool:
+        listing = self.listing(name[: name.rfind("/") + 1])
+        if (
+            not self.who.may(SecretsOperation.LIST, listing)
+            or self._keys.get(name)
+            or is_scratch(as_bytes(name))
+        ):
+            return False
+        return any(
+            last.ending and not (last.ending.moved_to or last.record.lease) and self.may_read(name, last)
+            for last in self._store.past_values(KEYS + as_bytes(name))[:1]
+        )
 
 
 def mark_of(found: SecretVersion | None) -> str:

@@ -65,7 +65,7 @@ async def _secrets(
 
 async def _keys(site: Site, core: AccessCore, tree: KVTree, visit: Visit) -> WebPage | Response:
     who, raw = await site.admit(visit), visit.request.scope["raw_path"]
-    place = KeyPlace(who, name_in(raw), PlainKeys(core.store, core.clock))
+    place = KeyPlace(who, name_in(raw), PlainKeys(core.store, core.clock), core.store)
     if not place.name or raw.endswith(b"/"):  # a key, too, can end with a slash
         return await folders.answer(visit, place)
     return await KeyPage(visit, place, tree).answer()

@@ -10,7 +10,7 @@ data. The key is HMAC-SHA256 of `aspenfs pages session 1` and the salt, under th
 salt of zeros. It encrypts one text, so the nonce is zero.
 
 The salt is `reveals1` and 16 random bytes. Releases up to 0.5.0 accept such a cookie, but their own lack that
-mark, and never count as a recent sign-in.
+mark, and open none of the pages that are newer.
 
 If the sign-in has made the token by a login, a zero byte precedes it, and signing out revokes it.
 
@@ -66,6 +66,10 @@ class SessionCookies:
         except (ValueError, struct.error, InvalidTag):
             return None
         return token.decode() if self._clock.time_ns() < end_s * 10**9 else None
+
+    def is_outdated(self, cookie: str) -> bool:
+        """Whether a cookie that `open` has accepted was made by a release up to 0.5.0."""
+        return not _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))[1].startswith(_MARK)
 
     def is_recent(self, cookie: str) -> bool:
         """Whether a cookie that `open` has accepted was made in the last RECENT_S."""

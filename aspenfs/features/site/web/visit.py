@@ -76,6 +76,8 @@ class Visit:
 
     `token` is not verified yet; `name` is its holder, for display. `form` is set only after the origin check.
     `is_recent`: the visitor has signed in within the last minutes. `is_admitted`: `Site.admit` has passed.
+    `is_outdated`: the session dates from a release whose cookies could not reach keys or secrets.
+    `audits_itself`: the page's requests are audited one by one, so the check of its token needs no record.
     """
 
     request: Request
@@ -85,6 +87,8 @@ class Visit:
     name: str = ""
     is_recent: bool = False
     is_admitted: bool = False
+    is_outdated: bool = False
+    audits_itself: bool = False
     concealed: ConcealedTexts = field(default_factory=ConcealedTexts)
 
     @property

@@ -25,6 +25,7 @@ def add_to(site: Site, catalog: TopicCatalog, secrets: AccessCore) -> None:
 
 
 async def _answer(site: Site, catalog: TopicCatalog, secrets: AccessCore, visit: Visit) -> WebPage:
+    visit.audits_itself = True
     await site.identify(visit)
     if not visit.token:
         raise errors.AccessDenied("this needs a token")

@@ -48,7 +48,11 @@ def test_a_session_is_recent_for_some_minutes_unless_an_earlier_release_has_made
     with monkeypatch.context() as earlier:
         earlier.setattr("aspenfs.features.site.web.sessions._MARK", b"")
         cookie = trio.run(now.seal, "token")
-    assert (trio.run(now.open, cookie), now.is_recent(cookie)) == ("token", False)
+    assert (trio.run(now.open, cookie), now.is_recent(cookie), now.is_outdated(cookie)) == (
+        "token",
+        False,
+        True,
+    )
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,10 @@ import trio
 from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
+from aspenfs.access.core.router import Authorizer
 from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
 from aspenfs.features.forge.core.policy import PIJUL
+from aspenfs.features.forge.core.ports import ANONYMOUS
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
 from aspenfs.features.forge.pijul import page as pijul_page
 from aspenfs.features.forge.service.context import ForgeService
@@ -56,11 +58,22 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
 def add_to(site: Site, service: ForgeService) -> None:
     answer, identify = partial(_answer, service), partial(_identify, service)
     package, for_me = "aspenfs.features.forge.web.pages", partial(_waiting, service)
-    site.add(SiteSection("forge", "Repositories", package, answer, identify, rank=10))  # some may be public
+    shows = partial(_is_of_use, service)
+    site.add(SiteSection("forge", "Repositories", package, answer, identify, shows, rank=10, is_public=True))
     site.add(
         SiteSection("waiting", "For me", package, for_me, shows=lambda who: who.may_reach("forge"), rank=20)
     )
     site.add(SiteSection("account", "", package, partial(_account, service)))
+
+
+def _is_of_use(service: ForgeService, who: Authorizer) -> bool:
+    """Whether a visitor has rights in the forge, or a repository may be public. It examines only a few."""
+    with suppress(errors.AspenError):
+        return who.may_reach("forge") or any(
+            count == ROWS or ANONYMOUS in service.forge.find(name).settings.readers
+            for count, name in enumerate(service.forge.names("", ROWS + 1))
+        )
+    return True
 
 
 async def _account(service: ForgeService, visit: Visit) -> WebPage | Response:
@@ -75,7 +88,9 @@ async def _waiting(service: ForgeService, visit: Visit) -> WebPage:
 
 async def _identify(service: ForgeService, visit: Visit) -> authentication.Visitor:
     visit.token = visit.token or authentication.token_in(visit.request.headers)
-    visitor = await authentication.identify(service, visit.peer, visit.token)
+    if visit.audits_itself:
+        await service.forge.store.barrier()
+    visitor = await authentication.identify(service, visit.peer, visit.token, is_repeated=visit.audits_itself)
     visit.name = visitor.who.name if visitor.is_named else ""
     return visitor
 
