@@ -27,7 +27,7 @@ def hosts():
         yield cluster
 
 
-def test_a_checkout_fails_only_if_it_leaves_a_deleted_file_or_would_detach_head(hosts):
+def test_a_checkout_fails_only_if_it_leaves_a_deleted_file_and_keeps_the_default_branch(hosts):
     first, second, _ = hosts
     first.call("forge.create", name="r", writers=["*"])
     work, bare = make(first.base / "checked"), first.mountpoint / "forge/r.git"
@@ -36,7 +36,7 @@ def test_a_checkout_fails_only_if_it_leaves_a_deleted_file_or_would_detach_head(
 
     def check_out(node, tree, outcome=git, command="checkout -f main", uid=NOBODY):
         there = f"--git-dir={node.mountpoint}/forge/r.git", f"--work-tree={node.mountpoint / tree}"
-        outcome(node.base, *there, *command.split(), uid=uid)
+        return outcome(node.base, *there, *command.split(), uid=uid)
 
     (work / "pages").mkdir()
     for name in ("pages/old", "setting"):  # the second host has no index, and then a stale one
@@ -52,14 +52,42 @@ def test_a_checkout_fails_only_if_it_leaves_a_deleted_file_or_would_detach_head(
         check_out(second, local, uid=0)
         (shared / name).unlink()
         check_out(second, shared)
-    check_out(second, shared, refused, "checkout -f tags/setting")
-    check_out(second, shared, command="read-tree --reset -u tags/pages/old")
+    check_out(second, shared, command="checkout -f tags/setting")
+    check_out(second, shared, command="reset --hard tags/pages/old")
+    assert check_out(second, shared, command="describe --tags") == "pages/old"
+    check_out(second, shared, refused, "commit --allow-empty -m lost")
     assert ((shared / "pages/old").exists(), (shared / "setting").exists()) == (True, False)
-    assert git(bare, "symbolic-ref", "HEAD") == "refs/heads/main"
+    own = second.mountpoint / "forge/r.git"
+    refused(own, "update-ref", "--no-deref", "HEAD", "main", uid=NOBODY)
+    assert git(own, "symbolic-ref", "HEAD", uid=NOBODY) == "refs/heads/main"
+    assert git(bare, "rev-parse", "HEAD") == git(work, "rev-parse", "main")
+    check_out(second, shared)
+    assert check_out(second, shared, command="symbolic-ref HEAD") == "refs/heads/main"
     git(work, "checkout", "--detach")
     head = commit(work, "f", "on no branch")
     git(work, "clone", "--bare", work, copy := bare.with_name("detached.git"))
     assert git(copy, "rev-parse", "HEAD") == head
+
+
+def test_a_rollback_on_another_host_leaves_no_file_behind_silently(hosts):
+    first, second, _ = hosts
+    work = make(first.base / "rolled")
+    commit(work, "old", "withdrawn")
+    git(work, "rm", "old")
+    commit(work, "new", "premature")
+    git(work, "clone", "--bare", work, first.mountpoint / "forge/rolled.git")
+    (first.mountpoint / "files/rolled").mkdir()
+
+    def check_out(node, revision, outcome=git):
+        there = "--git-dir=forge/rolled.git", "--work-tree=files/rolled"
+        outcome(node.mountpoint, *there, "checkout", "-f", revision)
+
+    check_out(first, "main")
+    for node, revision, left in ((second, "main~", "new"), (first, "main", "old")):
+        check_out(node, revision, refused)
+        assert f"(1): '{left}'" in node.new_log()
+        (node.mountpoint / "files/rolled" / left).unlink()
+        check_out(node, revision)
 
 
 def install_recipe(hosts):

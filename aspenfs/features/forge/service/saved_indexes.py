@@ -1,5 +1,5 @@
 """Keeps the git indexes of `git --work-tree` on this host's disk, in one file for each repository and uid.
-A second file names the base of each index.
+A second file names the base of each index, and a third its detached HEAD.
 """
 
 import os
@@ -65,6 +65,21 @@ class SavedIndexes:
                 path.write_bytes(commit)
             now_ns = time.time_ns()  # the kernel's own stamp may precede that of the commit's reflog entry
             os.utime(path, ns=(now_ns, now_ns))
+
+    def head(self, repository: bytes, uid: int) -> bytes:
+        try:
+            return self._path(repository, uid, ".head").read_bytes()
+        except FileNotFoundError:
+            return b""
+
+    async def set_head(self, repository: bytes, uid: int, commit: bytes) -> None:
+        path = self._path(repository, uid, ".head")
+        with disk_errors():
+            if commit:
+                self._directory.mkdir(mode=0o700, exist_ok=True)
+                await trio.to_thread.run_sync(write_file, path, commit)
+            else:
+                path.unlink(missing_ok=True)
 
     def drop_deleted(self, exists: Callable[[bytes], object]) -> None:
         for path in self._directory.glob("[0-9a-f]" * 16 + "-*"):

@@ -287,12 +287,10 @@ class GitWriteHandler:
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
             if self.local.get(new_path + b".lock") is not file:
                 raise errors.InvalidArgument("a ref is changed by the file that locks it")
-            if new_path == b"HEAD" and not area.creation.note_head(self._caller):
-                _check_stays_attached(file)
-            is_same_head = new_path == b"HEAD" and file.content(REF_FILE_BYTES_MAX).strip() == file.base
-            if is_same_head and not area.repository.settings.may_administer(self._who):
-                return True  # each checkout writes HEAD, which may take an admin
-            await self._transaction().commit(new_path + b".lock", file)
+            if new_path == b"HEAD":
+                await self._store_head(file)
+            else:
+                await self._transaction().commit(new_path + b".lock", file)
             return True
         if new_path == b"packed-refs":
             await self._transaction().commit(NEW_PACKED, file)
@@ -328,6 +326,23 @@ class GitWriteHandler:
         if pack is None or pack[1] != b"objects/pack/":
             raise errors.NotPermitted(f"{new_path.decode(errors='replace')}: git has no such file")
         return await self._take_index(file, new_path, pack[2])
+
+    async def _store_head(self, lock: LocalFile) -> None:
+        """Sets the default branch, or detaches the HEAD of the caller's work tree."""
+        area, value = self.area, lock.content(REF_FILE_BYTES_MAX).strip()
+        if not area.creation.note_head(self._caller) and OBJECT_ID.fullmatch(value):
+            if area.work.has_work_tree(self._caller):
+                await area.work.detach(value, self._caller, self._who)
+                return
+            if (lock.base or b"").startswith(SYMBOLIC):
+                raise errors.NotPermitted(
+                    "a detached HEAD would leave all users without a default branch: "
+                    "check a tag or commit out with `git --work-tree=DIR read-tree --reset -u REVISION`"
+                )
+        # Each checkout writes HEAD, which may take an admin.
+        if value != lock.base or area.repository.settings.may_administer(self._who):
+            await self._transaction().commit(b"HEAD.lock", lock)
+        await area.work.attach(self._caller)
 
     # --- objects ---
 
@@ -386,15 +401,6 @@ class GitWriteHandler:
         if is_alias and stored in area.repository.packs:
             area.pack_names.keep(given, stored, len(stored))
         return not is_alias or stored in area.repository.packs
-
-
-def _check_stays_attached(lock: LocalFile) -> None:
-    """Refuses to detach HEAD. If that were only ignored, a later `git reset` would move the branch."""
-    if (lock.base or b"").startswith(SYMBOLIC) and OBJECT_ID.match(lock.content(REF_FILE_BYTES_MAX)):
-        raise errors.NotPermitted(
-            "a detached HEAD would leave all users without a default branch: "
-            "check a tag or commit out with `git --work-tree=DIR read-tree --reset -u REVISION`"
-        )
 
 
 def _name_by_objects(index: bytes) -> bytes:

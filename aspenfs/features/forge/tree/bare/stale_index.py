@@ -21,6 +21,7 @@ from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.trial_merge import EMPTY_TREE
 
+CHECKOUT: Final = b"CHECKOUT"  # the reflog's name for the detached HEAD of a work tree
 _VALUES_MAX: Final = 2_000  # of the reflog, and of the present refs: the checkout waits meanwhile
 _ENTRIES_MAX: Final = 200_000  # that differ; trees that name one subtree many times can have billions
 _SKEW_NS: Final = 60 * 1_000_000_000  # by which a change's time may precede its arrival on this host
@@ -42,7 +43,7 @@ class MissedCheckouts:
     ) -> Mapping[bytes, set[bytes]]:
         """Returns the blobs, by path, of the commits since `since_ns` whose paths are in neither index.
 
-        The `former` index matched the commit `base` then. An index that has no ref's tree is no checkout.
+        The `former` index matched the commit `base` then.
         """
         refs, tree = self._repository.refs, _tree_of(index)
         if not tree:
@@ -54,17 +55,21 @@ class MissedCheckouts:
         if not (sources := {name for name, one in missed if one == tree}):
             names = islice(chain(defaults, refs.below(HEADS), refs.below(TAGS)), _VALUES_MAX)
             sources = {name for name, one in await self._trees([(one, one) for one in names]) if one == tree}
-        deployed = sources | defaults
+        if not sources and former and not _tree_of(former):
+            return {}  # staged changes are being committed
+        deployed = {CHECKOUT, *sources, *defaults}
         others = [one for name, one in missed if name in deployed or name.startswith(TAGS)]
-        found = await self._only_in(others, tree) if sources else {}
+        found = await self._only_in(others, tree)
         with suppress(errors.NotFound):
             for path in await self._only_in([_tree_of(former)], tree) if found else ():
                 found.pop(path, None)
         return found
 
     def _values_since(self, base: bytes, since_ns: int) -> tuple[list[tuple[bytes, bytes]], set[bytes]]:
-        """Returns each changed ref with a revision for its new value, and the refs that HEAD has named."""
+        """Returns the values that HEAD and each changed ref have had, and the refs that HEAD has named."""
         values, defaults = [], set(symbolic_ref_chain(self._repository, b"HEAD"))
+        if (head := self._history.ref(b"HEAD")) and head != base:
+            values.append((b"HEAD", head))
         for entry in islice(chain.from_iterable(reflog.pages(self._repository)), _VALUES_MAX):
             name, old, new = entry.change
             if entry.time_ns <= since_ns - (0 if new == base else _SKEW_NS):
@@ -73,7 +78,9 @@ class MissedCheckouts:
                 defaults.update(one.removeprefix(SYMBOLIC) for one in (old, new) if one)
             if new:
                 values.append((name, new.removeprefix(SYMBOLIC)))
-        return values, defaults
+            if old and old != base:
+                values.append((name, old.removeprefix(SYMBOLIC)))
+        return list(dict.fromkeys(values)), defaults
 
     async def _trees(self, values: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         found = []

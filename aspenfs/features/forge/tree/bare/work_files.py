@@ -6,6 +6,9 @@ the files of another user's checkout, and git takes any file at the top for a re
 The branch is shared, though. A commit stores the whole index, so it would undo what other users, hosts,
 pushes and merges have added since the index last matched the branch. `WorkFiles.check_commit` refuses that.
 A work tree can be shared too, so a checkout fails if it has left deleted files there (`stale_index.py`).
+
+HEAD is everybody's default branch. So a checkout of a tag or commit detaches it only for that user's commands
+with a work tree on this host. If they did not see that, their `git reset` would move the branch.
 """
 
 import os
@@ -17,11 +20,12 @@ from aspenfs import errors
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.names import printable_ref
+from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import reflog
-from aspenfs.features.forge.core.refs.ancestry import is_ancestor
+from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable, is_left
-from aspenfs.features.forge.tree.bare.stale_index import MissedCheckouts
+from aspenfs.features.forge.tree.bare.stale_index import CHECKOUT, MissedCheckouts
 from aspenfs.features.forge.tree.nodes import logging_refusal
 from aspenfs.limits import MIB
 from aspenfs.vfs.tree import Caller
@@ -116,10 +120,35 @@ class WorkFiles:
         """
         history = GitHistory(self._forge.by_id(self._id), self._host.git)
         with suppress(errors.NotFound, errors.TooLarge):
-            commit = await history.commit(history.ref(b"HEAD") or b"")
+            commit = await history.commit(self.detached_head(caller) or history.ref(b"HEAD") or b"")
             tree = bytes.fromhex(commit.tree.decode())
             if any(one and one.names and tree in one.spool.read(0, one.size) for one in indexes):
                 self._host.indexes.set_base(self._id, caller.uid, commit.id)
+
+    def has_work_tree(self, caller: Caller) -> bool:
+        """Whether the caller is a git that may have a work tree. A hidden one might be serving a clone."""
+        callers = self._host.callers
+        return bool(callers.runs(caller.pid, b"git")) and callers.names_work_tree(caller.pid) is not False
+
+    def detached_head(self, caller: Caller) -> bytes:
+        """Returns the commit that the caller sees in HEAD, or nothing if it sees the repository's HEAD."""
+        commit = self._host.indexes.head(self._id, caller.uid)
+        return commit if commit and self.has_work_tree(caller) else b""
+
+    async def detach(self, commit: bytes, caller: Caller, who: Principal) -> None:
+        """Sets the caller's own HEAD. The reflog tells other users and hosts which files to look for."""
+        repository, indexes = self._forge.by_id(self._id), self._host.indexes
+        await check_commit(repository, commit)
+        change = RefChange(CHECKOUT, indexes.head(self._id, caller.uid) or None, commit)
+        logged = reflog.record(repository, [change], who, self._clock.time_ns())
+        await repository.store.txn([repository.still_exists()], logged)
+        await indexes.set_head(self._id, caller.uid, commit)
+        await self._note_base(caller, self.table.file(_path(_INDEX, caller)))
+
+    async def attach(self, caller: Caller) -> None:
+        if self._host.indexes.head(self._id, caller.uid):
+            await self._host.indexes.set_head(self._id, caller.uid, b"")
+            await self._note_base(caller, self.table.file(_path(_INDEX, caller)))
 
     def is_commit_message(self, file: LocalFile, caller: Caller) -> bool:
         return file is self.table.get(_path(COMMIT_MESSAGE, caller))
@@ -129,6 +158,8 @@ class WorkFiles:
         caller has only reset it. `git commit` writes its message after it has read HEAD, and compares that
         value in the end.
         """
+        if self.detached_head(caller):
+            raise errors.NotPermitted("no ref would keep a commit on a detached HEAD: check out a branch")
         index, lock = (self.table.file(_path(name, caller)) for name in (_INDEX, _INDEX + b".lock"))
         if not (index or lock) or self._host.callers.runs(caller.pid, b"git") is False:
             return  # GIT_INDEX_FILE names another index, or an editor saves the message
