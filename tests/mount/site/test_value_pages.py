@@ -326,3 +326,16 @@ def test_a_typed_value_outlasts_its_session(team, browser):
 
     assert wait_for(is_saved, 20), browser.text()
     assert fields(team, "late") == {"PIN": "hunter2"}
+
+
+def test_sharing_for_reading_says_that_the_right_to_write_remains(team):
+    team.person({}, "demoted")
+    for right in ("write", "read"):
+        page = team.admin.post("/secrets/secret/lent?tab=access", {"name": "demoted", "right": right})
+        assert ("can also change" in page.text()) == (right == "read")
+
+
+def test_a_folder_without_its_slash_links_to_the_folder(team):
+    team.write("secret/data/habit/db", data={"a": "b"})
+    assert team.admin.get("/secrets/secret/habit").link("a folder of this name").endswith("/habit/")
+    assert "a folder" not in team.person({"secret/data/habit": WRITES}).get("/secrets/secret/habit").text()

@@ -65,6 +65,9 @@ class FieldsPage:
         )
         values = {
             "exists": found is not None,
+            "is_folder": not found
+            and place.may(SecretsOperation.LIST, "metadata")
+            and place.has(f"{place.name}/"),
             "may_read": may_read,
             "version": found and may_read and (found.number, found.version.created_ns / 1e9),
             "is_destroyed": bool(found and found.version.destroyed),

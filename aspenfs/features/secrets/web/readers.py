@@ -47,11 +47,12 @@ async def _share(visit: Visit, place: SecretPlace) -> str:
     }
     answer = (await place.who.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
     effects = (one for one in answer["effects"] if one["path"] == place.path(place.name))
-    reads = any("read" in one["capabilities"] for one in effects)
+    allowed = {capability for one in effects for capability in one["capabilities"]}
+    reads = "read" in allowed
     if reads != (verb == "allow"):
         effect = "still lets them read it" if reads else "keeps them from reading it"
         raise errors.Conflict(f"that is stored, but another rule {effect}: see `aspen access check`")
-    return verb
+    return "writes" if reads and "update" in allowed and not data["write"] else verb
 
 
 async def _page(
