@@ -178,6 +178,8 @@ def test_a_value_needs_a_post_and_a_recent_sign_in_and_only_that_counts_as_a_rea
             "POST", f"{address}?tab={tab}", data={"action": action}, headers=headers
         )
         assert (page.status, "Sign in again" in page.text(), "hunter2" in page.text()) == (403, True, False)
+    late = {"editor": "add", "action": "save", "name": "a", "text": "typed"}
+    assert Visitor(team.url).request("POST", address, data=late, headers=headers).text("textarea") == "typed"
     assert "No read" in team.admin.get(f"{address}?tab=access").text("#reads")
     assert "hunter2" in press(ann, ann.get(address), "reveal").text()
     assert "ann once" in team.admin.get(f"{address}?tab=access").text("#reads")
