@@ -4,6 +4,10 @@ One client process drives three members of each system, and spreads its clients 
 linearizable. The column `empty` is our gRPC stack with a handler that does nothing; it shows what the stack
 and this client allow. The last rows are what many watches cost our three daemons, beside the same watches on
 the control socket.
+
+The part `tls` measures gRPC as other hosts use it. Both systems have TLS, for clients and between members,
+and check a token at each call. Its user may read and write all keys, and is no administrator. Only aspenfs
+keeps an audit trail. CPU time is that of all three members.
 """
 
 import argparse
@@ -13,11 +17,12 @@ import multiprocessing
 import os
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, aclosing, contextmanager
 from functools import partial
-from itertools import cycle
+from itertools import cycle, product
 from multiprocessing.connection import Connection
+from pathlib import Path
 
 import grpc
 
@@ -26,16 +31,30 @@ from tests.support.mount.clusters import Cluster
 from tests.support.mount.etcd_process import server_pid
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
+from tests.support.web import self_signed
 from tools.benchmarks.watch import drain, following, measure, of_key, pids
-from tools.harness.dispatch import CLEANUP
-from tools.harness.figures import interleaved, median, memory_mib, new_samples, print_table, save
-from tools.harness.fixtures import connect, new_cluster, start_peer
-from tools.stress_runs.etcd_comparison.servers import Server
+from tools.harness.dispatch import CLEANUP, ROOT
+from tools.harness.figures import (
+    cpu_s,
+    interleaved,
+    median,
+    median_ratio,
+    memory_mib,
+    new_samples,
+    print_table,
+    save,
+)
+from tools.harness.fixtures import connect, new_cluster, scratch, start_peer
+from tools.stress_runs.etcd_comparison.servers import Server, etcdctl
 
 QUICK = "--rounds 1 --seconds 0.3 --watches 30"
-PARTS = ("requests", "watches")
+PARTS = ("tls", "requests", "watches")
 CLIENTS = (1, 16, 128)
 VALUE = bytes(100)
+CALLS = {"gets": "Range", "puts": "Put"}
+CHANNEL = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
+USER, PASSWORD = "bench", "password-of-the-benchmark"
+POLICY = 'path "keys/*" { capabilities = ["create", "update", "read"] }'
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,18 +62,35 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seconds", type=float, default=3, help="for each figure of a round")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="only these")
     parser.add_argument("--watches", type=int, default=10_000)
+    parser.add_argument("--clients", type=int, nargs="+", default=CLIENTS, help="at once (default: 1 16 128)")
+    parser.add_argument("--against", type=Path, metavar="TREE", help="another checkout, for the part tls")
 
 
 class Grpc:
-    """A client with a connection of its own."""
+    """A client with a connection of its own. With the server's `certificate` it uses TLS."""
+
+    def __init__(self, certificate: bytes = b"", token: str = "") -> None:
+        self._certificate, self._metadata = certificate, [("token", token)] if token else None
 
     async def connect(self, address: str, stack: AsyncExitStack) -> None:
-        options = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
-        self._channel = await stack.enter_async_context(grpc.aio.insecure_channel(address, options))
+        if self._certificate:
+            options = [*CHANNEL, ("grpc.ssl_target_name_override", "localhost")]
+            channel = grpc.aio.secure_channel(
+                address, grpc.ssl_channel_credentials(self._certificate), options
+            )
+        else:
+            channel = grpc.aio.insecure_channel(address, CHANNEL)
+        self._channel = await stack.enter_async_context(channel)
         self._calls = {name: self._channel.unary_unary(METHODS[name].path) for name in ("Range", "Put")}
 
     async def call(self, name: str, **fields: bytes) -> None:
-        await self._calls[name](METHODS[name].request(**fields).SerializeToString())
+        await self._calls[name](METHODS[name].request(**fields).SerializeToString(), metadata=self._metadata)
+
+    async def log_in(self) -> str:
+        method = METHODS["Authenticate"]
+        request = method.request(name=USER, password=PASSWORD).SerializeToString()
+        answer = await self._channel.unary_unary(method.path)(request, wait_for_ready=True, timeout=120)
+        return method.response.FromString(answer).token
 
     async def watch(self, key: bytes) -> AsyncIterator[object]:
         stream = self._channel.stream_stream(METHODS["Watch"].path)()
@@ -88,7 +124,7 @@ class Json:
             yield await self._reader.readuntil(b"}\n")
 
 
-async def _connect(kind: type, addresses: list[str], count: int, stack: AsyncExitStack) -> list:
+async def _connect(kind: Callable, addresses: list[str], count: int, stack: AsyncExitStack) -> list:
     clients = [kind() for _ in range(count)]
     for number, client in enumerate(clients):
         await client.connect(addresses[number % len(addresses)], stack)
@@ -98,7 +134,11 @@ async def _connect(kind: type, addresses: list[str], count: int, stack: AsyncExi
     return clients
 
 
-async def _rate(kind: type, addresses: list[str], method: str, count: int, seconds: float) -> float:
+async def _rate(
+    kind: Callable, addresses: list[str], method: str, count: int, seconds: float, servers: Sequence[int] = ()
+) -> tuple[float, float]:
+    """Returns the calls a second, and the CPU time of the processes `servers` in µs a call."""
+
     async def repeat(number: int, client: Grpc | Json) -> int:
         calls, fields = 0, {"key": b"%d" % number} | ({"value": VALUE} if method == "Put" else {})
         while time.monotonic() < began + seconds:
@@ -108,8 +148,9 @@ async def _rate(kind: type, addresses: list[str], method: str, count: int, secon
 
     async with AsyncExitStack() as stack:
         clients = await _connect(kind, addresses, count, stack)
-        began = time.monotonic()
-        return sum(await asyncio.gather(*map(repeat, range(count), clients))) / (time.monotonic() - began)
+        began, used_s = time.monotonic(), cpu_s(*servers)
+        calls = sum(await asyncio.gather(*map(repeat, range(count), clients)))
+        return calls / (time.monotonic() - began), (cpu_s(*servers) - used_s) * 1e6 / calls
 
 
 async def _watch_ms(kind: type, addresses: list[str], seconds: float) -> float | None:
@@ -143,6 +184,81 @@ def _serve_nothing(address: str) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
+    figures = {}
+    if "tls" in arguments.parts:
+        print_table("median", figures := _with_tls(arguments))
+    if {*arguments.parts} - {"tls"}:
+        figures |= _without_tls(arguments)
+    save(arguments, figures)
+
+
+def _aspenfs_with_tls(tls: Path, source: Path, stack: ExitStack) -> tuple[list[str], list[int]]:
+    """Starts three members with the user. Returns their addresses and processes."""
+    cluster = new_cluster(source=source, stack=stack)
+    addresses = [f"127.0.0.1:{free_port()}" for _ in cluster]
+    for node, address in zip(cluster, addresses, strict=True):
+        node.options = f"etcd={address},etcd_cert={tls}.crt,etcd_key={tls}.key"
+    cluster.start()
+
+    def write(number: int, path: str, **data: object) -> dict:
+        with connect(cluster[number]) as client:
+            return client.call("secrets.request", operation="update", path=path, data=data).result
+
+    key = write(1, "sys/init", secret_shares=1, secret_threshold=1)["data"]["keys"][0]
+    write(1, f"sys/policies/acl/{USER}", policy=POLICY)
+    write(1, "sys/auth/userpass", type="userpass")
+    write(1, f"auth/userpass/users/{USER}", password=PASSWORD, token_policies=USER)
+    for number in 2, 3:
+        write(number, "sys/unseal", key=key)
+    return addresses, [*pids(cluster), *map(server_pid, cluster)]
+
+
+def _etcd_with_tls(tls: Path, stack: ExitStack) -> tuple[list[str], list[int]]:
+    """Does the same for etcd."""
+    etcd = start_peer("etcd", stack, TLS=str(tls))
+    endpoint = etcd.endpoints[0].replace("127.0.0.1", "https://localhost")
+    for line in (
+        f"user add root:{PASSWORD}",
+        f"user add {USER}:{PASSWORD}",
+        f"role add {USER}",
+        f"role grant-permission {USER} --from-key readwrite 0",
+        f"user grant-role {USER} {USER}",
+        "auth enable",
+    ):
+        done = etcdctl(f"--endpoints={endpoint}", f"--cacert={tls}.crt", *line.split())
+        assert not done.returncode, done.stderr
+    return etcd.endpoints, [int(path.read_text()) for path in etcd.path.glob("*.pid")]
+
+
+def _with_tls(arguments: argparse.Namespace) -> dict:
+    self_signed.make(tls := scratch() / "server", "localhost")
+    certificate, samples = tls.with_suffix(".crt").read_bytes(), new_samples()
+
+    async def log_in(address: str) -> str:
+        async with AsyncExitStack() as stack:
+            await (client := Grpc(certificate)).connect(address, stack)
+            return await client.log_in()
+
+    async def compare() -> None:
+        tokens = {system: await log_in(addresses[-1]) for system, (addresses, _) in systems.items()}
+        for (word, method), count in product(CALLS.items(), arguments.clients):
+            for _, system in interleaved(systems, arguments.rounds):
+                kind, (addresses, servers) = partial(Grpc, certificate, tokens[system]), systems[system]
+                rate, cpu_us = await _rate(kind, addresses, method, count, arguments.seconds, servers)
+                samples[f"TLS, token: {word} a second, {count} at once"][system].append(rate)
+                samples[f"TLS, token: CPU µs of {word}, {count} at once"][system].append(cpu_us)
+
+    with ExitStack() as stack:
+        systems = {"aspenfs": _aspenfs_with_tls(tls, ROOT, stack), "etcd": _etcd_with_tls(tls, stack)}
+        if arguments.against:
+            systems["against"] = _aspenfs_with_tls(tls, arguments.against, stack)
+        asyncio.run(compare())
+    for row in samples.values() if arguments.against else ():
+        row["aspenfs / against"].append(median_ratio(row["aspenfs"], row["against"]))
+    return samples
+
+
+def _without_tls(arguments: argparse.Namespace) -> dict:
     cluster, servers = new_cluster(), [Server(free_port()) for _ in range(3)]
     systems = {"aspenfs": [server.address for server in servers]}
     systems |= {"etcd": start_peer("etcd").endpoints, "empty": [f"127.0.0.1:{free_port()}" for _ in servers]}
@@ -157,11 +273,11 @@ def run(arguments: argparse.Namespace) -> None:
     assert wait_for(lambda: all(server.answers() for server in servers), 120)
     speeds, costs = {}, {}
     if "requests" in arguments.parts:
-        print_table("median", speeds := asyncio.run(_measure(systems, arguments.rounds, arguments.seconds)))
+        print_table("median", speeds := asyncio.run(_measure(systems, arguments)))
     if "watches" in arguments.parts:
         costs = _watch_costs(cluster, systems["aspenfs"], arguments)
         print_table(f"{arguments.watches:,} watches", costs)
-    save(arguments, speeds | costs)
+    return speeds | costs
 
 
 def _watch(addresses: list[str], keys: list[bytes], pipe: Connection) -> None:
@@ -233,14 +349,14 @@ def _watch_costs(cluster: Cluster, addresses: list[str], arguments: argparse.Nam
     return samples
 
 
-async def _measure(systems: dict[str, list[str]], rounds: int, seconds: float) -> dict:
-    samples = new_samples()
-    for _, system in interleaved(systems, rounds):
+async def _measure(systems: dict[str, list[str]], arguments: argparse.Namespace) -> dict:
+    samples, seconds = new_samples(), arguments.seconds
+    for _, system in interleaved(systems, arguments.rounds):
         addresses, is_real = systems[system], system != "empty"
         for name, kind in {"gRPC": Grpc, "JSON": Json}.items() if is_real else [("gRPC", Grpc)]:
-            for word, method in {"gets": "Range", "puts": "Put"}.items() if is_real else [("gets", "Range")]:
-                for count in CLIENTS:
-                    rate = await _rate(kind, addresses, method, count, seconds)
+            for word, method in CALLS.items() if is_real else [("gets", "Range")]:
+                for count in arguments.clients:
+                    rate, _ = await _rate(kind, addresses, method, count, seconds)
                     samples[f"{name}: {word} a second, {count} at once"][system].append(rate)
             if is_real:
                 samples[f"{name}: ms from put to watcher"][system].append(
