@@ -31,6 +31,7 @@ EXEMPT = {
         features/forge/feature:_run fuse/interrupts:run host/hangups:receive features/etcd/service/process:run
         features/client_mounts/service/link:_expire_calls features/etcd/service/supervisor:follow_certificate
         cluster/peers/certificate_manager:_watch_row daemon/process:_ping_watchdog
+        chunks/replication/replicator:_sync_streams
     """,
     "it fails without a link, a quorum or disk space, which are conditions": """
         cluster/consensus/clock_watch:run cluster/consensus/replication_lag:run cluster/members/reports:run

@@ -298,6 +298,20 @@ def test_a_node_that_is_alone_asks_nobody_and_pins_nothing() -> None:
     run(test)
 
 
+@pytest.mark.parametrize(("size", "expected"), [(MIB, {1}), (MIB // 2, set())])
+def test_a_node_that_is_alone_syncs_only_full_chunks_before_their_commit(
+    size: int, expected: set[int]
+) -> None:
+    async def test() -> None:
+        async with cluster(1) as nodes:
+            for number in range(2):
+                nodes[1].replicator.put(data := chunk(number, size))
+                await trio.sleep(1)
+                assert holders(nodes, data) == expected
+
+    run(test)
+
+
 def test_a_chunk_that_is_named_already_is_neither_sent_nor_asked_for() -> None:
     async def test() -> None:
         async with cluster(3) as nodes:
