@@ -60,6 +60,13 @@ def test_the_generated_reference_is_current_in_any_environment(tmp_path: Path) -
     assert done.returncode == 0, done.stderr
 
 
+def test_the_chart_shows_the_published_figures() -> None:
+    done = subprocess.run(
+        [sys.executable, ROOT / "tools/chart.py", "--check"], capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr
+
+
 def test_decisions_that_the_code_cites_exist() -> None:
     code = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "aspenfs").rglob("*.py"))
     decisions = re.findall(r"^## (\d+)\. ", prose(ROOT / "docs/dev/decisions.md"), re.MULTILINE)
