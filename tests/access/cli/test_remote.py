@@ -46,6 +46,9 @@ def test_a_lost_change_is_not_repeated_and_another_cluster_gets_no_token(member,
     with pytest.raises(Failure) as lost:
         remote.send(login, 60, "update", "secret/data/a")
     assert ("may or may not" in lost.value.advice, lost.value.exit_code) == (True, 4)
-    remote.send(login, 60, "read", "secret/data/a")
+    remote._detours.clear()  # another command
+    for _ in range(2):  # only the first waits for the failed member
+        remote.send(login, 60, "read", "secret/data/a")
+    remote._detours.clear()
     remote.send(saved_logins.load().at(login.address), 60, "update", "secret/data/a")
-    assert seen == (["POST", "GET"], [], ["GET", "POST"])
+    assert seen == (["POST", "GET"], [], ["GET", "GET", "POST"])
