@@ -60,11 +60,7 @@ _AT_ONCE: Final = 1_000  # given to the threads together: Ctrl-C waits for few
 _OWN: Final = ("system", "identity", "cubbyhole", "ns_system", "ns_identity", "ns_cubbyhole")  # of each Vault
 _ENDS: Final = (errors.Unreachable, errors.Sealed, errors.NoQuorum, errors.NoSpace)  # others: of one secret
 _BY_ID: Final = re.compile(r"identity\.[^}]*\.id\s*}}|identity/(entity|group)/id/\w")
-_ITEMS: Final = {
-    "kv-v1": "",
-    "kv-v2": "metadata/",
-    "transit": "keys/",
-}  # where each type lists all that it has
+_ITEMS: Final = {"kv-v1": "", "kv-v2": "metadata/", "transit": "keys/"}  # where each lists all that it has
 _NAMES_SHOWN: Final = 10
 _TABLES: Final = {"sys/auth": "auth methods", "sys/audit": "audit devices"}
 SENTINEL: Final = ("sys/policies/egp", "sys/policies/rgp")
@@ -458,7 +454,7 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
     callback=_renames,
     help="Import MOUNT under another path; several times.",
 )
-@click.option("--overwrite", is_flag=True, help="Replace what differs here; a secret keeps its versions.")
+@click.option("--overwrite", is_flag=True, help="Replace what differs here; KV version 2 keeps old values.")
 @click.option("--prune", is_flag=True, help="Remove unchanged copies of what the source has deleted since.")
 @click.option(
     "--destroy-keys", is_flag=True, help="Let those two destroy transit keys that the source lacks."

@@ -121,6 +121,10 @@ class Copies:
         by_hand = f"so only `aspen secrets delete {here}` removes it"
         if state != copy.digest:
             return f"it {'was' if copy.digest else 'may have been made or'} changed here, {by_hand}"
+        if copy.kind == "identities" and self._has_local_ties(here):
+            return f"it has SSH keys or groups from here, {by_hand}"
+        if copy.kind in _TABLES and self._has_settings(here):
+            return f"its settings may be from here, {by_hand}"
         if copy.kind == "keys" and not (self._importer.prunes and self._importer.destroys_keys):
             return "--prune with --destroy-keys removes it, and its ciphertexts are then unreadable"
         if not self._importer.prunes:
@@ -131,6 +135,15 @@ class Copies:
         if denies and (holder := self._holders().get(copy.path)) and holder not in self._removed:
             return f"it restricts {holder} here, {by_hand}"
         return ""
+
+    def _has_local_ties(self, path: str) -> bool:
+        found, known = self._destination.read(path), self._copies.keys() | self._removed
+        ids = (one for kind in ("direct", "parent", "member") for one in found.get(f"{kind}_group_ids") or ())
+        return "num_ssh_keys" in found or any(f"identity/group/id/{one}" not in known for one in ids)
+
+    def _has_settings(self, path: str) -> bool:
+        mount = path.removeprefix("sys/").removeprefix("mounts/")
+        return any(one and one != "0s" for one in (self._destination.find(f"{mount}/config") or {}).values())
 
     def _has_items(self, folder: str) -> bool:
         paths = (folder + name for name in self._destination.names(folder))

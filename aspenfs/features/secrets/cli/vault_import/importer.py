@@ -383,7 +383,7 @@ class Importer:
         data, target = self._source.object(f"{mount.there}/{check_path(path)}"), f"{mount.here}/{path}"
         found = None if self._is_new(mount) else self._destination.find(target)
         differs = (
-            "its value is another one here"
+            "its value is another one here, and KV version 1 keeps no earlier one"
             if found is not None and not exact_json.is_same(found, data)
             else ""
         )

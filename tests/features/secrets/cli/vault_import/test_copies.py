@@ -57,6 +57,24 @@ def test_pruning_removes_only_unchanged_copies_that_this_source_has_deleted():
     assert not here.names("transit/keys")
 
 
+def test_pruning_spares_settings_and_memberships_that_were_added_here():
+    there, here = Source(), other_node()
+    for name in ("plain", "tuned"):
+        there.node("update", f"sys/mounts/{name}", {"type": "kv-v2"})
+    take(there, here)
+    here("update", "tuned/config", {"max_versions": 50})
+    job = "identity/entity/name/job"
+    here("update", "identity/group", {"name": "local", "member_entity_ids": [here.read(job)["id"]]})
+    take(there, here)
+    groups = ["identity/group/name/inner", "identity/group/name/outer"]
+    for path in ("sys/mounts/plain", "sys/mounts/tuned", job, *groups):
+        there.node("delete", path)
+    expected = dict.fromkeys(["plain", *groups], "removed") | {"tuned": "deleted", job: "deleted"}
+    expected["own"] = "differs"  # this policy has the id of a deleted group
+    for dry_run in (True, False):
+        assert take(there, here, prunes=True, dry_run=dry_run) == (False, expected)
+
+
 def test_overwriting_keeps_local_values_and_key_material():
     there, here = Source(), other_node()
     put(there.node, "a", "first")
