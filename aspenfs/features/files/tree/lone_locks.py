@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.locking_tree import LockingTree
 from aspenfs.file_locks.manager import Locks
-from aspenfs.file_locks.tree import LockingTree
 from aspenfs.vfs.locks.table import Lock
 
 _LONE: Final = 1 << 62  # above the numbers of files, keys and secrets
