@@ -18,9 +18,9 @@ A removal is found in these steps:
    for a command. Cleanup is left out, and so is what a writer removed before it created the youngest of its
    own items.
 3. Directories that were removed also get the items of other removers, if those were at work in them at the
-   same time; of a program, only what it deleted since the removal began. If the removal took only
-   directories, they get what others took before it, back to a pause of 15 s. Neither case includes a writer's
-   items, or a remover that took only journals and lock files.
+   same time. If the removal took only directories, they get what other commands took before it, back to a
+   pause of 15 s. Neither case includes what a program deleted before the removal began, a writer's items, or
+   a remover that took only journals and lock files.
 4. All unknown removers count as one. From their items, an existing directory gets no lock file, and a journal
    only with its database. The user is told which of the others are `doubtful`.
 """
@@ -164,16 +164,14 @@ class Removals:
         first = min((last, *(each.item for each in run)), key=lambda item: item.removed_ns)
         if all(each.item.directory_row for each in run):  # as in `rm dir/*; rmdir dir`
             before = [each for items in others.values() for each in _unless_only_locks(items)]
-            return _without_pause(before, first, TRASH_PAUSE_S)
+            return _without_earlier_work(_without_pause(before, first, TRASH_PAUSE_S), first)
         found: list[RestorableItem] = []
         for items in others.values():
             meanwhile = (
                 each.item for each in items if first.removed_ns < each.item.removed_ns < last.removed_ns
             )
             if item := next(meanwhile, None):
-                since_ns = first.removed_ns if item.remover.id and not item.remover.is_command else 0
-                burst = [each for each in _without_pause(items, item) if each.item.removed_ns > since_ns]
-                found += _unless_only_locks(burst)
+                found += _unless_only_locks(_without_earlier_work(_without_pause(items, item), first))
                 await self._yield_to_loop()
         return found
 
@@ -231,6 +229,15 @@ def _unless_only_locks(candidates: list[RestorableItem]) -> list[RestorableItem]
     separate `rm`.
     """
     return [] if all(_is_journal_or_lock(each.item) for each in candidates) else candidates
+
+
+def _without_earlier_work(candidates: list[RestorableItem], first: TrashItem) -> list[RestorableItem]:
+    """Filters out what known programs deleted before the `first` item of a removal, such as finished jobs."""
+    return [
+        each
+        for each in candidates
+        if each.item.remover.is_command or not each.item.remover.id or each.item.removed_ns > first.removed_ns
+    ]
 
 
 def _without_lone_locks(candidates: list[RestorableItem], existing: Collection[int]) -> list[RestorableItem]:

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.fuse.extra_requests import RawCaller
@@ -43,6 +44,13 @@ class Program:
         for path in paths:
             await self.make(path)
             await self.remove(path)
+
+
+class Command(Program):
+    """An `rm`, as a client reports it."""
+
+    def __init__(self, a: Admin, number: int) -> None:
+        self._a, self._caller = a, ExportUser(0, 0, remover=(number, True, False))
 
 
 async def _programs(a: Admin, *paths: bytes) -> list[Program]:
@@ -102,12 +110,15 @@ async def test_a_journal_that_a_removal_took_comes_back_with_its_database(a: Adm
 
 
 @alone_and_in_a_cluster
-async def test_a_directory_that_other_processes_emptied_comes_back_full(a: Admin) -> None:
-    _, worker, script, rmdir = await _programs(a, b"p/a", b"p/job.lock")
-    await worker.remove(b"p/a")
+async def test_a_directory_that_commands_emptied_comes_back_without_finished_jobs(a: Admin) -> None:
+    _, worker, *_ = await _programs(a, b"p/a", b"p/job", b"p/job.lock")
+    rm, script, rmdir = (Command(a, number) for number in (4, 5, 6))
+    await worker.remove(b"p/job")
+    await rm.remove(b"p/a")
     await script.remove(b"p/job.lock")
     await rmdir.remove(b"p/")
     assert await _restored(a) == [b"p", b"p/a"]
+    assert await _restored(a) == [b"p/job"]
 
 
 def test_one_process_id_on_two_hosts_is_two_removers_unless_they_remove_a_tree_together() -> None:
