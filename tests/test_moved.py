@@ -72,6 +72,10 @@ def test_each_line_of_the_table_leads_somewhere_and_no_old_name_has_a_new_meanin
         ("from aspenfs.cluster.raft import Raft", "aspenfs.cluster.raft.node.Raft"),
         ("from aspenfs.blobs.store import BlobStore", "aspenfs.chunks.local.store.ChunkStore"),
         ("from aspenfs.filesystem.check import Problem", "aspenfs.features.check.Problem"),
+        (
+            "from aspenfs.features.exports.service.session import DRAFTS_MAX",
+            "aspenfs.features.client_mounts.service.session.LARGE_SECRETS_MAX",
+        ),
         ("from aspenfs.kv.watch import Hub", "aspenfs.state_machine.watch.WatchHub"),
         (
             "from aspenfs.kv import ahead; ahead.Ahead",

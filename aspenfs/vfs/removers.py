@@ -18,7 +18,7 @@ from aspenfs.vfs.tree import Caller
 
 WRITTEN_INODES_MAX: Final = 16_384  # then the one that was opened longest ago is forgotten
 WRITERS_MAX: Final = 16  # threads that are remembered for one inode
-_ID_BYTES: Final = 7  # a trash item has the two flags in the eighth
+REMOVER_ID_BYTES: Final = 7  # a trash item has the two flags in the eighth
 _CACHED_S: Final = 1.0  # too short for the id of a thread to be used again
 _SHELLS_MAX: Final = 2  # between `find` and its `rm`
 
@@ -59,7 +59,7 @@ class RemovingProcesses:
     def _read(self, thread: int) -> tuple[int, int, bool]:
         process = CALLERS.process(thread) or Process(b"", thread, 0)
         command = (_repeating_ancestor(process) if process.name in _REMOVING else None) or process
-        digest = hashlib.blake2b(b"%b %d" % (self._mount, command.pid), digest_size=_ID_BYTES).digest()
+        digest = hashlib.blake2b(b"%b %d" % (self._mount, command.pid), digest_size=REMOVER_ID_BYTES).digest()
         return process.pid, int.from_bytes(digest, "little"), command.name in _REMOVING | _REPEATING
 
 
