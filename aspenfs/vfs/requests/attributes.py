@@ -8,6 +8,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from aspenfs import errors
@@ -35,30 +36,22 @@ from aspenfs.vfs.values.whole_values import WholeValues
 from aspenfs.vfs.values.writer import WriterHandle
 
 
+@dataclass(eq=False, repr=False)
 class AttributeRequests:
-    def __init__(
-        self,
-        inodes: MountInodes,
-        paths: PathTracker,
-        values: WholeValues,
-        guests: Guests,
-        generated: GeneratedFiles,
-        lookups: Lookups,
-        namespace: NameChanges,
-        changes: MountChanges,
-    ) -> None:
-        self.inodes = inodes
-        self.paths = paths
-        self.values = values
-        self.guests = guests
-        self.generated = generated
-        self.lookups = lookups
-        self.namespace = namespace
-        self.changes = changes
-        self.coherence = inodes.coherence
-        self._changed = inodes.coherence.inodes
-        self.names = inodes.names
-        self.handles = inodes.handles
+    inodes: MountInodes
+    paths: PathTracker
+    values: WholeValues
+    guests: Guests
+    generated: GeneratedFiles
+    lookups: Lookups
+    namespace: NameChanges
+    changes: MountChanges
+
+    def __post_init__(self) -> None:
+        self.coherence = self.inodes.coherence
+        self._changed = self.inodes.coherence.inodes
+        self.names = self.inodes.names
+        self.handles = self.inodes.handles
 
     async def getattr(
         self, inode: int, caller: Caller | None = None, fh: int = 0

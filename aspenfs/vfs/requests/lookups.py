@@ -8,6 +8,7 @@ that name, and lets it cache the name for a second.
 import stat
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from aspenfs import errors
@@ -30,24 +31,19 @@ from aspenfs.vfs.tree import (
 from aspenfs.vfs.values.whole_values import WholeValues
 
 
+@dataclass(eq=False, repr=False)
 class Lookups:
-    def __init__(
-        self,
-        inodes: MountInodes,
-        paths: PathTracker,
-        values: WholeValues,
-        guests: Guests,
-        generated: GeneratedFiles,
-    ) -> None:
-        self.inodes = inodes
-        self.paths = paths
-        self.values = values
-        self.guests = guests
-        self.generated = generated
-        self.coherence = inodes.coherence
-        self._changed = inodes.coherence.inodes
-        self.names = inodes.names
-        self.journals = inodes.journals
+    inodes: MountInodes
+    paths: PathTracker
+    values: WholeValues
+    guests: Guests
+    generated: GeneratedFiles
+
+    def __post_init__(self) -> None:
+        self.coherence = self.inodes.coherence
+        self._changed = self.inodes.coherence.inodes
+        self.names = self.inodes.names
+        self.journals = self.inodes.journals
 
     def timeouts(self, inode: int) -> CacheTimeouts:
         """Returns the cache timeouts of the tree that contains an inode."""
