@@ -1,7 +1,7 @@
 """The endless file cluster/stream: every event since it was opened, as one line of JSON each."""
 
 import json
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.events.core.envelope import StreamPosition
@@ -11,6 +11,11 @@ from aspenfs.vfs.tree import OpenFile
 
 WATCHERS_MAX: Final = 256  # on one node; each holds one page of events at most
 _ALL: Final = EventSelection()
+
+
+class StreamRecord(NamedTuple):
+    position: tuple[int, int]  # `StreamPosition`
+    lines: bytes
 
 
 async def open_stream(stream: EventStream) -> OpenFile:
@@ -33,8 +38,8 @@ class _StreamFile(OpenFile):
         self._stream, self._position = stream, position
         self._lines = bytearray(lines)
 
-    def describe_privately(self) -> tuple[StreamPosition, bytearray]:
-        return self._position, self._lines
+    def describe_privately(self) -> StreamRecord:
+        return StreamRecord(self._position, bytes(self._lines))
 
     async def prepare_read(self) -> bool:
         while not self._lines:

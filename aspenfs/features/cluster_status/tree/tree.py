@@ -25,8 +25,9 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
 from aspenfs.events.core.stream import EventStream
-from aspenfs.features.cluster_status.tree.stream_file import open_stream, reopen_stream
+from aspenfs.features.cluster_status.tree.stream_file import StreamRecord, open_stream, reopen_stream
 from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree
 
 Status = Mapping[str, Any]
@@ -346,8 +347,8 @@ class ClusterTree(Tree):
         if child := self._child_of(ino):
             return child.reopen(ino, description)
         if ino == _STREAM_INO:
-            return reopen_stream(self.stream, *description)
-        return ClusterFile(self, ino, *description)
+            return reopen_stream(self.stream, *decode(StreamRecord, description))
+        return ClusterFile(self, ino, *decode(ClusterFileRecord, description))
 
     # --- changes, which only the subdirectory accepts ---
 
@@ -379,6 +380,11 @@ class ClusterTree(Tree):
         await self._writable(parent, new_parent).rename(name, new_name, flags, caller)
 
 
+class ClusterFileRecord(NamedTuple):
+    content: bytes
+    ended: bool = False
+
+
 class ClusterFile(OpenFile):
     direct_io = is_generated = True
     keep_cache = False
@@ -390,8 +396,8 @@ class ClusterFile(OpenFile):
     def generated_content(self) -> bytes:
         return self._content
 
-    def describe(self) -> tuple[bytes, bool]:
-        return self._content, self._ended
+    def describe(self) -> ClusterFileRecord:
+        return ClusterFileRecord(self._content, self._ended)
 
     async def read(self, offset: int, size: int) -> bytes:
         if offset >= len(self._content) or (self._ended and not offset):

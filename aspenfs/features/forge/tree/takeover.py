@@ -1,6 +1,6 @@
 """Describes the nodes of forge/ for the daemon's successor, and makes them again from those descriptions.
 
-A description is a node's key, its repository's id, its kind, and what that kind needs. The successor numbers
+A description is a plain tuple: the fields of `NodeRecord`, and what its kind needs. The successor numbers
 an `InheritedNode` with that key, so a lookup gives the old number at once. The real node is made only when it
 is used: below forge/NAME/ that may read git objects. It is never made from a repository's name, which may
 belong to another repository by then.
@@ -33,7 +33,9 @@ from aspenfs.features.forge.tree.browse.issues import ItemListDirectory
 from aspenfs.features.forge.tree.folders import RepositoryFolder
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
+from aspenfs.features.forge.tree.records import ContentRecord, NodeRecord
 from aspenfs.limits import KIB
+from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
 from aspenfs.vfs.values.files import Value, ValueFile
 
@@ -82,7 +84,8 @@ class InheritedNode(ForgeNode):
 
     def __init__(self, description: tuple[Any, ...]) -> None:
         self.description = description
-        self.key, self.repository = description[0] or object(), description[1]
+        record = decode(NodeRecord, description)
+        self.key, self.repository, self._kind = record.key or object(), record.repository, record.kind
 
     def attr(self, ino: int) -> Attr:
         raise errors.Stale(f"inode {ino} is not restored")
@@ -94,7 +97,7 @@ class InheritedNode(ForgeNode):
         caller: Caller | None,
     ) -> ForgeNode:
         """Returns the real node. Raises Stale if it exists no more, and Lost if it was only in memory."""
-        kind, *details = self.description[2:]
+        kind, details = self._kind, self.description[len(NodeRecord._fields) :]
         if kind == "lost":
             raise errors.Lost("this file was in the memory of the previous daemon")
         if kind == "folder":
@@ -104,26 +107,28 @@ class InheritedNode(ForgeNode):
             if node := _from_description(area, kind, details):
                 node.key = self.key  # which may have a former version or time
                 return node
-            if kind == "route":
-                node = await _follow(area, details[0], caller)
-            elif kind == "name":
-                node = await BareDirectory(area, b"").find(details[0], None)
+            match kind, *details:
+                case "route", route:
+                    node = await _follow(area, route, caller)
+                case "name", path:
+                    node = await BareDirectory(area, b"").find(path, None)
             if node and node.key == self.key:
                 return node
         raise errors.Stale("the file has changed or is gone since the previous daemon showed it")
 
 
-def _from_description(area: MountedRepository, kind: str, details: list[Any]) -> ForgeNode | None:
+def _from_description(area: MountedRepository, kind: str, details: tuple[Any, ...]) -> ForgeNode | None:
     """Makes a node of a bare repository without a lookup. Returns None if it needs one, or is gone."""
     match kind:
         case "git":
             return GitDirectory(area, *details)
         case "directory":
             return BareDirectory(area, *details)
-        case "fixed" if tuple(details[1]) == CommonConfigFile.kept:
-            return CommonConfigFile(area, details[0])
         case "fixed":
-            return FixedContentFile(area, None, details[0], ForgeCacheTimeouts(*details[1]))
+            text, kept = details
+            if tuple(kept) == CommonConfigFile.kept:
+                return CommonConfigFile(area, text)
+            return FixedContentFile(area, None, text, ForgeCacheTimeouts(*kept))
         case "config":
             return OwnConfigFile(area, *details)
         case "hook":
@@ -170,8 +175,9 @@ class ReopenedFile(OpenFile):
         return self._description
 
     async def _open(self) -> None:
+        record = decode(ContentRecord, self._description)
         with suppress(errors.Stale, errors.NotFound):
-            file = await (await self._node()).open(os.O_RDONLY, Opener(*self._description[:2]))
+            file = await (await self._node()).open(os.O_RDONLY, Opener(record.uid, record.gid))
             if self._file is None and file.describe() == self._description:  # another read may be faster
                 self._file = file
             else:

@@ -23,7 +23,9 @@ from aspenfs.features.forge.tree.browse.editable_directory import EditorDraftFil
 from aspenfs.features.forge.tree.browse.workspace import EditorDraft, EditWorkspace
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.features.forge.tree.records import UnfinishedRecord, UpdateHookRecord
 from aspenfs.features.forge.tree.takeover import Opener
+from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import OpenFile
 
 
@@ -125,16 +127,17 @@ def _resume_area(area: MountedRepository, described: Mapping[str, Any], files: S
     area.creation.resume(described["creation"])
 
 
-def reopen(node: ForgeNode, details: Sequence[Any]) -> OpenFile:
-    """Opens a node of `resume` again, by the rest of its open file's description. Raises Lost for others."""
+def reopen(node: ForgeNode, description: Sequence[Any]) -> OpenFile:
+    """Opens a node of `resume` again, by its open file's description. Raises Lost for others."""
     match node:
         case LocalFileNode():
-            return OpenLocalFile(node.local, at_close=partial(_check_closed, node) if details[0] else None)
+            needs_flush = decode(UnfinishedRecord, description).needs_flush
+            return OpenLocalFile(node.local, at_close=partial(_check_closed, node) if needs_flush else None)
         case EditorDraftFile(draft=EditorDraft(is_lost=False)):
             return OpenEditorDraft(node.view, node.draft)
         case UpdateHookFile():
-            uid, gid, unread = details
-            return OpenUpdateHookFile(node.area, node.area.people.who(uid, gid), unread)
+            hook = decode(UpdateHookRecord, description)
+            return OpenUpdateHookFile(node.area, node.area.people.who(hook.uid, hook.gid), hook.unread)
     raise errors.Lost("this file was in the memory of the previous daemon")
 
 

@@ -12,7 +12,7 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.audit.acts import administering, by_process
@@ -24,6 +24,7 @@ from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 from aspenfs.vfs.values.files import DraftFile
 
@@ -173,8 +174,9 @@ class HookFiles:
         """Returns an open file with its text. After a crash that is a reader's, and must be unchanged."""
         text = self._text(ino)
         if isinstance(description, tuple):
-            file = OpenHookFile(self, ino, *description[:2], by=description[4:])
-            if description[3]:
+            record = decode(HookTextRecord, description)
+            file = OpenHookFile(self, ino, record.content, record.flags, by=description[len(record) :])
+            if record.is_changed:
                 file.resize(len(file.buffer))  # which counts as a change
             return file
         if text is None or _digest(text.content) != description:
@@ -261,6 +263,15 @@ class HookFiles:
             del self._drafts[next(iter(self._drafts))]
 
 
+class HookTextRecord(NamedTuple):
+    """Begins an open file's private description. Its opener's uid, gid and pid follow, if they are known."""
+
+    content: bytes
+    flags: int
+    pid: int  # only release 0.4.0 reads it
+    is_changed: bool
+
+
 class OpenHookFile(DraftFile):
     """An open file of cluster/hooks/, with its own copy of the text."""
 
@@ -294,7 +305,7 @@ class OpenHookFile(DraftFile):
         if not self.buffer.is_whole:
             return None
         flags = os.O_RDWR if self._writes else os.O_RDONLY
-        return self.buffer.whole(), flags, 0, self._is_changed, *self._by  # release 0.4.0 reads a pid
+        return *HookTextRecord(self.buffer.whole(), flags, 0, self._is_changed), *self._by
 
     async def store(self, content: bytes) -> None:
         await self._files.save(self.ino, content, self._by)

@@ -25,6 +25,11 @@ class ReaderRecord(NamedTuple):
     digest: bytes
 
 
+class PrivateReaderRecord(NamedTuple):
+    record: Any  # `ReaderRecord`
+    content: bytes | None
+
+
 class Repetition(NamedTuple):
     """What another open of a file needs: its audit record, and a function that decrypts its content."""
 
@@ -53,8 +58,8 @@ class Reader(FrozenFile, ValueFile):
     def describe(self) -> ReaderRecord | bytes:
         return self._record
 
-    def describe_privately(self) -> Any:
-        return None if isinstance(self._record, bytes) else (self._record, self.content)
+    def describe_privately(self) -> PrivateReaderRecord | None:
+        return None if isinstance(self._record, bytes) else PrivateReaderRecord(self._record, self.content)
 
     @property
     def record(self) -> ReaderRecord | None:
@@ -82,8 +87,8 @@ class InheritedReader(ValueFile):
     def describe(self) -> ReaderRecord:
         return self._record
 
-    def describe_privately(self) -> Any:
-        return self._record, self._kept if self._content is None else self._content
+    def describe_privately(self) -> PrivateReaderRecord:
+        return PrivateReaderRecord(self._record, self._kept if self._content is None else self._content)
 
     @property
     def record(self) -> ReaderRecord:

@@ -21,8 +21,9 @@ from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.tree.bare.config import stored_settings
 from aspenfs.features.forge.tree.bare.layout import LOOSE_FILE
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
+from aspenfs.features.forge.tree.records import CreationRecord
 from aspenfs.lru import Lru
-from aspenfs.vfs.records import RepositoryMaker
+from aspenfs.vfs.records import RepositoryMaker, decode
 from aspenfs.vfs.tree import Caller, SetAttr
 
 HIDDEN_NS: Final = 60_000_000_000  # in case git dies before it writes HEAD, and its pid is unknown or reused
@@ -63,12 +64,12 @@ class Creation:
         if self._host.callers.runs(caller.pid, b"git"):  # else its first template shows that
             self._hide_head(caller)
 
-    def describe(self) -> tuple[Any, ...]:
+    def describe(self) -> CreationRecord:
         """Returns what `resume` needs after a restart. It may have credentials."""
-        return self._headless, self._settings
+        return CreationRecord(self._headless, self._settings)
 
     def resume(self, description: tuple[Any, ...]) -> None:
-        self._headless, self._settings = description
+        self._headless, self._settings = decode(CreationRecord, description)
         self._hidden_ns = self._forge.clock.monotonic_ns()
 
     def end_if_over(self) -> None:

@@ -25,9 +25,10 @@ from aspenfs.features.forge.core.refs.tags import PackedRefs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.layout import LOGS, QUARANTINE
 from aspenfs.features.forge.tree.nodes import UNFINISHED
+from aspenfs.features.forge.tree.records import LocalFileRecord, UnfinishedRecord
 from aspenfs.host.callers import Callers
 from aspenfs.seams import Clock
-from aspenfs.vfs.records import PushFile
+from aspenfs.vfs.records import PushFile, decode
 from aspenfs.vfs.tree import Caller, OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
@@ -137,15 +138,15 @@ class LocalFile:
     def size(self) -> int:
         return self.spool.size
 
-    def describe(self) -> tuple[Any, ...]:
+    def describe(self) -> LocalFileRecord:
         """Returns all but the content, for `resumed`. The successor verifies a pack again."""
         made = self.mode, self.uid, self.gid, self.pid, self.time_ns, self._bytes_max
         flags = self.is_sealed, self.is_synced, self.is_private, self.is_lost
-        return made, flags, self.base, self.packed, self.lfs_object
+        return LocalFileRecord(made, flags, self.base, self.packed, self.lfs_object)
 
     @classmethod
     def resumed(cls, spool: Spool, description: tuple[Any, ...]) -> "LocalFile":
-        made, flags, base, packed, pointer = description
+        made, flags, base, packed, pointer = decode(LocalFileRecord, description)
         file = cls(spool, *made)
         file.is_sealed, file.is_synced, file.is_private, file.is_lost = flags
         file.base, file.packed = base, packed and PackedRefs(*packed)
@@ -216,8 +217,8 @@ class OpenLocalFile(OpenFile):
         if not direct_io:  # else it is new
             file.changed()
 
-    def describe_privately(self) -> tuple[str, bool]:
-        return UNFINISHED, self.needs_flush
+    def describe_privately(self) -> UnfinishedRecord:
+        return UnfinishedRecord(UNFINISHED, self.needs_flush)
 
     async def read(self, offset: int, size: int) -> bytes:
         return self.file.spool.read(offset, size)

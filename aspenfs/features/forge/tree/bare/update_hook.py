@@ -16,6 +16,7 @@ from aspenfs.features.forge.core.refs.update import RefChange, check_refs
 from aspenfs.features.forge.tree.bare.transaction import is_patch_deletion
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import UNFINISHED
+from aspenfs.features.forge.tree.records import UpdateHookRecord
 from aspenfs.vfs.tree import OpenFile
 
 _PID_DIGITS_MAX: Final = 10
@@ -35,8 +36,8 @@ class OpenUpdateHookFile(OpenFile):
     def __init__(self, area: MountedRepository, who: Principal, unread: bytes = b"") -> None:
         self._area, self._who, self._unread = area, who, unread
 
-    def describe_privately(self) -> tuple[str, int, int | None, bytes]:
-        return UNFINISHED, self._who.uid, self._who.subject.identity.gid, self._unread
+    def describe_privately(self) -> UpdateHookRecord:
+        return UpdateHookRecord(UNFINISHED, self._who.uid, self._who.subject.identity.gid, self._unread)
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None

@@ -21,6 +21,7 @@ from aspenfs.features.forge.core.validation import CONTROLS
 from aspenfs.features.forge.tree.browse.workspace import EditWorkspace, workspace_of
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode, OpenFixedFile, describe_reader
+from aspenfs.features.forge.tree.records import ContentRecord
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
 
@@ -206,7 +207,7 @@ class _OpenComputedFile(FrozenFile):
         self._description = describe_reader(caller, content)
         workspace.hold(caller.uid, len(content))
 
-    def describe(self) -> tuple[int, int, bytes]:
+    def describe(self) -> ContentRecord:
         return self._description
 
     async def release(self) -> None:

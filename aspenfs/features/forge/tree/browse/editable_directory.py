@@ -22,6 +22,7 @@ from aspenfs.features.forge.tree.browse.field_file import FieldFile, LimitedBuff
 from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.features.forge.tree.browse.workspace import EditorDraft
 from aspenfs.features.forge.tree.nodes import UNFINISHED, ForgeNode
+from aspenfs.features.forge.tree.records import UnfinishedRecord
 from aspenfs.text import decode_text
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
@@ -157,8 +158,8 @@ class OpenEditorDraft(LimitedBufferedFile):
         super().__init__(view, draft.uid, draft.buffer)
         self._draft = draft
 
-    def describe_privately(self) -> tuple[str, bool]:
-        return UNFINISHED, self.needs_flush
+    def describe_privately(self) -> UnfinishedRecord:
+        return UnfinishedRecord(UNFINISHED, self.needs_flush)
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None

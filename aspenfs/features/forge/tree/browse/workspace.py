@@ -11,10 +11,11 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from aspenfs import errors
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.features.forge.tree.records import EditorDraftRecord
 from aspenfs.limits import MIB
 from aspenfs.lru import Lru
 from aspenfs.vfs.buffer import Buffer
-from aspenfs.vfs.records import EditorFile
+from aspenfs.vfs.records import EditorFile, decode
 
 DRAFTS_MAX: Final = 32  # of one user; then the oldest one goes
 DRAFT_BYTES_MAX: Final = MIB
@@ -39,15 +40,15 @@ class EditorDraft:
     is_saved: bool = False  # it was renamed onto a field
     is_lost: bool = False  # its content was in the previous daemon
 
-    def describe(self) -> tuple[Any, ...]:
+    def describe(self) -> EditorDraftRecord:
         """Returns the draft with its content, for `resumed`. One with a gap counts as lost."""
         made = self.uid, self.gid, self.pid, self.time_ns
         content = None if self.is_lost or not self.buffer.is_whole else self.buffer.whole()
-        return made, tuple(self.bases.items()), content, self.is_saved
+        return EditorDraftRecord(made, tuple(self.bases.items()), content, self.is_saved)
 
     @classmethod
     def resumed(cls, description: tuple[Any, ...]) -> "EditorDraft":
-        (uid, gid, pid, time_ns), bases, content, is_saved = description
+        (uid, gid, pid, time_ns), bases, content, is_saved = decode(EditorDraftRecord, description)
         draft = cls(uid, gid, pid, time_ns, dict(bases), is_saved=is_saved, is_lost=content is None)
         draft.buffer.append(content or b"")
         return draft
