@@ -10,6 +10,7 @@ import trio
 
 from aspenfs.state_machine import slots
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.locks.check import LOCK_CHECK
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +83,7 @@ class BackgroundTasks:
     @staticmethod
     async def _run(work: Callable[[], Awaitable[None]]) -> None:
         slots.CURRENT.set(None)  # it is no part of the call that has spawned it
+        LOCK_CHECK.set(tuple)
         try:
             await work()
         except Exception:

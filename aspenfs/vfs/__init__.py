@@ -6,6 +6,6 @@ A feature implements `Tree` (`tree.py`), and `fuse/` calls `FileSystem`. This pa
     kernel/     the names, attributes and listings that the kernel caches
     paths/      refuses a call that has used an outdated one
     values/     keys and secrets, which are written as drafts and stored whole
-    locks/      file locks, and what their loss stops
+    locks/      file locks; `host_locks.py` says what happens when a host is away
     inotify/    the events for other hosts' changes
 """

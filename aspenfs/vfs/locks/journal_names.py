@@ -1,4 +1,4 @@
-"""The suffixes that a database's journals add to its name. Locks and restores both go by them."""
+"""Finds a journal's database by its name: `app.db` for `app.db-wal`. Locks and restores both go by that."""
 
 from typing import Final
 

@@ -1,9 +1,11 @@
 """The states of an open file's draft, which decide whether its close stores anything.
 
 `echo x > key` goes from UNWRITTEN to WRITTEN, and back when its close has stored the draft. If the shell is
-killed before that, the draft is ABANDONED, and the key keeps its value. If this host has no majority when the
-draft is changed or stored, it has FAILED: its bytes are dropped, and write(2), fsync(2) and close(2) get the
-error. `writer.py` causes the events, and asserts the invariants.
+killed before that, the draft is ABANDONED, and the key keeps its value. `writer.py` causes the events.
+
+A draft outlasts an absence of its host, unless its user loses a lock or a call that changes or stores it
+times out (`locks/host_locks.py`). A written key makes such a call by itself, after a second. The draft has
+then FAILED: its bytes are dropped, and write(2), fsync(2) and close(2) get the error.
 """
 
 from enum import Enum, auto

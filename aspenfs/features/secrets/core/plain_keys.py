@@ -6,6 +6,7 @@ everybody but root and then opened by policy (`aspen secrets guard`). Policies n
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors, limits
@@ -14,9 +15,10 @@ from aspenfs.access.core.listing import names_below, raw_names
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.kv.rows import RAW, Fence, SecretValue, Source, StoredFields, no_fence
+from aspenfs.features.secrets.core.kv.rows import RAW, Fence, SecretValue, Source, StoredFields, guards_only
 from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.symlinks import as_regular_file
 from aspenfs.state_machine.types import (
@@ -73,7 +75,7 @@ class PlainKeys:
         value: bytes,
         seen: int | None = None,
         source: Source | None = None,
-        fence: Fence = no_fence,
+        fence: Fence = guards_only,
         lock_number: int = 0,
     ) -> int:
         """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent.
@@ -103,7 +105,11 @@ class PlainKeys:
                     raise
 
     async def delete(self, path: str) -> None:
-        await self._change([delete(_key(path))])
+        retry = Retry()
+        while retry.attempt():
+            with suppress(errors.Conflict):  # until its locks are reclaimed or lost
+                await self._change([delete(_key(path))], await guards_only())
+                return
 
     async def _change(
         self, operations: Sequence[tuple[object, ...]], compares: Sequence[Compare] = ()

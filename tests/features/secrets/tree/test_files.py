@@ -13,6 +13,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.tree.request_files import REQUEST_BYTES_MAX
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import EQUAL, compare_create_revision
+from aspenfs.vfs.locks.check import guarded
 from aspenfs.vfs.tree import SetAttr, Usage
 from tests.features.secrets.core.pki.place import certificate, csr
 from tests.features.secrets.tree.user import REPLACE, User, as_root
@@ -487,5 +489,17 @@ def test_appends_of_several_processes_are_all_stored(path: str, old: bytes) -> N
             await file.write(0, b"%d" % number)
             await file.sync(False)
         assert await root.read(path) == old + b"0123"
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("path", ["secret/a", ".metadata/secret/a", "keys/a"])
+def test_a_removal_is_not_committed_after_the_loss_of_a_lock_that_guards_it(path: str) -> None:
+    async def main(root: User) -> None:
+        await root.write(secret := path.removeprefix(".metadata/"))
+        has_ended = [compare_create_revision(b"f/session", EQUAL, 1)]
+        with guarded(Mock(side_effect=[has_ended, errors.LockLost("lost")])), pytest.raises(errors.LockLost):
+            await root.unlink(path)
+        assert await root.read(secret) == b"x"
 
     as_root(main)
