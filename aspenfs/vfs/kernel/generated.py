@@ -26,13 +26,17 @@ class GeneratedFiles:
         self._inodes, self._coherence = inodes, inodes.coherence
         self.sizes: dict[int, int] = inodes.table("generated")  # by open inode; 0 if it is unknown
         self._pages: dict[int, bytes] = {}  # by inode: the content that its pages may have
+        self._raised: set[int] = set()  # inodes whose size nothing can have lowered since their first open
 
-    async def opened(self, inode: int, file: OpenFile) -> None:
+    async def opened(self, inode: int, file: OpenFile, *, truncates: bool) -> None:
         """Registers an open file that `is_generated`, before the kernel gets its handle."""
         content, is_open = file.generated_content(), self._inodes.open_counts[inode] > 1
+        self._raised.discard(inode)
         if inode not in self.sizes:
             self.sizes[inode] = len(content or b"")
             if content is None:
+                if not truncates:
+                    self._raised.add(inode)
                 await self.raise_size(inode, is_open=is_open)
                 return
             self._pages[inode] = content
@@ -43,6 +47,11 @@ class GeneratedFiles:
             if not self.sizes[inode]:
                 await self.raise_size(inode)
 
+    async def written(self, inode: int) -> None:
+        """Makes room for the answer to a write. That takes a thread, so it is done only if need be."""
+        if inode not in self._raised:
+            await self.raise_size(inode)
+
     async def raise_size(self, inode: int, *, is_open: bool = True) -> None:
         """Raises the kernel's size, so that it requests pages at any reader's position."""
         await self._coherence.kernel.extend(inode, b"\0", offset=_UNKNOWN_BYTES, is_open=is_open)
@@ -50,6 +59,7 @@ class GeneratedFiles:
     def released(self, inode: int) -> None:
         if inode in self.sizes and inode not in self._inodes.open_counts:
             del self.sizes[inode]
+            self._raised.discard(inode)
             self._pages.pop(inode, None)
 
     def take_over(self) -> None:
@@ -64,10 +74,13 @@ class GeneratedFiles:
 
     def for_kernel(self, inode: int, timeouts: CacheTimeouts, attr: Attr) -> tuple[CacheTimeouts, Attr]:
         """Adapts a reply that the kernel keeps, and that no program gets."""
+        self._raised.discard(inode)
         return timeouts._replace(attr_timeout_s=0.0), attr._replace(size=self._kept_size(inode, attr))
 
     def before_getattr_reply(self, inode: int, attr: Attr, *, is_for_seek: bool) -> None:
         """Keeps the kernel from storing another size, unless it needs that for SEEK_END."""
+        if is_for_seek or attr.size:
+            self._raised.discard(inode)
         if attr.size != self._kept_size(inode, attr):
             self._pages.pop(inode, None)
             if is_for_seek:
