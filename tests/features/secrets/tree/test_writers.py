@@ -2,7 +2,6 @@
 
 import os
 from contextlib import nullcontext
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -10,6 +9,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
+from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.features.secrets.tree.writers import DraftCopy
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from tests.features.secrets.tree.user import REPLACE, as_root
@@ -90,7 +90,7 @@ def test_an_append_stays_one_under_another_daemon(event):
         await root.write("secret/a", b"0")
         ino, file = (await root.stat("secret/a")).ino, await begin(root, "secret/a", APPEND, b"")
         kept = KeptDraft(*file.for_client())
-        kept.apply(SimpleNamespace(name="write", arguments=(1, 0, b"2", True)))
+        kept.apply(RemoteCall("write", (1, 0, b"2", True)))
         await file.write(0, b"2")
         if event == "restart":
             file = root.tree.reopen(ino, file.describe_privately())
