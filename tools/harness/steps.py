@@ -7,6 +7,7 @@ import argparse
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -150,6 +151,8 @@ def prepare(
     if os.geteuid():
         parser.error("it mounts disks and makes namespaces; run it as root")
     needed = {package for name in commands for package in packages.get(name, "").split()}
+    if shutil.which("npm"):
+        needed.discard("npm")  # Node's own packages include it, and conflict with Debian's
     query = "dpkg-query --show --showformat '${db:Status-Status}'"
     if missing := [one for one in sorted(needed) if subprocess.getoutput(f"{query} {one}") != "installed"]:
         parser.error(f"first run: apt-get install --no-install-recommends {' '.join(missing)}")
