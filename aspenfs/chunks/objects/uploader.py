@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 LINGER_S: Final = 1.0
 RETRY_S: Final = 1.0  # after a failure; the bucket has retried with its own pauses before
-_HELD_BYTES_MAX: Final = 2 * OBJECT_BYTES  # of queued chunks in memory; the others are read from the disk
+_HELD_BYTES_MAX: Final = OBJECT_UPLOADS_MAX * OBJECT_BYTES  # of queued chunks in memory; others are on disk
 
 
 class ObjectUploader:

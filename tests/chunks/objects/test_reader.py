@@ -48,8 +48,8 @@ async def test_a_long_read_is_cached_when_it_is_repeated():
                 assert await s[1].read(b"f", number * MIB, MIB) == piece
             await trio.sleep(UNREAD_S + 2)
             cached.append([number for number, piece in enumerate(pieces) if s[1].has(piece)])
-        assert cached == [[*range(16), *range(32, 64)], [*range(64)]]
-        assert s[1].objects.figures()["objects_downloaded_bytes_total"] // MIB == 64 + 16
+        assert cached == [[*range(20), *range(32, 64)], [*range(64)]]
+        assert s[1].objects.figures()["objects_downloaded_bytes_total"] // MIB == 64 + 12
 
 
 def test_repeated_reads_of_more_objects_than_are_remembered_get_cached_too():
@@ -70,7 +70,7 @@ async def test_a_long_read_ahead_ends_with_an_object():
         s[1].objects.tier.reader.read_ahead(list(map(digest_of, pieces[:9])))
         await trio.sleep(1)
         catalog = s[1].objects.tier.catalog
-        assert (catalog.downloads, catalog.downloaded_bytes // MIB) == (2, 16)
+        assert (catalog.downloads, catalog.downloaded_bytes // MIB) == (3, 12)
 
 
 @virtual
