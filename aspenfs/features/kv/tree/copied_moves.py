@@ -2,14 +2,13 @@
 
 Otherwise the keys would count as deleted, and keep their readers under the old names. So each deletion
 touches the key's copy in the same transaction, which is what `state_machine/endings.py` takes for a rename.
-A key whose copy is in another tree, as after `mv kv/password secrets/secret/`, gets a mark before it goes.
+`state_machine/departures.py` handles a key whose copy is in another tree.
 """
 
 from collections import deque
 from typing import Final
 
 from aspenfs.features.kv.tree.attributes import MTIME, times
-from aspenfs.state_machine.endings import LEAVES
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
@@ -31,21 +30,9 @@ class CopiedMoves:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._moves = deque[tuple[bytes, bytes, int]](maxlen=_MOVES_MAX)
-        self._departures = deque[tuple[bytes, int]](maxlen=_MOVES_MAX)
 
     def expect(self, old_prefix: bytes, new_prefix: bytes) -> None:
         self._moves.appendleft((KEYS + old_prefix, KEYS + new_prefix, self._store.revision))
-
-    def expect_departure(self, path: bytes) -> None:
-        """Takes a key, or the prefix of a directory."""
-        self._departures.appendleft((KEYS + path.removesuffix(b"/") + b"/", self._store.revision))
-
-    def mark_for(self, key: bytes, record: Record) -> Operation | None:
-        """Returns the change that must precede the deletion of the store's `key`, if it leaves kv/."""
-        for old, refused in self._departures:
-            if (key + b"/").startswith(old) and record.mod_revision <= refused:
-                return merge(key, set_attributes({LEAVES: record.version + 1, MTIME: times(record)[1]}))
-        return None
 
     def with_deletion(self, key: bytes, record: Record) -> tuple[list[Compare], list[Operation]]:
         """Returns what goes with deleting the store's `key`: nothing, unless a move has copied it."""

@@ -185,7 +185,7 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
         key = inode.key
         assert key is not None  # it was found under it
         change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
-        if mark := space.copied_moves.mark_for(key, record):
+        if mark := space.departures.mark_for(key, record):
             await space.store.txn(change.compares, [mark], origin=space.origin)
             continue
         start = key[len(KEYS) :]

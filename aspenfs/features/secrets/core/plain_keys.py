@@ -17,6 +17,7 @@ from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsReq
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.features.secrets.core.kv.rows import RAW, Fence, SecretValue, Source, StoredFields, guards_only
 from aspenfs.seams import Clock
+from aspenfs.state_machine.departures import Departures
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
@@ -46,6 +47,7 @@ class PlainKeys:
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store, self._clock = store, clock
+        self._departures: dict[int | None, Departures] = {}  # by uid, since any reader can try a rename
 
     def get(self, path: str) -> Record | None:
         return self._store.get(_key(path))
@@ -103,6 +105,15 @@ class PlainKeys:
             except errors.Conflict:
                 if await fence() == fences:  # or its locks were reclaimed meanwhile
                     raise
+
+    def expect_departure(self, uid: int, path: bytes) -> None:
+        self._departures.setdefault(uid, Departures(self._store)).expect(path)
+
+    async def mark_departure(self, uid: int | None, path: str) -> None:
+        """Precedes a deletion through the mount, which may be the end of this user's mv(1)."""
+        key, departures = _key(path), self._departures.get(uid)
+        if departures and (record := self.get(path)) and (mark := departures.mark_for(key, record)):
+            await self._store.txn([compare_mod_revision(key, EQUAL, record.mod_revision)], [mark])
 
     async def delete(self, path: str) -> None:
         retry = Retry()

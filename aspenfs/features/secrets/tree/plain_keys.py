@@ -34,12 +34,16 @@ from aspenfs.features.secrets.tree.key_names import (
     target_of,
 )
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
+from aspenfs.state_machine.endings import CONTINUES, DISPLACES, LEAVES
 from aspenfs.state_machine.types import Compare
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
 
-_PLAIN: Final = frozenset({"mtime", "ctime", "atime", "origin", "opened", "lock"})  # attributes of kv/
+# The attributes of kv/ that only keep times, locks and history.
+_PLAIN: Final = frozenset(
+    {"mtime", "ctime", "atime", "origin", "opened", "lock", "writer", CONTINUES, DISPLACES, LEAVES}
+)
 
 
 class PlainKeysView(EngineView, WrittenView):
@@ -219,8 +223,15 @@ class PlainKeysView(EngineView, WrittenView):
         if not who.may(SecretsOperation.CREATE, self._policy_path(name)):
             who.require(SecretsOperation.UPDATE, self._policy_path(name))
 
+    def expect_departure(self, uid: int, path: str) -> None:
+        key, prefix = target_of(path)
+        if (leaving := key or prefix) is not None:
+            self.keys.expect_departure(uid, leaving)
+
     async def remove(self, who: Authorizer, path: str) -> None:
         async with self._writers.changing(self.mount, key_of(path)):
+            if who.may(SecretsOperation.DELETE, self._policy_path(key_of(path))):
+                await self.keys.mark_departure(who.identity.uid, key_of(path))
             await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
             self._directories.note_deleted(path, self._stays)
             self._writers.removed(self.mount, key_of(path))
