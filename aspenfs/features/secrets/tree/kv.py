@@ -126,7 +126,7 @@ class KvSecretsView(EngineView, WrittenView):
     ) -> int:
         value, source = await self._original(who, name, content) or (SecretValue.of_file(content), None)
         stamp = await self.write(who, name, value, seen, sends_cas=sends_cas)
-        if source is not None and self._is_versioned:
+        if source is not None:
             self._copies.keep(source[0], (source, (name, stamp)))
         return stamp
 
@@ -512,7 +512,6 @@ class KvSecretsView(EngineView, WrittenView):
         secret = await self._changeable(who, path)
         async with self._writers.changing(self._mount, secret):
             await self._delete(who, secret)
-            self._writers.removed(self._mount, secret)
             await self._keep_above(path)
 
     async def _delete(self, who: Authorizer, secret: str) -> None:
@@ -521,9 +520,21 @@ class KvSecretsView(EngineView, WrittenView):
         if (copied := self._copies.get(secret)) is not None:
             who.require(SecretsOperation.DELETE, data)
             self._copies.drop(secret)
-            with suppress(errors.Conflict), who.record(SecretsOperation.DELETE, data):
-                return await self._versions.finish_move(*copied)
+            with suppress(errors.Conflict):
+                return await self._finish_move(who, *copied)
         await who.request(SecretsOperation.DELETE, data)
+        self._writers.removed(self._mount, secret)
+
+    async def _finish_move(self, who: Authorizer, source: Source, copy: Source) -> None:
+        """Open files follow to the copy, or what they write would be lost with the original."""
+        (secret, stamp), (target, new_stamp) = source, copy
+        if self._is_versioned:
+            with who.record(SecretsOperation.DELETE, self._data(secret)):
+                await self._versions.finish_move(source, copy)
+        else:
+            await who.request(SecretsOperation.DELETE, self._data(secret))
+        for file in self._writers.at(self._mount, secret):
+            await file.follow(target, stamp, new_stamp)
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         await self._keep_fields(new_path)
