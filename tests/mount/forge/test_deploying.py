@@ -90,6 +90,31 @@ def test_a_rollback_on_another_host_leaves_no_file_behind_silently(hosts):
         check_out(node, revision)
 
 
+def test_a_rollback_ends_on_all_hosts_when_somebody_who_may_set_head_names_a_branch(hosts):
+    first, second, _ = hosts
+    first.call("forge.create", name="back", writers=["*"])
+    work = make(first.base / "back")
+    for text in ("former", "latest"):
+        commit(work, "page", text)
+    git(work, "push", first.mountpoint / "forge/back.git", "main", "main:next")
+
+    def deploy(node, *revision, uid=0):
+        run(work, "install", "-d", "-o", str(uid), tree := node.base / f"back{uid}")
+        there = "--git-dir=forge/back.git", f"--work-tree={tree}"
+        git(node.mountpoint, *there, "checkout", "-f", *revision, uid=uid)
+        return (tree / "page").read_text().strip()
+
+    by_writer = partial(deploy, second, "main", uid=NOBODY)
+    change = partial(second.call, "forge.set", name="back")
+    for end in (by_writer, partial(change, branch="next"), *[partial(change, branch="main")] * 2):
+        assert deploy(first, "main~") == deploy(first) == "former"
+        end()
+        assert deploy(first) == "latest"
+    change(protect=["main"])  # now HEAD takes an admin
+    deploy(first, "main~")
+    assert (by_writer(), deploy(first)) == ("latest", "former")
+
+
 def install_recipe(hosts):
     page = (ROOT / "docs/watches.md").read_text().replace("\n> ", "\n")
     hook, script = re.findall(r"(?s)<<'END'\n(.*?)END", page)[:2]

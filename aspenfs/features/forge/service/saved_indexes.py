@@ -72,12 +72,12 @@ class SavedIndexes:
         except FileNotFoundError:
             return b""
 
-    async def set_head(self, repository: bytes, uid: int, commit: bytes) -> None:
+    async def set_head(self, repository: bytes, uid: int, head: bytes) -> None:
         path = self._path(repository, uid, ".head")
         with disk_errors():
-            if commit:
+            if head:
                 self._directory.mkdir(mode=0o700, exist_ok=True)
-                await trio.to_thread.run_sync(write_file, path, commit)
+                await trio.to_thread.run_sync(write_file, path, head)
             else:
                 path.unlink(missing_ok=True)
 

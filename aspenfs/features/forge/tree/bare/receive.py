@@ -18,6 +18,7 @@ from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, check_ref
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
+from aspenfs.features.forge.core.refs import detached
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.core.refs.update import RefChange
@@ -340,7 +341,11 @@ class GitWriteHandler:
                     "check a tag or commit out with `git --work-tree=DIR read-tree --reset -u REVISION`"
                 )
         # Each checkout writes HEAD, which may take an admin.
-        if value != lock.base or area.repository.settings.may_administer(self._who):
+        settings = area.repository.settings
+        attaches = (
+            detached.may_exist(area.repository) and not settings.rules and settings.may_write(self._who)
+        )
+        if value != lock.base or attaches or settings.may_administer(self._who):
             await self._transaction().commit(b"HEAD.lock", lock)
         await area.work.attach(self._caller)
 

@@ -8,7 +8,8 @@ pushes and merges have added since the index last matched the branch. `WorkFiles
 A work tree can be shared too, so a checkout fails if it has left deleted files there (`stale_index.py`).
 
 HEAD is everybody's default branch. So a checkout of a tag or commit detaches it only for that user's commands
-with a work tree on this host. If they did not see that, their `git reset` would move the branch.
+with a work tree on this host. If they did not see that, their `git reset` would move the branch. Setting
+the repository's HEAD attaches everybody again (`core/refs/detached.py`).
 """
 
 import os
@@ -21,7 +22,7 @@ from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.names import printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
-from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.refs import detached, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable, is_left
@@ -132,17 +133,19 @@ class WorkFiles:
 
     def detached_head(self, caller: Caller) -> bytes:
         """Returns the commit that the caller sees in HEAD, or nothing if it sees the repository's HEAD."""
-        commit = self._host.indexes.head(self._id, caller.uid)
-        return commit if commit and self.has_work_tree(caller) else b""
+        commit, _, epoch = self._host.indexes.head(self._id, caller.uid).partition(b" ")
+        holds = commit and int(epoch or 0) >= detached.epoch(self._forge.by_id(self._id))
+        return commit if holds and self.has_work_tree(caller) else b""
 
     async def detach(self, commit: bytes, caller: Caller, who: Principal) -> None:
         """Sets the caller's own HEAD. The reflog tells other users and hosts which files to look for."""
         repository, indexes = self._forge.by_id(self._id), self._host.indexes
         await check_commit(repository, commit)
-        change = RefChange(CHECKOUT, indexes.head(self._id, caller.uid) or None, commit)
+        change = RefChange(CHECKOUT, self.detached_head(caller) or None, commit)
         logged = reflog.record(repository, [change], who, self._clock.time_ns())
-        await repository.store.txn([repository.still_exists()], logged)
-        await indexes.set_head(self._id, caller.uid, commit)
+        epoch, begun = detached.begin(repository)
+        await repository.store.txn([repository.still_exists()], [*logged, begun])
+        await indexes.set_head(self._id, caller.uid, b"%b %d" % (commit, epoch))
         await self._note_base(caller, self.table.file(_path(_INDEX, caller)))
 
     async def attach(self, caller: Caller) -> None:
