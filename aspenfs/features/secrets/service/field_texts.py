@@ -19,6 +19,9 @@ from aspenfs.crypto.sops import yaml_events
 from aspenfs.host import exact_json, strict_json
 
 _PLAIN: Final = re.compile(r"[\w/][\w./+=@%:,-]*(?<!:)")  # needs no quotes in YAML
+# python-dotenv halves two backslashes in single quotes. A shell and Node keep both.
+_AMBIGUOUS: Final = re.compile(r"[^=]*=\s*'[^']*\\\\")
+_COMMENT: Final = re.compile(r"[ \t]+#")
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
 
 
@@ -32,13 +35,20 @@ def parse_env(text: str) -> dict[str, Any]:
         if name is not None:
             if not name.isprintable():
                 raise _error(line, "the name has an invisible character; type it again")
+            if _AMBIGUOUS.match(source):
+                raise _error(
+                    line, r"programs read '\\' differently; use double quotes, and double each backslash"
+                )
             _require_new(name, fields, line)
             fields[name] = value
     return fields
 
 
 def parse_yaml(text: str, former: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Returns the entries of a YAML mapping. A field that is no string in `former` is read as JSON."""
+    """Returns the entries of a YAML mapping. A field that is no string in `former` is read as JSON.
+
+    With `former`, the text is an editor's, where an unquoted # is rather part of a password than a comment.
+    """
     text = _normalized(text)
     events = yaml_events.events(text)
     fields = None
@@ -48,7 +58,7 @@ def parse_yaml(text: str, former: Mapping[str, Any] | None = None) -> dict[str, 
                 raise _error(_line(event), "a second document begins; a secret takes one")
             if not isinstance(event, yaml.MappingStartEvent):
                 raise _error(_line(event), "it is not NAME: VALUE, with a space after the colon")
-            fields = _mapping(events, text, former or {})[0]
+            fields = _mapping(events, text, former)[0]
     return fields or {}
 
 
@@ -88,7 +98,7 @@ def _node(first: yaml.Event, events: Iterator[yaml.Event], text: str) -> tuple[A
         # As in JSON, an escaped pair of surrogates is one character, and a single one stays.
         return first.value.encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass"), first
     if isinstance(first, yaml.MappingStartEvent):
-        return _mapping(events, text, {})
+        return _mapping(events, text, None)
     items = []
     while not isinstance(event := next(events), yaml.SequenceEndEvent):
         items.append(_node(event, events, text)[0])
@@ -96,7 +106,7 @@ def _node(first: yaml.Event, events: Iterator[yaml.Event], text: str) -> tuple[A
 
 
 def _mapping(
-    events: Iterator[yaml.Event], text: str, former: Mapping[str, Any]
+    events: Iterator[yaml.Event], text: str, former: Mapping[str, Any] | None
 ) -> tuple[dict[str, Any], yaml.Event]:
     fields: dict[str, Any] = {}
     while not isinstance(key := next(events), yaml.MappingEndEvent):
@@ -111,7 +121,9 @@ def _mapping(
             raise _error(
                 line, 'the value is missing; write "" for none, and quote one that begins with # or {'
             )
-        if not isinstance(former.get(name, ""), str):
+        if former is not None and source == value and _COMMENT.match(text, last.end_mark.index):
+            raise _error(line, "# would begin a comment; quote the value, or remove the comment")
+        if former and not isinstance(former.get(name, ""), str):
             try:
                 value = strict_json.loads(source)
             except ValueError:

@@ -71,3 +71,12 @@ def test_an_edited_value_keeps_its_type_or_else_its_spelling():
     assert edited == {"port": 2, "pin": "007", "text": "2", "list": [1, True], "new": "2"}
     with pytest.raises(errors.InvalidArgument, match="must stay JSON"):
         parse_yaml("list: [1, 2,]", former)
+
+
+def test_no_part_of_a_value_is_dropped_silently():
+    with pytest.raises(errors.InvalidArgument, match="double quotes"):
+        parse_env(r"SHARE='\\host\dir'")
+    assert parse_env(r'SHARE="\\\\host\\dir"') == {"SHARE": r"\\host\dir"}
+    with pytest.raises(errors.InvalidArgument, match="comment"):
+        parse_yaml("pw: ab #cd", {})
+    assert parse_yaml("pw: 'ab #cd' # why\nno: a#b\n # why", {}) == {"pw": "ab #cd", "no": "a#b"}
