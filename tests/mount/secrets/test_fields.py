@@ -80,7 +80,28 @@ def test_patch_changes_only_the_named_fields(aspen, file):
     aspen("secrets patch secret/db a=1 --cas 1", CONFLICT)
     assert stored(file) == {"password": "new", "port": 5432, "more": {"on": None}, "pin": "007"}
     file.write_text("bare")
-    assert "now holds JSON" in aspen("secrets patch secret/db a=1")
+    assert "bare value" in aspen("secrets patch secret/db a=1", REFUSED)
+    assert file.read_text() == "bare"
+    assert "now holds JSON" in aspen("secrets patch secret/db a=1 value=bare")
+
+
+def test_put_refuses_the_whole_answer_of_a_read_and_an_encrypted_file(aspen, file, tmp_path):
+    answer = aspen("secrets get secret/db --json")
+    for text in (answer, f'{{"lease_id": "", "lease_duration": 0, "data": {answer}}}'):
+        assert "whole answer" in aspen(
+            "secrets put secret/db --from-file - --format json", REFUSED, stdin=text
+        )
+    recipient = aspen(f"secrets keygen {tmp_path}/key").strip()
+    for path, text in (tmp_path / "a.env", "A=1\n"), (tmp_path / "a.yaml", "a: b\n"):
+        path.write_text(text)
+        aspen(f"secrets sops encrypt --in-place --age {recipient} {path}")
+        assert "sops decrypt" in aspen(f"secrets put secret/db --from-file {path}", REFUSED)
+    assert stored(file) == STORED
+
+
+def test_allow_warns_of_a_path_that_is_written_as_in_a_policy(aspen):
+    assert "write secret/other" in aspen("secrets allow 4003 secret/data/other")
+    assert "warning" not in aspen("secrets allow 4003 secret/other")
 
 
 def test_patch_keeps_a_write_just_before_its_own_and_outlasts_a_lost_answer(aspen, file, monkeypatch):

@@ -67,4 +67,21 @@ def _read(file: str, format: str) -> dict[str, Any]:
                 raise errors.InvalidArgument(f"{name}: {error}") from None
     if not fields:
         raise Failure(f"{name} has no fields", advice="nothing was written", name="InvalidArgument")
+    _require_unwrapped(name, fields)
     return fields
+
+
+def _require_unwrapped(name: str, fields: dict[str, Any]) -> None:
+    """Refuses the files of other commands that would parse, but give other fields than the secret's."""
+
+    def has(outer: str, inner: str) -> bool:
+        return isinstance(fields.get(outer), dict) and inner in fields[outer]
+
+    if "sops_mac" in fields or has("sops", "mac"):
+        cause, source = "is encrypted by SOPS", "`aspen secrets sops decrypt FILE`"
+    elif "data" in fields and ("lease_duration" in fields or has("metadata", "deletion_time")):
+        cause, source = "is the whole answer of a read", "only the fields below `data`"
+    else:
+        return
+    advice = f"nothing was written; pipe {source} into --from-file -"
+    raise Failure(f"{name} {cause}", advice=advice, name="InvalidArgument")

@@ -149,6 +149,12 @@ def patch(
     changes = FieldChanges(given_fields(fields, files, format), frozenset(remove))
     if both := changes.removed.intersection(changes.written):
         raise click.UsageError(f"{listed(both)} cannot be both set and removed")
+    if SecretValue.of_fields(shown.fields).kind == RAW and "value" not in changes.names:
+        raise Failure(
+            f"{path}: its file holds a bare value, which another field would turn into JSON",
+            advice="nothing was written; `aspen secrets edit` changes that text, or adds fields beside it",
+            name="InvalidArgument",
+        )
     written = target.change(shown, changes, cas)
     if as_json:
         print_json(written.metadata)
