@@ -258,6 +258,13 @@ def test_any_key_can_be_found_and_downloaded(team):
         assert answer.headers["content-disposition"].startswith("attachment")
 
 
+def test_a_symbolic_link_does_not_pass_for_a_value(team):
+    (team.mount.mountpoint / "kv/current").symlink_to("blue")
+    team.write("keys/blue", value="1")
+    pages = [team.admin.get(f"/keys/{name}?tab=edit") for name in ("current", "blue")]
+    assert ["symbolic link" in page.text() for page in pages] == [True, False]
+
+
 def test_values_that_compaction_has_spared_need_sudo(team):
     reader, writer, sudoer = (team.person({"keys/aged": one}) for one in ("read", WRITES, f"{WRITES} sudo"))
     for value in ("ancient", "present"):

@@ -22,6 +22,7 @@ from aspenfs.features.secrets.web.versions import result_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 from aspenfs.state_machine.endings import written_ns
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.symlinks import SYMLINK, TYPE
 from aspenfs.state_machine.types import Record
 
 _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1a]")
@@ -72,6 +73,7 @@ class KeyPage:
             return WebPage("key_history.html", values | {"rows": rows})
         values |= {
             "now": now and _shown(now, written_ns(now)),
+            "is_link": now is not None and now.attributes.get(TYPE) == SYMLINK,
             "seen": revision if is_overtaken else form.get("seen", revision),
             "may_delete": self._who.may(SecretsOperation.DELETE, self._path),
         }
