@@ -28,7 +28,10 @@ def _ask(directory: StateDirectory, request: Message, timeout_s: float | None = 
         try:
             channel.connect(str(directory.keeper_socket))
             send(channel, request)
-            return receive(channel)[0]
+            answer = receive(channel)[0]
+            if request["do"] == "stop":
+                receive(channel)  # returns when the keeper has ended
+            return answer
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
             return {}
         except PermissionError:
@@ -96,9 +99,14 @@ class KeptMount:
         report = _ask(self._directory, {"do": "wait"})
         return report if report.get("ready") else None
 
-    def stop(self) -> None:
-        """Ends the mount and its daemon as SIGTERM does, and waits for that."""
-        _ask(self._directory, {"do": "stop"})
+    def stop(self) -> str:
+        """Ends the mount and its daemon as SIGTERM does, and waits for that. Returns why the daemon has not
+        ended in order, or "".
+        """
+        if answer := _ask(self._directory, {"do": "stop", "reports": True}):
+            return str(answer["error"])
+        # A keeper that is killed, or is of release 0.5.0, reports nothing. A daemon removes this file last.
+        return "it or its keeper was killed" if self._directory.keeper_pid.exists() else ""
 
     def restart(self, options: MountOptions, plan: Plan) -> Message:
         """Replaces the daemon by that of `plan`, which has `options`, and returns the report of the new one.

@@ -27,5 +27,11 @@ def stop(settings: GlobalOptions) -> None:
         if kept.options.client:
             advice = shlex.join(["umount", kept.options.mountpoint])
             raise Failure("this is a client, so nothing was stopped", advice=advice)
-        kept.stop()
-    click.echo(f"this member has stopped; to start it again: {mount_line(kept.options.name, directory)}")
+        cause = kept.stop()
+    again = f"to start it again: {mount_line(kept.options.name, directory)}"
+    if cause:
+        raise Failure(
+            f"the daemon has not stopped in order, so unsynced writes may be lost: {cause}",
+            advice=f"see {directory.log}; {again}",
+        )
+    click.echo(f"this member has stopped; {again}")

@@ -107,6 +107,7 @@ class Keeper:
         self._listener: socket.socket | None = None
         self._clients: list[socket.socket] = []  # whose request is not read yet
         self._requests: list[tuple[socket.socket, Message]] = []  # that wait for a daemon that is ready
+        self._stoppers: list[socket.socket] = []  # that have asked for a stop
         self._daemons: list[_Daemon] = []  # whose processes may still exist
         self._connection = self._format = self._failures = 0
         self._is_stopping = self._has_crashed = False
@@ -127,9 +128,12 @@ class Keeper:
                 self._serve(*self._requests.pop(0))
             elif not self._kept:  # it has ended the mount, or has never served one
                 status = self._daemon.status(DYING_S)
+                if status != 0:
+                    self._fail_stops(self._daemon.cause())
                 return EXIT_MOUNT if status is None else 128 - status if status < 0 else status
             else:
                 self._has_crashed = True
+                self._fail_stops(self._daemon.cause())
                 self._log("ERROR", f"the daemon has exited, a successor starts: {self._daemon.cause()}")
                 if cause := self._replace(time.monotonic() + self._plan["pause_max_s"]):
                     return self._give_up(cause)
@@ -241,6 +245,7 @@ class Keeper:
         is_unmounted = self._is_unmounted()
         if not is_unmounted:
             self._log("ERROR", f"the mount is given up, and gives ENOTCONN until the next mount: {cause}")
+        self._fail_stops(cause)
         for name in ("keeper", "keeper.pid", "daemon.pid"):
             with suppress(OSError):
                 os.unlink(os.path.join(self._directory, name))
@@ -320,6 +325,11 @@ class Keeper:
         if self._daemon.serves_since_s or not self._kept:
             self._daemon.signal(signal.SIGTERM)
 
+    def _fail_stops(self, cause: str) -> None:
+        while self._stoppers:
+            with self._stoppers.pop() as client:
+                send(client, {"error": cause})
+
     def _hear(self, daemon: _Daemon) -> None:
         message, descriptors = receive(daemon.channel)
         daemon.heard_s = time.monotonic()
@@ -374,6 +384,8 @@ class Keeper:
                 send(client, {**self._plan, **facts, "is_paused": is_paused, "uid": os.geteuid()})
                 client.close()
             case "stop":
+                if request.get("reports"):  # an older command takes any message for the end
+                    self._stoppers.append(client.dup())
                 client.detach()  # the client sees this process end
                 self._stop()
             case "restart" | "wait":

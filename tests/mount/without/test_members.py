@@ -3,7 +3,11 @@
 import json
 import os
 import shlex
+import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 
 import hvac
 import pytest
@@ -11,7 +15,7 @@ import pytest
 from tests.support.machine import require
 from tests.support.mount.clients import ClientHost, add_client, make_export
 from tests.support.mount.clusters import NAME, Cluster, Node
-from tests.support.mount.mounting import BIN, alive
+from tests.support.mount.mounting import BIN, alive, read_pid
 from tests.support.mount.networks import ProxyNetwork, free_port
 from tests.support.mount.visitors import Visitor
 from tests.support.waiting import wait_for
@@ -110,6 +114,26 @@ def test_a_successor_follows_a_crash(members):
 @pytest.mark.parametrize("option", ["ro", "inotify", "outage_reads=1h"])
 def test_an_option_of_mounts_is_refused(members, option):
     assert b"needs a mount" in members[1].run(str(BIN / "aspen"), "restart", "-o", option, check=False).stderr
+
+
+@pytest.mark.parametrize("with_keeper", [False, True])
+def test_a_stop_fails_if_the_daemon_dies_meanwhile(stranger: Node, with_keeper):
+    stranger.aspen("init", "other", "--no-mount", *stranger.addresses)
+    stranger._started()
+    keeper, status = read_pid(stranger.state / "keeper.pid"), Path(f"/proc/{stranger.pid}/status")
+
+    def has_sigterm():
+        return int(status.read_text().partition("ShdPnd:")[2].split()[0], 16) & 1 << signal.SIGTERM - 1
+
+    os.kill(stranger.pid, signal.SIGSTOP)
+    with ThreadPoolExecutor() as pool:
+        stop = pool.submit(stranger.refused, "stop")
+        assert wait_for(has_sigterm)
+        for pid in [keeper] * with_keeper + [stranger.pid]:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        assert "has not stopped in order" in stop.result()
+    assert with_keeper or not (stranger.state / "daemon.pid").exists()  # it has waited for the successor
 
 
 def test_serve_runs_in_the_foreground_until_sigterm(stranger: Node):
