@@ -1,5 +1,7 @@
 """A whole node without its mount: the problems in its status, and failures at its start and its end."""
 
+import errno
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
@@ -66,3 +68,14 @@ async def test_a_failed_handover_fails_the_end_only_if_a_sync_failed(
     assert "another node becomes the leader" in caplog.text
     with pytest.raises(errors.SyncFailed):
         await Node._finish(node, hands_over=False)
+
+
+@in_trio
+async def test_no_successor_follows_a_failed_sync_of_chunks_that_the_log_has_not_seen(tmp_path: Path) -> None:
+    with suppress(errors.SyncFailed), opened(tmp_path) as node, patch.object(node, "_is_kept", True):
+        node.chunk_store.put(b"x")
+        before = node._stays()
+        with patch("os.fdatasync", side_effect=OSError(errno.EIO, "lost")), suppress(errors.SyncFailed):
+            await node.chunks.sync()
+        after = node._stays()
+    assert (before, after) == (True, False)
