@@ -34,14 +34,14 @@ AWAY = {"sealed": True, "cause": "no link"}
 @pytest.mark.parametrize(
     ("stdin", "answers", "code", "said"),
     [
-        ("a\nb\n", [AWAY] * 4, REFUSED, "not reached n2"),
+        ("a\nb\n", [AWAY] * 4, 0, "not reached n2"),
         ("a\na\n", [WAITING] * 4, REFUSED, "stay sealed on n2"),
         ("a\nb\n", [AWAY, WAITING, OPEN, OPEN], 0, "n2: open"),
-        ("a\n", [AWAY], REFUSED, "not reached n2"),
+        ("a\n", [AWAY], 0, "not reached n2"),
         ("a\n", [WAITING], 0, "n2: sealed"),  # the next holder of a share goes on
     ],
 )
-def test_a_member_that_is_left_behind_fails_the_command(tmp_path, monkeypatch, stdin, answers, code, said):
+def test_a_member_that_is_left_behind_is_named(tmp_path, monkeypatch, stdin, answers, code, said):
     status = {"initialized": True, "t": 2, "progress": 0, "sealed": False}
     replies = [{"data": status}, *({"data": {**status, "members": {"n2": one}}} for one in answers)]
     monkeypatch.setattr("aspenfs.features.secrets.cli.secrets.ask", Mock(side_effect=replies))
