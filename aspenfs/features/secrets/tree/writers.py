@@ -100,8 +100,10 @@ class OpenWriters(list["SecretWriter"]):
         new_event: Callable[[], Signal],
         check_locks: Callable[[str, int], None] | None = None,
         reservations: Reservations | None = None,
+        barrier: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
-        """`check_locks` is `SecretLocks.check`."""
+        """`check_locks` is `SecretLocks.check`, and `barrier` is the store's."""
+        self.barrier = barrier
         self.new_event, self.check_locks, self.reservations = new_event, check_locks, reservations
         self._changing: dict[tuple[str, str], Signal] = {}
 
@@ -228,6 +230,18 @@ class SecretWriter(DraftFile):
     def _sharers(self) -> list["SecretWriter"]:
         """Returns the files that have its buffer, including itself."""
         return [one for one in self._writers if one.buffer is self.buffer] if self.is_shared else [self]
+
+    async def truncate(self, size: int) -> None:
+        """Emptying a replacement that was already stored yields to later writes, as O_TRUNC does."""
+        at = self.writing
+        if not size and at.name and at.seen is None and at.emptied_at is None:
+            if self._writers.barrier is not None:  # or another host's earlier write would count as later
+                await self._writers.barrier()
+            view, _ = await self._opener()
+            newest = await view.newest(at.name)
+            for one in self._sharers() if self.writing == at else ():
+                one.writing = one.writing._replace(emptied_at=newest)
+        self.resize(size)
 
     def resize(self, size: int) -> None:
         super().resize(size)
@@ -442,7 +456,7 @@ async def truncate(
     """
     for writer in reversed(writers):
         if who.identity.pid is None or writer.writing.pid == who.identity.pid != 0:
-            writer.resize(size)
+            await writer.truncate(size)
             return
     file = await open_file()
     assert isinstance(file, SecretWriter)

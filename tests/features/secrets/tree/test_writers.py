@@ -52,6 +52,22 @@ def test_a_replacement_keeps_what_was_appended_since_its_truncation(path, flags,
 
 
 @both
+@pytest.mark.parametrize("later", [b"", b"later"])
+def test_a_truncation_after_a_sync_yields_only_to_later_writes(path, later):
+    async def main(root):
+        file = await begin(root, path, REPLACE, b"w")
+        await file.sync(False)
+        await root.write(path, b"earlier")
+        await file.truncate(0)
+        if later:
+            await root.write(path, later)
+        await file.release()
+        assert await root.read(path) == later
+
+    as_root(main)
+
+
+@both
 def test_a_replacement_waits_for_an_append_that_is_being_committed(path):
     async def main(root):
         await root.write(path, b"old")
