@@ -531,6 +531,8 @@ class KvSecretsView(EngineView, WrittenView):
         if self._is_versioned:
             with who.record(SecretsOperation.DELETE, self._data(secret)):
                 await self._versions.finish_move(source, copy)
+        elif (await self.newest(secret), await self.newest(target)) != (stamp, new_stamp):
+            raise errors.Conflict("the secret or its copy has changed during the move")
         else:
             await who.request(SecretsOperation.DELETE, self._data(secret))
         for file in self._writers.at(self._mount, secret):
