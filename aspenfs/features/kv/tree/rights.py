@@ -113,6 +113,11 @@ class KeyRights:
         attributes = NO_ATTRIBUTES if marker is None else marker.attributes
         return directory_ownership(attributes, self.space.uid, self.space.gid)
 
+    def is_guarded(self, prefix: bytes) -> bool:
+        """Whether a directory, or one above it, is closed to all but root and the daemon's user."""
+        path = (self.ownership(self.space.marker(one)) for one in directories_of(prefix))
+        return any(one.uid in (0, self.space.uid) and not one.mode & 0o011 for one in path)
+
     def marker_at(self, prefix: bytes, revision: int) -> Record | None:
         """Returns a directory's marker after `revision`, or the oldest one that is known."""
         found = self.space.marker(prefix)

@@ -36,7 +36,8 @@ async def fill(root: User) -> None:
 REFUSED = [
     (errors.InvalidArgument, "stat", "secret/\udcff"),
     (errors.NotPermitted, "change", "pki/roles/web/a.example/key.pem", SetAttr(mode=0o644)),
-    (errors.CrossTree, "rename", "secret/app/db", "keys/db"),
+    (errors.NotSupported, "rename", "secret/app/db", "keys/db"),
+    (errors.CrossTree, "rename", "keys/a", "secret/app/a"),
     (errors.CrossTree, "link", "secret/app/db", "keys/db"),
     (errors.AccessDenied, "link", "secret/app/db.d/user", "secret/b"),
     (errors.NotPermitted, "link", "pki/roles/web/a.example/key.pem", "pki/roles/web/b"),
