@@ -227,6 +227,16 @@ def test_a_value_reaches_no_renderer_error_page_or_log(team):
     assert b"canary-" not in (team.mount.state / "daemon.log").read_bytes()
 
 
+def test_a_pasted_file_that_sops_has_encrypted_is_refused(team, tmp_path):
+    (path := tmp_path / "a.env").write_text("A=1\n")
+    recipient = team.mount.aspen("secrets", "keygen", f"{tmp_path}/key").decode().strip()
+    team.mount.aspen("secrets", "sops", "encrypt", "--in-place", "--age", recipient, str(path))
+    form = {"editor": "paste", "text": path.read_text(), "action": "save"}
+    page = team.admin.post("/secrets/secret/encrypted", form)
+    assert (page.status, "sops decrypt" in page.text()) == (400, True)
+    assert not (team.mount.mountpoint / "secrets/secret/encrypted").exists()
+
+
 @pytest.mark.parametrize("name", ["a*", "+/b", "{{identity.entity.name}}"])
 def test_a_name_that_is_a_pattern_is_not_shared(team, name):
     assert "for a pattern" in team.admin.post(f"/secrets/secret/{name}?tab=access", {"name": "admin"}).text()

@@ -133,6 +133,10 @@ class FieldsPage:
         if editor["editor"] == "paste":
             if not (fields := parse_env(editor["text"].removeprefix("\ufeff"))):
                 raise errors.InvalidArgument("the text has no line NAME=VALUE")
+            if "sops_mac" in fields:
+                raise errors.InvalidArgument(
+                    "the text is encrypted by SOPS: paste the output of `aspen secrets sops decrypt FILE`"
+                )
             return fields
         name = _name(editor["field"]) if editor["field"] else editor["name"].strip()
         if not (editor["field"] or (name and name.isprintable())):
