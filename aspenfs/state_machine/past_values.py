@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from aspenfs.state_machine import history, keys, spared
-from aspenfs.state_machine.endings import Ending, Endings, is_backup, is_step, written_ns
+from aspenfs.state_machine.endings import Ending, Endings, changed_ns, is_backup, is_step, written_ns
 from aspenfs.state_machine.state import State
 from aspenfs.state_machine.types import Record, prefix_end
 
@@ -22,7 +22,9 @@ class PastValue(NamedTuple):
     """A value of a key. The current one has no `ending`. The key has had it since `since_ns` at the latest.
 
     `is_first` means that the key is known to have been created with it. `has_left` means that its file has,
-    or may have, got another name since, other than an editor's backup.
+    or may have, got another name since, other than an editor's backup. `has_returned` means that the key
+    was deleted and got it again, other than in an editor's save. `start` is the version that has created the
+    key just before it, if that counts as no value: an empty one, or a step.
     """
 
     record: Record
@@ -30,6 +32,8 @@ class PastValue(NamedTuple):
     since_ns: int
     is_first: bool
     has_left: bool
+    has_returned: bool = False
+    start: "PastValue | None" = None
 
     @property
     def ended(self) -> int:
@@ -42,6 +46,7 @@ def past_values(state: State, key: bytes) -> list[PastValue]:
     live, has_left = state.get(key), False
     found = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
     most, closed_in = len(found) + spared.VALUES_MAX, cache(partial(_closed_in_backup, state, key))
+    newer = live
     for record, ending in _versions(state, key, live):
         if ending is not None and (ending.is_deletion or ending.moved_to):
             if (target := ending.moved_to) and found and is_backup(key, target):
@@ -49,14 +54,28 @@ def past_values(state: State, key: bytes) -> list[PastValue]:
             else:
                 has_left = target != b""
         if found and found[-1].record.value == record.value:
-            found[-1] = found[-1]._replace(since_ns=written_ns(record), is_first=record.version == 1)
+            found[-1] = found[-1]._replace(
+                since_ns=written_ns(record), is_first=record.version == 1, start=None
+            )
+            if ending is not None and _is_removal(state, key, ending):
+                found[-1] = found[-1]._replace(has_returned=True)
         elif ending is not None:
             if len(found) == most:
                 break
             found.append(PastValue(record, ending, written_ns(record), record.version == 1, has_left))
-        elif found and record.version == 1:
-            found[-1] = found[-1]._replace(is_first=True)
+        elif found and newer and record.version == 1:
+            start = PastValue(
+                record, Endings(state).of(key, record, newer), changed_ns(record), True, has_left
+            )
+            found[-1] = found[-1]._replace(is_first=True, start=start)
+        newer = record
     return found
+
+
+def _is_removal(state: State, key: bytes, ending: Ending) -> bool:
+    """A rename to a backup that is gone again was a part of an editor's save."""
+    target = ending.moved_to
+    return ending.is_deletion and not (target and is_backup(key, target) and state.get(target) is None)
 
 
 def _has_other_rights(backup: Record | None, record: Record) -> bool:

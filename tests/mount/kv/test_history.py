@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -281,6 +282,47 @@ def test_a_folder_goes_back_to_a_time_on_a_new_single_node():
     with Cluster(1, network=Loopback(1)) as cluster:
         check_going_back(cluster.start()[1], lambda node: None)
         assert cluster[1].call("status")["feature_level"] < 7
+
+
+def test_a_second_rollback_stops_at_an_undone_removal(pair):
+    writer, reader = pair
+    writer.sh(
+        f"install -d -o {OWNER} kv/twice; cd kv/twice; for n in 1 2; do echo $n | tee k aside saved; done;"
+        f"chown {OWNER} *; rm k; mv aside aside.bak; mv saved saved~; echo 2 > saved; rm saved~"
+    )
+    for name in ("k", "aside", "saved"):
+        reader.aspen("kv", "rollback", f"twice/{name}")
+    for event in (reader.catch_up, lambda: writer.sh("touch kv/twice/k"), lambda: spare_all(writer)):
+        event()
+        for uid, name in (OWNER, "k"), (0, "aside"):
+            assert rolled_back(reader, uid, f"twice/{name}") == {name: "failed"}
+    assert writer.sh("cd kv/twice; cat k aside saved").split() == ["2", "2", "1"]
+    revision = re.search(rb"copy revision (\d+)", reader.aspen("kv", "rollback", "twice/k", check=False))[1]
+    assert writer.sh(f"cp .kv-history/twice/k/{int(revision)} kv/twice/k; cat kv/twice/k") == "1\n"
+    assert rolled_back(reader, OWNER, "twice/k") == {"k": "restored"}
+
+
+def test_a_key_that_was_created_empty_goes_back_to_that_or_is_named(pair):
+    writer, reader = pair
+    names = "filled appended replaced removed again"
+    writer.sh(
+        f"umask 0; mkdir kv/empty; cd kv/empty; echo 1 > again; rm again; : | tee {names} ../spared;"
+        "echo 2 > ../older"
+    )
+    with open(writer.mountpoint / "kv/empty/open", "ab", buffering=0) as file:
+        file.write(b"1")
+        os.fsync(file)
+        then_ns = time.time_ns()
+        file.write(b"2")
+    writer.sh(
+        "cd kv/empty; echo 2 | tee filled removed again ../spared; echo 2 >> appended; mv ../older replaced;"
+        "rm removed; cp -a /etc/passwd new"
+    )
+    wanted = dict.fromkeys(names.split(), "restored") | {"open": "not kept", "new": "skipped"}
+    assert rolled_back(reader, OWNER, "empty/", to_ns=then_ns) == wanted
+    assert writer.sh(f"cd kv/empty; cat {names} open") == "12"
+    spare_all(writer)
+    assert rolled_back(reader, 0, "spared", to_ns=then_ns) == {"spared": "not kept"}
 
 
 def test_a_rollback_needs_the_rights_of_its_user_and_gives_no_value_new_readers(pair):

@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 import shlex
 import subprocess
 from contextlib import closing
@@ -193,3 +194,13 @@ def test_users_change_fields_within_their_rights(aspen, file, edit_by):
     as_user(4001, lambda: change(0))
     as_user(4002, lambda: change(REFUSED))
     assert stored(file) == STORED | {"user": "4001", "port": 4001}
+
+
+@pytest.mark.parametrize("steps", [("rm {}", "rollback {}"), ("put {} a=2", "put {} a=2")])
+def test_a_rollback_stops_at_a_repeated_version_and_names_the_way_back(aspen, file, steps):
+    for step in ("put {} a=2", *steps):
+        aspen(f"secrets {step.format('secret/db')}")
+    advised = re.search(r"--to \S+", aspen("secrets rollback secret/db", REFUSED))[0]
+    assert stored(file) == {"a": "2"}
+    aspen(f"secrets rollback secret/db {advised}")
+    assert stored(file) == STORED

@@ -31,7 +31,7 @@ def rollback(
 ) -> None:
     """Write the former value of KEY as a new revision. KEY may be deleted, or a folder.
 
-    A second rollback of a key undoes the first, or goes one value further back if that undid a deletion.
+    A second rollback of a key undoes the first, or is refused if that undid a deletion.
     A folder that still has keys needs --to. No key is deleted.
     The exit code is 1 if a value is no longer kept or cannot be written; the others are still restored.
     """

@@ -37,7 +37,7 @@ Examples:
 def rollback(settings: GlobalOptions, path: str, to_ns: int | None, dry_run: bool, as_json: bool) -> None:
     """Write the former value of the secret at PATH as a new version. PATH may be removed, or a folder.
 
-    A second rollback of a secret undoes the first, or goes one value further back if that undid a removal.
+    A second rollback of a secret undoes the first, or is refused if that undid a removal.
     For a certain version, give --to its time from `aspen secrets history`.
 
     A folder that still has secrets needs --to. No secret is deleted.

@@ -37,7 +37,7 @@ def test_the_former_bytes_return_and_a_second_rollback_undoes_the_first(content:
     async def main(root: User) -> None:
         await root.write("secret/db", content)
         assert await rolled_back(root, "db") == {"db": "not kept"}
-        await put(root, "db", "bad", "bad")
+        await put(root, "db", "bad")
         for is_dry_run, wanted in (True, b"bad"), (False, content), (False, b"bad"):
             assert await rolled_back(root, "db", is_dry_run=is_dry_run) == {"db": "restored"}
             assert await root.read("secret/db") == wanted
