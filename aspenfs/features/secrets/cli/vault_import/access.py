@@ -8,6 +8,7 @@ a group is missing. Ids and mount accessors differ between the two systems; `tra
 import base64
 import os
 import re
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
@@ -313,7 +314,12 @@ class AccessImport:
         }
         user = "" if name in self._ours["entity"] else self._namesake(theirs)
         differs = f"{user} exists here, and would be the same person" if user else ""
-        return self._take_identity("entity", theirs, data, differs=differs)
+        if not (self._importer.overwrites and ours.get("disabled")) or data["disabled"]:
+            return self._take_identity("entity", theirs, data, differs=differs)
+        # Enabling it would revive the password and tokens of somebody who was locked out here.
+        result = self._take_identity("entity", theirs, {**data, "disabled": True})
+        kept = f"it stays disabled here until you run `aspen identity enable {shlex.quote(ours['name'])}`"
+        return result._replace(left_behind="; ".join(filter(None, [result.left_behind, kept])), is_copy=False)
 
     def _namesake(self, entity: JSON) -> str:
         """Returns the path of a local user that has the name of an entity or of its alias; else ""."""

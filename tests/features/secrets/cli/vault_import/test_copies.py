@@ -115,3 +115,15 @@ def test_the_entity_of_a_pruned_user_stays_disabled():
     there.node("delete", "auth/people/users/ann")
     assert take(there, here, overwrites=True, prunes=True) == (True, {"auth/people/users/ann": "removed"})
     assert here.read("identity/entity/name/ann")["disabled"]
+
+
+def test_overwriting_does_not_enable_somebody_who_is_disabled_here():
+    there, here, job = Source(), other_node(), "identity/entity/name/job"
+    take(there, here)
+    here("update", job, {"disabled": True})
+    assert take(there, here) == (False, {job: "differs"})
+    there.node("update", job, {"metadata": {"team": "new"}})
+    assert take(there, here, overwrites=True) == (True, {job: "overwritten"})
+    assert (here.read(job)["disabled"], here.read(job)["metadata"]) == (True, {"team": "new"})
+    there.node("delete", job)
+    assert take(there, here, overwrites=True, prunes=True)[1][job] == "deleted"
