@@ -3,10 +3,11 @@
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from unittest.mock import Mock
 
 import pytest
 
-from aspenfs.access.cli import remote, saved_logins
+from aspenfs.access.cli import remote, requests, saved_logins
 from aspenfs.console.output import Failure
 
 
@@ -20,7 +21,9 @@ def member(request):
             def do_GET(self):
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 seen.extend([self.command] * ("X-Vault-Token" in self.headers))
-                if cluster_id:
+                if self.path.startswith("/api/"):  # as release 0.5.0 answers a route that it lacks
+                    self.send_error(403)
+                elif cluster_id:
                     self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n")
                     self.wfile.write(json.dumps({"cluster_id": cluster_id}).encode())
 
@@ -52,3 +55,10 @@ def test_a_lost_change_is_not_repeated_and_another_cluster_gets_no_token(member,
     remote._detours.clear()
     remote.send(saved_logins.load().at(login.address), 60, "update", "secret/data/a")
     assert seen == (["POST", "GET"], [], ["GET", "GET", "POST"])
+
+
+def test_a_member_that_lacks_a_command_is_suspected_of_an_older_release(member):
+    login = saved_logins.SavedLogin(member("ours")[0], token="t")
+    with pytest.raises(Failure) as refused:
+        requests.post(Mock(timeout_s=60), login, 60, "identity.resolve", {})
+    assert "older release" in refused.value.advice
