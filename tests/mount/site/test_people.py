@@ -178,3 +178,11 @@ def test_revoking_by_a_token_needs_the_right_to_disable_and_never_ends_its_own_l
     ):
         assert who.api("POST", "/api/v1/identity/revoke", body).status_code == status
     assert valid(ivy, team.admin) == [True, True]
+
+
+def test_ending_a_login_names_the_child_tokens_that_end_with_it(team):
+    team.write("sys/policy/maker", policy='path "auth/token/create" { capabilities = ["update"] }')
+    first, own = add(team, "jo", token_policies="maker"), log_in(team, "jo")
+    lost, kept = (one.api("POST", "/v1/auth/token/create", {}).json()["auth"] for one in (first, own))
+    ended = " ".join(own.api("POST", "/api/v1/account/end-others", {}).json()["result"])
+    assert (lost["accessor"] in ended, kept["accessor"] in ended) == (True, False)
