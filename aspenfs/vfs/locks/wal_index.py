@@ -1,0 +1,41 @@
+"""Keeps an SQLite database in WAL mode to one host, since two kernels overwrite each other's mapped index.
+
+Each process shares a lock on byte 128 of `NAME-shm` while it has the database open. It asks F_GETLK first,
+and rebuilds the index if nobody has that lock. Another host's lock is reported as exclusive, so SQLite tries
+again for ten seconds and never trusts an index that a failed host has left. A grant is checked too, because
+the holders may have changed since F_GETLK.
+"""
+
+import logging
+from collections import deque
+from typing import Final
+
+from aspenfs.vfs.kernel.names import Name
+from aspenfs.vfs.locks.table import Lock, Table
+
+log = logging.getLogger(__name__)
+_BYTE: Final = 128
+_TRIES: Final = 60  # of the 100 that SQLite makes
+REFUSAL: Final = "another host has this SQLite database open in WAL mode"
+
+
+class WalIndexes:
+    def __init__(self, names: dict[int, Name]) -> None:
+        self._names, self._refused = names, deque[tuple[int, int]](maxlen=100 * _TRIES)
+        self.unchecked: set[tuple[int, int]] = set()  # the inodes and owners of requests under way
+
+    def concerns(self, inode: int, lock: Lock) -> bool:
+        return lock.start == lock.end == _BYTE and self._names.get(inode, (0, b""))[1].endswith(b"-shm")
+
+    def users(self, inode: int, own: Table) -> set[int]:
+        """Returns the owners among this host's locks that have been admitted to the index."""
+        owners = {one.owner for one in own if not one.is_flock and one.start <= _BYTE <= one.end}
+        return {owner for owner in owners if (inode, owner) not in self.unchecked}
+
+    def report(self, inode: int, owner: int) -> None:
+        """Logs a refusal that lasts. A single one may be due to a local lock that just comes or goes."""
+        self._refused.append(key := (inode, owner))
+        if self._refused.count(key) >= _TRIES:
+            self._refused.clear()
+            name = self._names[inode][1].decode(errors="replace")
+            log.warning("refused a lock of %r: %s: close it there, or use journal_mode=delete", name, REFUSAL)
