@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 from aspenfs.features import records
-from tests.support.tiers import QUICK, TESTS
+from tests.support.tiers import QUICK, TESTS, is_quick
 
 ENTRIES = [entry for table in QUICK.values() for entries in table.values() for entry in entries]
 
@@ -34,3 +34,10 @@ def test_each_test_is_in_one_tier_and_shuffling_changes_only_the_order():
     assert sorted(quick + rest) == sorted(every)
     assert quick
     assert rest != [one for one in every if one in rest]
+
+
+def test_the_quick_tier_takes_no_whole_file_that_needs_a_browser():
+    """It installs none, which goes unnoticed on a machine that has one."""
+    files = [one for one in TESTS.glob("mount/**/test_*.py") if b"chromium" in one.read_bytes()]
+    assert files
+    assert [one.name for one in files if is_quick(str(one.relative_to(TESTS.parent)))] == []
