@@ -283,7 +283,7 @@ class RequestMonitor:
             paths.learn(request)
             if request.duration_ns >= slower_ns:
                 if len(backlog) < _BACKLOG_MAX:
-                    backlog.append(request)
+                    backlog.append(paths.with_present_names(request))
                 else:
                     dropped += 1
 
@@ -352,14 +352,13 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
 
 def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
     kind, (group, operation) = request.key[0], _labels(request.key)
-    named = [paths.of(parent, name) for parent, name in request.places or request.names]
     return {
         "time_ns": request.ended_ns,
         **request.program.fields(),
         "kind": kind,
         "group": group,
         "operation": operation,
-        "paths": named or ([paths.of(request.inode)] if request.inode else []),
+        "paths": [paths.of(parent, name) for parent, name in request.places],
         "bytes": request.size,
         "result": request.result,
         "seconds": request.duration_ns / 1e9,
@@ -380,6 +379,14 @@ class _Paths:
             if len(self._named) + len(self._names) >= 2 * _REMEMBERED_MAX:
                 self._names, self._named = {}, {}
             self._names[inode], self._named[request.names[-1]] = request.names[-1], inode
+
+    def with_present_names(self, request: _Answered) -> _Answered:
+        """Completes `places`. Its row is made later, when a file may already have been renamed."""
+        places = list(request.places or request.names or [(request.inode, b"")] * bool(request.inode))
+        for index, (inode, name) in enumerate(places):
+            if not name and isinstance(inode, int) and inode not in self._inodes.names.directories:
+                places[index] = self._names.get(inode, (inode, name))
+        return request._replace(places=tuple(places))
 
     def of(self, inode: int | bytes, name: bytes = b"") -> bytes:
         """Returns the path, which has #INODE where a name is unknown."""

@@ -214,6 +214,14 @@ def test_both_sockets_and_etcd_are_observed_with_their_callers(mount, ports):
     assert 'method="etcd.' not in str(new)
 
 
+def test_a_request_keeps_the_name_of_a_file_that_is_renamed_right_after_it(mount):
+    names = [f"files/draft-{number}" for number in range(5)]
+    with expecting(mount, ("operation",), *(("write", name.encode()) for name in names)):
+        for name in names:
+            (mount.mountpoint / name).write_text("x")
+            (mount.mountpoint / name).rename(mount.mountpoint / f"{name}.done")
+
+
 def test_a_member_observes_its_client_mounts():
     with Cluster(1, network=usable_network(2)) as cluster, closing(ClientHost(2, cluster.network)) as host:
         open_secrets(cluster.start())
