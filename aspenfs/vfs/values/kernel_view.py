@@ -110,12 +110,18 @@ class KernelView(Generic[H]):
         return has_waited
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
-        """Admits opens in their order, so that readers and writers cannot starve each other."""
+    async def turn(self, *, may_lock_page: bool = False) -> AsyncIterator[None]:
+        """Admits opens in their order, so that readers and writers cannot starve each other.
+
+        A write without direct I/O `may_lock_page`, which `show` needs during an earlier turn. So it does
+        not wait for that, or both would wait for ever.
+        """
         self.queue.append(turn := object())
         try:
             while self.queue[0] is not turn:
-                await self.wait_changed()
+                await self.wait_changed(_WAIT_NS_MIN if may_lock_page else CLAIM_NS)
+                if may_lock_page and self._is_showing:
+                    break
             yield
         finally:
             self.queue.remove(turn)

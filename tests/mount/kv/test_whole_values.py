@@ -533,6 +533,20 @@ def test_generated_savers_get_the_results_of_a_disk_and_store_only_its_states(si
     assert counts["read by a second user"]
 
 
+@on("alone")
+def test_writes_in_place_and_opening_readers_do_not_wait_for_each_other_for_ever(site):
+    """Before Linux 6.6 these writes keep a page locked, so only `tools/stress kernel` can see a deadlock."""
+    path = site.fresh(b"old")
+    write = "f = os.open(path, os.O_RDWR)\nfor at in range(3, 43): os.pwrite(f, b'x', at); time.sleep(0.002)"
+    read = "while len(open(path, 'rb').read()) < 43: pass"
+    programs = [
+        subprocess.Popen([sys.executable, "-Sc", f"import os, time; path = {str(path)!r}\n{code}"])
+        for code in (read, read, write)
+    ]
+    assert [program.wait(60) for program in programs] == [0, 0, 0]
+    assert path.read_bytes() == b"old" + b"x" * 40
+
+
 # --- attributes and links ---
 
 COPIES = (
