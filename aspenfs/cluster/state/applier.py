@@ -23,6 +23,7 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.wal.syncer import LoopToken
 from aspenfs.errors import NoSpace
 from aspenfs.limits import APPLY_BATCH_KEYS_MAX, MIB
+from aspenfs.state_machine.keys import LEASE, LOG_TIME
 from aspenfs.state_machine.types import Record
 
 Effects = Sequence[tuple[bytes, Record | None]]
@@ -31,7 +32,15 @@ _APPLY, _SYNC, _SEAL, _RELEASE, _STOP = range(5)
 _STEP_EFFECTS = 512  # evicted in one go: about 0.2 ms of the loop
 _BATCH_BYTES_MAX = 16 * MIB  # of values in one transaction
 _RELEASE_CALLS = 8  # after so many calls of `request_release` without a commit, one in so many counts
+_RENEWAL_CALLS = 120  # of `request_due`, for which renewals of leases stay in the log alone: 30 s
 _RETRY_SECONDS = (0.1, 0.2, 0.5, 1.0, 2.0)  # pauses between attempts on a full disk
+
+
+def _is_renewal(effects: Effects) -> bool:
+    """Returns whether an entry only grants or renews leases."""
+    if not effects:
+        return False
+    return all(row is not None and key.startswith((LEASE, LOG_TIME)) for key, row in effects)
 
 
 class Applier:
@@ -61,6 +70,7 @@ class Applier:
         self._checkpoints: deque[int] = deque()  # entries with which a batch ends
         self._queue: SimpleQueue[int] = SimpleQueue()  # wakes the thread: _APPLY to _STOP
         self._requested = self._idle_calls = 0
+        self._last_change = 0  # the last entry that does more than grant or renew a lease
         self._is_release_requested = False
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -72,10 +82,13 @@ class Applier:
     def add(self, index: int, effects: Effects) -> None:
         """Queues the effects of entry `index`. Entries must be added in order."""
         self._backlog.append((index, effects))
+        if not _is_renewal(effects):
+            self._last_change = index
 
     def checkpoint(self, index: int) -> None:
         """Makes a batch end with entry `index`, which must be the next to be added."""
         self._checkpoints.append(index)
+        self._last_change = index
 
     def rebase(self, index: int) -> None:
         """Drops the backlog: a replaced state has all entries up to `index`. The thread must be stopped."""
@@ -88,6 +101,17 @@ class Applier:
         if index > self._requested:
             self._requested, self._idle_calls = index, 0
             self._queue.put(_APPLY)
+
+    def request_due(self, index: int) -> int:
+        """Does `request`, unless only recent renewals wait. Returns the index that will be applied.
+
+        Each mount renews its lease every 5 s, and a batch writes six pages however small it is. The log has
+        the renewals meanwhile. `request_release`, which follows each call, counts how long they have waited.
+        """
+        if self._last_change > self._requested or self._idle_calls >= _RENEWAL_CALLS:
+            self.request(index)
+            return index
+        return self._requested
 
     def request_sync(self) -> None:
         """Requests a sync that makes the applied batches durable."""

@@ -438,6 +438,7 @@ class NodeStore:
         """Waits until the state database has everything up to `revision`, which is committed."""
         if not self.pipeline.is_running:
             self.pipeline.apply_now()
+        self.pipeline.applier.request(self.engine.committed_revision)  # or renewals of leases would wait
         while self.state.applied_index < revision:
             self.health.check_not_stopped()
             await trio.sleep(0.02)

@@ -185,8 +185,9 @@ class Pipeline:
         state, committed = self._state, self._engine.committed_revision
         if self._engine.revision > committed:
             self.syncer.request()
-        self.applier.request(committed)
-        if state.durable_index < state.applied_index == committed:
+        due = self.applier.request_due(committed)
+        has_caught_up = state.applied_index >= due
+        if has_caught_up and state.durable_index < state.applied_index:
             self.applier.request_sync()  # no further batch will make the last one durable
         elif not state.sealed and (state.seals or self._may_seal()):
             self.applier.request_sealing()

@@ -137,6 +137,26 @@ def test_accepted_work_that_nobody_waits_for_is_committed_and_applied_soon(tmp_p
     trio.run(main)
 
 
+def test_renewals_of_leases_reach_the_state_late_unless_somebody_waits(tmp_path: Path) -> None:
+    async def main() -> None:
+        store = open_store(tmp_path)
+        applier = store.pipeline.applier
+        async with running(store):
+            lease = await store.lease_grant(600_000)
+            before = await store.committed()
+            await store.applied(before)
+            await store.lease_keepalive(lease)
+            renewal = await store.committed()
+            assert applier.request_due(renewal) == before < renewal
+            for _ in range(120):  # the maintenance of 30 s
+                store.pipeline.advance()
+            assert applier.request_due(renewal) == renewal
+            await until(lambda: store.replay_floor == renewal)
+        store.close()
+
+    trio.run(main)
+
+
 def test_waiters_get_their_commit_when_the_store_ends(tmp_path: Path) -> None:
     async def main() -> None:
         store = open_store(tmp_path)
