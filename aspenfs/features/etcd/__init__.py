@@ -7,7 +7,8 @@ it a READ_INDEX, at most every 5 ms, and ignores the answer. That takes no read 
 this follower.
 
 Before each request, the child that serves the API lists what it needs (`core/rights.py`), and the daemon
-checks the token against that list after a barrier (`service/permits.py`). No decision is cached.
+checks the token against that list after a barrier (`service/permits.py`). It keeps a token's rules until
+a row of access changes or the token expires, and decides and audits each call.
 `Acl.allows_all` decides a prefix from the rules alone: one rule must match every path with it, and each rule
 that could override that one must allow the operation too.
 

@@ -11,6 +11,9 @@ from aspenfs.limits import KEY_BYTES_MAX
 from aspenfs.state_machine.types import prefix_end
 
 PATH, PREFIX, LEASED = "path", "prefix", "leased"
+# Maps a method of the daemon to its twin that checks a token first. The twins have names of their own, so
+# that a daemon which would not check refuses them.
+CHECKED_METHODS: Final = {"etcd.range": "etcd.checked_range", "etcd.txn": "etcd.checked_txn"}
 
 
 class Need(NamedTuple):

@@ -32,6 +32,7 @@ _RENEWALS_MAX: Final = 256  # of one stream in one commit
 _PROBE_S: Final = 3.0  # for a check of health: longer than an election takes
 _WITHOUT_TOKEN: Final = ("Authenticate", "AuthStatus")
 _WAITING: Final = ("Lock", "Campaign")
+_IN_ONE_TRIP: Final = {"Range": KeyService.range, "Put": KeyService.put}
 _AGAIN_S: Final = 1.0  # after a recheck without a majority
 
 
@@ -145,6 +146,9 @@ class EtcdApi:
             if method == "Authenticate":
                 token = await caller.log_in(request.name, request.password)
                 return pb.AuthenticateResponse(header=await self._header(), token=token)
+            if self.is_checked and (work := _IN_ONE_TRIP.get(method)):
+                needs = list(rights.needs(method, request))
+                return await caller.checked(needs, lambda link: work(KeyService(link), request))
             if method not in _WITHOUT_TOKEN:
                 await caller.check(rights.needs(method, request))
             if method in _WAITING and self.is_checked:
