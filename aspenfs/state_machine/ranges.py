@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from aspenfs.limits import CONTROL_PAGE_BYTES, MIB
 from aspenfs.state_machine import history, keys
 from aspenfs.state_machine.state import Listable, Unloaded, size_of
+from aspenfs.state_machine.swap_files import has_swap_name, is_swap_file
 from aspenfs.state_machine.types import Record
 
 _PASSED_BYTES_MAX: Final = 16 * MIB  # of the values that a page leaves out: py-lmdb touches their pages
@@ -60,21 +61,29 @@ def page(items: Iterable[tuple[bytes, Record]], limit: int, *, keys_only: bool) 
 
 
 async def count(
-    state: Listable, start: bytes, end: bytes, revision: int, pause: Callable[[], Awaitable[int]]
+    state: Listable,
+    start: bytes,
+    end: bytes,
+    revision: int,
+    pause: Callable[[], Awaitable[int]],
+    *,
+    swap_files: bool = True,
 ) -> int:
     """Returns how many keys a range in a keyspace with history had at `revision`. Raises Compacted or
     FutureRevision. `pause` is awaited before each step, and returns the state's revision.
 
     It counts the present keys, which needs none of their records, and then undoes the creations and deletions
-    that each step has seen.
+    that each step has seen. Without `swap_files`, it reads the few keys with such names to leave those out.
     """
     total, position = 0, start
     stops, seen = list[bytes](), list[int]()  # where each step has ended, and at which revision it ran
+    swap_names = set[bytes]()
     while position < end:
         seen.append(await pause())
         history.check_readable(state, revision, seen[-1])
         found, position = state.keys(position, end, _COUNTED_KEYS_MAX)
         total += len(found)
+        swap_names.update(filter(has_swap_name, found))
         stops.append(position)
     position, last = keys.changed_key(revision + 1), keys.changed_key(max(seen, default=0) + 1)
     while position < last:
@@ -85,7 +94,23 @@ async def count(
                 read += 1
                 if start <= key < end and row.mod_revision <= seen[bisect_right(stops, key)]:
                     total += is_deleted - (not replaced)
+                    if has_swap_name(key):
+                        swap_names.add(key)
             if read >= _CHANGES_MAX:
                 position = row_key + b"\0"
                 break
+    if not swap_files:
+        total -= await _count_swap_files(state, swap_names, revision, pause)
+    return total
+
+
+async def _count_swap_files(
+    state: Listable, candidates: Iterable[bytes], revision: int, pause: Callable[[], Awaitable[int]]
+) -> int:
+    total = 0
+    for key in candidates:
+        history.check_readable(state, revision, await pause())
+        record = history.get_at(state, key, revision)
+        if record is not None and is_swap_file(key, record.attributes):
+            total += 1
     return total

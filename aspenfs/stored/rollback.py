@@ -1,10 +1,10 @@
 """What the rollbacks of keys and of secrets share: their outcomes, and which names one removal has taken."""
 
-import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.state_machine.swap_files import has_swap_name
 from aspenfs.stored.actions import SKIPPED
 
 NOT_KEPT, FAILED = "not kept", "failed"  # beside RESTORED, UNCHANGED and SKIPPED of `actions.py`
@@ -13,7 +13,6 @@ TOO_OLD: Final = "its oldest known value is newer than that time"
 CREATED_LATER: Final = "it did not exist at that time, and stays"
 CHANGED_MEANWHILE: Final = "it was changed meanwhile"
 _PAUSE_NS_MAX: Final = 2 * 10**9  # between two deletions of one removal
-_SCRATCH: Final = re.compile(rb".+~|\..+\.(sw[a-z]+|kate-swp)|#.+#|\.#.+", re.DOTALL)
 
 
 class Outcome(NamedTuple):
@@ -54,7 +53,9 @@ def last_removal(deleted: Sequence[Deleted]) -> set[bytes]:
 
 def is_scratch(name: bytes) -> bool:
     """Whether a name is that of an editor's swap file or backup, which does not return with its folder."""
-    return _SCRATCH.fullmatch(name.rpartition(b"/")[2]) is not None
+    last = name.rpartition(b"/")[2]
+    is_backup = len(last) > 1 and last.endswith(b"~")
+    return is_backup or has_swap_name(last)
 
 
 def deleted_earlier(name: bytes) -> Outcome | None:

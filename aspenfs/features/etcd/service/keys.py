@@ -22,11 +22,13 @@ from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, un
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.limits import MIB, TXN_ATTEMPTS_MAX, TXN_OPS_MAX
 from aspenfs.state_machine.levels import LARGE_TXNS
+from aspenfs.state_machine.swap_files import is_swap_file
 
 RESPONSE_BYTES_MAX: Final = 256 * MIB  # of the rows that one request collects
 _CHOSEN_KEYS_MAX: Final = 512  # each takes a request to the daemon
 _WHOLE_KEYS_MAX: Final = 64  # of a range that a transaction reads whole although it needs only a part
 _ROW_BYTES: Final = 300  # of memory for a row, beside its key and value
+_ATTRIBUTES: Final = 7  # their place in a row that a transaction has read
 
 
 class _Rows:
@@ -114,6 +116,14 @@ class _Plan:
             if not is_deleted:
                 parts.append(({"start": start, "end": end}, revision - 1 if is_changed_later else revision))
         return parts
+
+
+def _without_swap_files(request: Any, rows: list[Row]) -> list[Row]:
+    """Returns the rows of a transaction's range as `etcd.range` would."""
+    is_for_one_key = request.range_end in (b"", request.key + b"\0")
+    if is_for_one_key:
+        return rows
+    return [row for row in rows if not is_swap_file(row[KEY], row[_ATTRIBUTES])]
 
 
 def _is_read_only(txn: Any) -> bool:
@@ -276,7 +286,8 @@ class KeyService:
         def respond(outcome: _Outcome) -> Any:
             response = outcome.deferred.get(number) if read is None else read
             if response is None:
-                response = requests.range_response(request, outcome.rows[number], len(outcome.rows[number]))
+                rows = _without_swap_files(request, outcome.rows[number])
+                response = requests.range_response(request, rows, len(rows))
             response.header.CopyFrom(outcome.header)
             return pb.ResponseOp(response_range=response)
 
@@ -333,7 +344,10 @@ class KeyService:
         """
         keys = span(compare.key, compare.range_end)
         keys_only = compare.target != pb.CompareTarget.VALUE
-        rows, _ = await self._read(keys, plan.revision, keys_only=keys_only, serializable=True)
+        # The store evaluates the guards on all keys, so they could never hold without the swap files.
+        rows, _ = await self._read(
+            keys, plan.revision, keys_only=keys_only, serializable=True, swap_files=True
+        )
         for row in rows:
             if not requests.holds(compare, row):
                 plan.guards.append(requests.unchanged(row))

@@ -4,7 +4,7 @@ They exist only with `-o etcd=`. Their one caller is of the daemon's own release
 None is ordered, because the requests of many clients share a connection.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -22,6 +22,7 @@ from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
 from aspenfs.state_machine import deletions, history, leases, ranges
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import REVISION
+from aspenfs.state_machine.swap_files import is_swap_file
 from aspenfs.state_machine.types import Event, Record
 
 _STEP_KEYS: Final = 128  # that a range reads before other tasks run
@@ -61,6 +62,10 @@ def _one_key(key: bytes, record: Record | None, revision: int) -> dict[str, Any]
     return {"revision": revision, "count": len(records), "records": records}
 
 
+def _unless_swap_file(key: bytes, record: Record | None) -> Record | None:
+    return None if record is None or is_swap_file(key, record.attributes) else record
+
+
 def _row_bytes(row: list[Any]) -> int:
     return sum(map(len, row[:2]))
 
@@ -87,6 +92,7 @@ class _Methods:
         """Sends pages with the first `rows` records (nil: all), and returns {revision, count, records}.
 
         `count` is that of the whole range. One key alone comes in the result, which saves a message.
+        A wider range has editors' swap files only with `swap_files`.
         """
         store, params, (start, end) = self._store, call.params, key_range(call.params)
         # A later revision may come from the answer of a member that is ahead of this one.
@@ -102,18 +108,23 @@ class _Methods:
             return store.revision
 
         history.check_readable(store.engine.overlay, revision, newest)
+        swap_files = params.get("swap_files", False)
         rest: bytes | None = start
         while rest is not None and count != wanted:
             await call.wait_room()
             limit = _STEP_KEYS if wanted is None else min(_STEP_KEYS, wanted - count)
             rows, rest = store.page(rest, end, limit, revision=revision, keys_only=params["keys_only"])
+            if not swap_files:
+                rows = [row for row in rows if not is_swap_file(row[0], row[1].attributes)]
             count += len(rows)
             if rows:
                 await call.item([_row(key, record) for key, record, _ in rows])
             if rest is not None:
                 await pause()
         if rest is not None:
-            count += await ranges.count(store.engine.overlay, rest, end, revision, pause)
+            count += await ranges.count(
+                store.engine.overlay, rest, end, revision, pause, swap_files=swap_files
+            )
         return {"revision": newest, "count": count, "records": []}
 
     def get_at_once(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
@@ -266,6 +277,17 @@ class _Events(KeyChanges):
         super().__init__(store, start, end, reports=True, is_periodic=progress)
         self._previous, self.selection = previous, ("etcd", start, end, previous, progress)
         self._consensus, self._engine, self._health = store.consensus, store.engine, store.health
+
+    def _shown(self, events: Sequence[Event]) -> Sequence[Event]:
+        """Treats editors' swap files as absent, unless the watch is for that one key."""
+        start, end = self._range
+        if end == start + b"\0":
+            return events
+        shown = (
+            Event(key, _unless_swap_file(key, record), _unless_swap_file(key, previous))
+            for key, record, previous in events
+        )
+        return [event for event in shown if event.record or event.previous]
 
     def _item(self, revision: int, events: list[Any], is_last: bool) -> dict[str, Any]:
         return super()._item(revision, events, is_last) | {"horizon": self._engine.horizon}

@@ -465,7 +465,10 @@ class KeyChanges:
     def _items(self, first: int, sent: int) -> Iterator[tuple[object, Cursor]]:
         batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
         is_quiet = True
-        for revision, events in iter(batches.poll, None):
+        for revision, all_events in iter(batches.poll, None):
+            events = self._shown(all_events)
+            if not events:
+                continue
             for page in self._pages(islice(events, sent, None)):
                 sent += len(page)
                 is_last = sent == len(events)
@@ -475,6 +478,10 @@ class KeyChanges:
         if is_quiet and self._reports:
             unread = batches.next_revision
             yield self._item(unread - 1, [], True), (unread, 0)
+
+    def _shown(self, events: Sequence[Event]) -> Sequence[Event]:
+        """Returns the events of one revision as this watch reports them."""
+        return events
 
     def _item(self, revision: int, events: list[Any], is_last: bool) -> dict[str, Any]:
         return {"revision": revision, "events": events, "last": is_last}

@@ -33,6 +33,7 @@ from aspenfs.limits import SYMLINK_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.merge import changed_attributes
 from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.swap_files import swap_mark
 from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
@@ -136,6 +137,7 @@ async def _make(
     if user_key is None:
         raise errors.InvalidArgument(f"{name!r} can only be a directory")
     key = KEYS + user_key
+    attributes = attributes | swap_mark(key)
     change = TxnPart([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])
     result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
     if result is None:

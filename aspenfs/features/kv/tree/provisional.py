@@ -10,6 +10,7 @@ from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart, no_directory, together
 from aspenfs.features.kv.tree.namespace import resolve
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.swap_files import swap_mark
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Record, absent, put
 from aspenfs.vfs.tree import Caller
 
@@ -23,7 +24,8 @@ def plan(space: KeySpace, parent: int, name: bytes, mode: int, caller: Caller) -
     has_marker = space.marker(directory.prefix) is not None
     space.changes, directory.changed_ns = space.changes + 1, space.clock.time_ns()
     wanted = Plan(KEYS + key, caller.uid, caller.gid, directory.prefix, name, has_marker)
-    return space.inodes.plan(wanted, space.owner(directory, mode, caller) | {OPENED: directory.changed_ns})
+    attributes = space.owner(directory, mode, caller) | {OPENED: directory.changed_ns} | swap_mark(key)
+    return space.inodes.plan(wanted, attributes)
 
 
 def plan_again(space: KeySpace, wanted: Plan, attributes: Attributes) -> FileInode:
