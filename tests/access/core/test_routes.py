@@ -155,6 +155,7 @@ def test_the_routes_without_a_token_and_those_with_sudo_are_the_intended_ones():
     assert named(route for route in ROUTES if route.is_open) == (
         "auth/approle/login auth/cert/login "
         "auth/jwt/login auth/jwt/oidc/auth_url auth/jwt/oidc/callback "
+        "auth/userpass/invitation/accept auth/userpass/invitation/lookup "
         "auth/userpass/login/* auth/userpass/second-factor/confirm auth/userpass/second-factor/enroll "
         "auth/userpass/second-factor/remove "
         "sys/generate-root/attempt sys/generate-root/update sys/health sys/init "

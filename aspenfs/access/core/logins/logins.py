@@ -14,12 +14,14 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.audit.details import HIDDEN, details_of
 from aspenfs.access.core.audit.records import AuditScope
 from aspenfs.access.core.executor import no_sleep
+from aspenfs.access.core.identity import provider_emails
 from aspenfs.access.core.identity.login_owners import LoginOwners
 from aspenfs.access.core.identity.people import NAME_BYTES_MAX, People
 from aspenfs.access.core.identity.rows import ENTITY, IdentitySubject
 from aspenfs.access.core.logins import addresses, challenge
 from aspenfs.access.core.logins.cert.method import CertLogins
 from aspenfs.access.core.logins.failed_logins import FailedLogins
+from aspenfs.access.core.logins.invitations import Invitations
 from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.logins.userpass import PasswordUsers
@@ -55,6 +57,7 @@ class Logins:
         self._sleep, self._issuer = sleep, f"aspenfs {cluster_name}".strip()
         self._people, self.owners = people, LoginOwners(store, people, mounts)
         self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
+        self.invitations = Invitations(mounts, people, tokens.rows, self._issuer)
 
     async def attempt(
         self,
@@ -98,6 +101,8 @@ class Logins:
     async def login(self, entry: AuditScope, mount: EngineMount, request: SecretsRequest) -> SecretsResponse:
         """Has the mount's method verify a login, and returns the response with the new token."""
         if isinstance(method := self._method(mount), PasswordUsers):
+            if request.path.startswith("invitation/"):
+                return await self.invitations.answer(entry, mount, method, request)
             step = self._by_code if request.path == "second-factor/confirm" else self._by_password
             return await step(entry, mount, method, request)
         login = await method.login(request)
@@ -203,6 +208,8 @@ class Logins:
             if voided_ns and login.issued_ns is not None and login.issued_ns <= voided_ns:
                 raise LoginRefusal("the certificate is older than a revocation of its identity")
             auth["identity"] = person.id
+            if mount.type in ("jwt", "oidc"):
+                await provider_emails.record(self._people.rows, mount.accessor, login.alias, login.email)
             if remote and mount.type in ("userpass", "jwt", "oidc"):
                 auth["login"] = {**auth["login"], ADDRESS: remote}
             if login.maker:  # `Token.login` needs the same feature level as an entity

@@ -93,6 +93,13 @@ class TokenParameters:
             raise errors.InvalidArgument("policies have changed, not renewing")
 
 
+class ProviderEmail(NamedTuple):
+    """The address that a provider claims for a person, and whether it says that it has verified it."""
+
+    address: str
+    is_verified: bool
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Login:
     """Who has logged in.
@@ -124,6 +131,7 @@ class Login:
     revision: int = 0
     needs_code: bool = False
     salt: str = ""  # of the password that was checked
+    email: ProviderEmail | None = None
 
 
 class LoginRefusal(errors.InvalidArgument):

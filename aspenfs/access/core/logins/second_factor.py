@@ -13,7 +13,7 @@ import hmac
 import json
 import re
 from base64 import b32decode, b32encode
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -53,6 +53,18 @@ class _Factor(NamedTuple):
         return self._replace(recovery=left) if len(left) < len(self.recovery) else None
 
 
+class FirstFactor(NamedTuple):
+    """An enrolment that is not stored yet. Both fields are empty if there is none."""
+
+    rows: Mapping[str, bytes]
+    recovery_codes: list[str]
+
+
+def is_key(text: str) -> bool:
+    """Whether a text has the form of `SecondFactors.new_key`."""
+    return re.fullmatch(r"[A-Z2-7]{32}", text) is not None
+
+
 class SecondFactors:
     def __init__(self, context: MethodContext, lockouts: Lockouts) -> None:
         self._context, self._storage, self._lockouts = context, context.storage, lockouts
@@ -85,7 +97,7 @@ class SecondFactors:
     async def challenge(self, login: Login, issuer: str = "") -> Challenge:
         """Returns the challenge for a login's code. With the `issuer` that apps show, it has a new key."""
         await self._require_level()
-        key = b32encode(self._context.entropy.random_bytes(_KEY_BYTES)).decode() if issuer else ""
+        key = self.new_key() if issuer else ""
         made = Challenge(self._context.mount().accessor, login.alias, self._now_s + CHALLENGE_S, issuer, key)
         return made._replace(signature=await self._sign(made, login))
 
@@ -118,9 +130,7 @@ class SecondFactors:
         """Stores a key whose code the user has shown, and returns the recovery codes. Raises LoginRefusal."""
         revision = self._revision(_row(login.alias))
         await self.verify(challenge, login)  # for this revision: another enrolment may have been faster
-        codes = [
-            self._context.entropy.random_bytes(_RECOVERY_BYTES).hex("-", 2) for _ in range(RECOVERY_CODES)
-        ]
+        codes = self._new_recovery_codes()
         if (factor := _Factor(challenge.key).after(code, self._now_s)) is None:
             raise LoginRefusal("wrong code for a new key", login, WRONG_FIRST_CODE)
         try:
@@ -129,6 +139,33 @@ class SecondFactors:
         except errors.Conflict:
             raise LoginRefusal("the user has changed", login, EXPIRED) from None
         return codes
+
+    def new_key(self) -> str:
+        return b32encode(self._context.entropy.random_bytes(_KEY_BYTES)).decode()
+
+    def first_factor(self, name: str, key: str, code: str) -> FirstFactor:
+        """Checks the `key` that an invited user enrols, or "" for none. Raises InvalidArgument."""
+        if not key:
+            if self.is_required and not self.has(name):
+                raise errors.InvalidArgument(
+                    "a second factor is required: set it up together with the password"
+                )
+            return FirstFactor({}, [])
+        if self.has(name):
+            raise errors.InvalidArgument("you have a second factor already, and a link cannot replace it")
+        if not is_key(key):
+            raise errors.InvalidArgument("key: give the one that invitation/lookup has returned")
+        factor = _Factor(key).after(code, self._now_s)
+        if factor is None:
+            raise errors.InvalidArgument(WRONG_FIRST_CODE)
+        codes = self._new_recovery_codes()
+        # This code has given no session, so it stays good for the sign-in that follows within seconds.
+        factor = _Factor(key, factor.step - 1, [*map(_digest, codes)])
+        return FirstFactor({_row(name): json.dumps(factor._asdict()).encode()}, codes)
+
+    def _new_recovery_codes(self) -> list[str]:
+        entropy = self._context.entropy
+        return [entropy.random_bytes(_RECOVERY_BYTES).hex("-", 2) for _ in range(RECOVERY_CODES)]
 
     @property
     def _now_s(self) -> int:

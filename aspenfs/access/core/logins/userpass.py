@@ -11,7 +11,7 @@ that is unknown or locked out, so its time does not show which names exist.
 import hmac
 import json
 from base64 import b64encode
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -48,6 +48,7 @@ from aspenfs.lru import Lru
 from aspenfs.state_machine.retry import Retry
 
 PASSWORD_BYTES_MAX: Final = 1024
+PASSWORD_CHARS_MIN: Final = 8  # of one that people choose for themselves
 TOKENS_KEPT: Final = 10_000
 # OWASP's parameters for Argon2id. If they change, hashes of the former ones take another time than the decoy.
 MEMORY_KIB: Final = 19 * 1024
@@ -69,6 +70,10 @@ _PASSWORD: Final = Fields("password", password_hash="")  # which is one of bcryp
 _USER: Final = TOKEN_FIELDS | _PASSWORD | Fields(" ".join(_OLDER), alias_metadata=None)
 _ROUTES: Final = (
     ApiRoute("auth/userpass/login/{username}", update=Fields("password code"), is_login=True),
+    ApiRoute("auth/userpass/invitation/lookup", update=Fields("username secret"), is_login=True),
+    ApiRoute(
+        "auth/userpass/invitation/accept", update=Fields("username secret password key code"), is_login=True
+    ),
     ApiRoute("auth/userpass/second-factor/enroll", update=Fields("username password code"), is_login=True),
     ApiRoute(
         "auth/userpass/second-factor/confirm", update=Fields("mfa_request_id mfa_payload"), is_login=True
@@ -102,6 +107,12 @@ def is_password(password: bytes, hashed: str) -> bool:
     except InvalidKey:
         return False
     return True
+
+
+def check_chosen_password(password: str) -> None:
+    """Raises InvalidArgument unless people may choose this password for themselves."""
+    if len(password) < PASSWORD_CHARS_MIN:
+        raise errors.InvalidArgument(f"the new password needs at least {PASSWORD_CHARS_MIN} characters")
 
 
 class PasswordUsers:
@@ -193,17 +204,42 @@ class PasswordUsers:
 
         Raises Conflict if the user was changed meanwhile, so that it never undoes an administrator's reset.
         """
-        new, row = _password({"password": password}), f"user/{name}"
+        _password({"password": password})  # refuses it before the login uses a code up
+        row = f"user/{name}"
         user, revision = await self._read(name)
         if user is None:
             raise errors.NotFound("this user was deleted")
         await login()
-        salt = self._context.entropy.random_bytes(_SALT_BYTES)
-        user = replace(user, hashed=await self._context.login_work(partial(hash_password, new, salt)))
+        user = replace(user, hashed=await self.hash(password))
         try:
             await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})
         except errors.Conflict:
             raise errors.Conflict("somebody else has just changed this user: try again") from None
+
+    async def hash(self, password: str) -> str:
+        """Returns the hash of a new password. Raises InvalidArgument if that is empty or too long."""
+        encoded = _password({"password": password})
+        salt = self._context.entropy.random_bytes(_SALT_BYTES)
+        return await self._context.login_work(partial(hash_password, encoded, salt))
+
+    async def salt_of(self, name: str) -> str:
+        """Returns a text that changes whenever a user's password is set or revoked; "" without that user."""
+        user, _ = await self._read(name)
+        return _mark(user) if user else ""
+
+    async def replace_password(
+        self, name: str, salt: str, hashed: str, new_rows: Mapping[str, bytes]
+    ) -> None:
+        """Sets a password and adds `new_rows`, in one commit.
+
+        Raises Conflict unless the present password has this `salt`, and none of these rows exists.
+        """
+        user, revision = await self._read(name)
+        if user is None or _mark(user) != salt:
+            raise errors.Conflict("the password has changed")
+        row = f"user/{name}"
+        value = json.dumps(asdict(replace(user, hashed=hashed))).encode()
+        await self._storage.commit({row: value, **new_rows}, {row: revision, **dict.fromkeys(new_rows, 0)})
 
     async def has_password(self, name: str) -> bool:
         user, _ = await self._read(name)

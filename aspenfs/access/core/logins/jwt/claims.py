@@ -8,11 +8,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs.access.core.logins.jwt.roles import JwtRole, as_list
-from aspenfs.access.core.logins.method import Login, LoginRefusal
+from aspenfs.access.core.logins.method import Login, LoginRefusal, ProviderEmail
 from aspenfs.access.core.request import JSON
 
 SKEW_S: Final = 60  # the default leeways, as in Vault
 LIFE_S: Final = 150
+_EMAIL_CHARS_MAX: Final = 254  # RFC 5321
 _OTHER_SPELLING: Final = {"https://accounts.google.com": "accounts.google.com"}  # Google issues both
 
 
@@ -74,7 +75,16 @@ def admit(name: str, role: JwtRole, claims: JSON) -> Login:
         alias_metadata=metadata,
         display_name=user,
         renewal={"role": name},
+        email=_email(claims),
     )
+
+
+def _email(claims: JSON) -> ProviderEmail | None:
+    """Returns the standard claim `email` (OpenID Connect Core §5.1), unless it is unfit for display."""
+    address = claims.get("email")
+    if not isinstance(address, str) or not 0 < len(address) <= _EMAIL_CHARS_MAX or not address.isprintable():
+        return None
+    return ProviderEmail(address, claims.get("email_verified") in (True, "true"))  # some send it as text
 
 
 def user_of(role: JwtRole, claims: JSON) -> str:
