@@ -120,3 +120,19 @@ def test_paths_and_classes_in_the_pages_for_developers_exist() -> None:
             names = [name for name in names if "note" not in name.lower()]
         missing += [(page.name, name) for name in names if not exists(name)]
     assert not missing
+
+
+def test_no_example_overwrites_a_key_when_it_is_repeated() -> None:
+    for page in PAGES:
+        for line in page.read_text().replace("\\\n>", "").splitlines():
+            assert not re.search(r"aspen secrets (init|rekey)[^`|]* > ", line), f"{page}: use --output"
+            for key in re.findall(r"-keyout (\S+)", line):
+                assert f"test -e {key} ||" in line, f"{page}: openssl overwrites {key}"
+
+
+def test_no_file_of_the_examples_holds_two_kinds_of_keys() -> None:
+    makers = "init --output|rekey --output|replace-root|keygen|opener add|-keyout"
+    maker_of_file = {}
+    for page in PAGES:
+        for maker, file in re.findall(rf"({makers})(?: \w+)? (/[\w./-]+)", page.read_text()):
+            assert maker_of_file.setdefault(file, maker) == maker, f"{page}: {file}"

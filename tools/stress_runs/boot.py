@@ -58,7 +58,7 @@ HOOK = "#!/bin/sh -e\nid -un > /mnt/aspen/files/app/hooked\n"
 SET_UP = """
 aspen install-system
 aspen init demo /mnt/aspen {more} -o acl,http=127.0.0.1:8200,unseal=/etc/aspenfs/unseal.key
-(umask 077; aspen secrets init > /root/shares)
+aspen secrets init --output /root/shares
 aspen secrets opener add box /etc/aspenfs/unseal.key
 aspen secrets put secret/app/db user=app password=hunter2
 aspen secrets allow www-data secret/app/

@@ -38,7 +38,7 @@ ip address add 10.0.0.1/24 dev near; ip link set near up
 ip -n others address add 10.0.0.2/24 dev far; ip -n others link set far up; ip -n others link set lo up
 aspen install-system
 aspen init demo /mnt/aspen --listen 10.0.0.1:7420 -o unseal=/etc/aspenfs/unseal.key
-(umask 077; aspen secrets init > /root/shares)
+aspen secrets init --output /root/shares
 aspen secrets opener add box /etc/aspenfs/unseal.key
 umount /mnt/aspen
 systemctl enable --now {UNIT}

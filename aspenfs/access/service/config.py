@@ -44,7 +44,7 @@ _OF_TRANSIT_KEYS: Final = (
 async def cluster_settings(core: AccessCore) -> list[Setting]:
     """Raises Sealed."""
     if core.seal.config is None:
-        return [Setting("seal.shares", None, DEFAULT, "aspen secrets init")]
+        return [Setting("seal.shares", None, DEFAULT, "aspen secrets init --output FILE")]
     reader = _Reader(core)
     await reader.add_system()
     await reader.add_mounts("sys/mounts", "")
@@ -61,7 +61,7 @@ class _Reader:
     async def add_system(self) -> None:
         seal, openers = self._core.seal.status(), await self._list("sys/openers")
         self.found += settings_of(
-            "seal", {"shares": seal["n"], "threshold": seal["t"]}, "aspen secrets rekey"
+            "seal", {"shares": seal["n"], "threshold": seal["t"]}, "aspen secrets rekey --output FILE"
         )
         self.found.append(Setting("seal.openers", openers, CLUSTER, "aspen secrets opener add NAME FILE"))
         for name in await self._list("sys/policies/acl"):

@@ -177,7 +177,7 @@ class HostSetup:
         elif chosen.shares not in (None, status["n"]) or chosen.threshold not in (None, status["t"]):
             self._choose(shares=None, threshold=None)
             cause = f"the secrets have {status['n']} shares with a threshold of {status['t']} already"
-            raise Failure(cause, advice="`aspen secrets rekey` changes that")
+            raise Failure(cause, advice="`aspen secrets rekey --output FILE` changes that")
         self._choose(is_initializing=False, shares=None, threshold=None)
 
     def _hand_over(self, file: Path, **request: Any) -> None:

@@ -42,6 +42,6 @@ def test_etcdctl_connects_in_each_way_of_the_page():
     places = {"*:": "127.0.0.1:", "node1": "localhost", ":2379": f":{free_port()}"}
     with Cluster(1) as cluster:
         node = cluster.start()[1]
-        make(node.base / "aspen", "localhost")
+        make(node.base / "aspen-etcd", "localhost")
         make(node.base / "web", "web")
-        type_with(node, "docs/etcd.md", places | {"clients-ca.crt": "web.crt", "ca.crt": "aspen.crt"})
+        type_with(node, "docs/etcd.md", places | {"clients-ca.crt": "web.crt", "ca.crt": "aspen-etcd.crt"})

@@ -1,5 +1,6 @@
 """`aspen secrets` and `aspen audit` on a node alone, and the commands that such a node refuses."""
 
+import errno
 import json
 import os
 import subprocess
@@ -7,6 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -31,8 +33,10 @@ def shares(alone: Mount) -> list[str]:
     """The current shares; two of them open the secrets."""
     aspen = Aspen(alone.state)
     for line in ("secrets status", "secrets unseal"):
-        assert "`aspen secrets init`" in aspen(line, REFUSED)
-    return aspen("secrets init --shares 2 --threshold 2").splitlines(keepends=True)[:2]
+        assert "`aspen secrets init --output FILE`" in aspen(line, REFUSED)
+    assert "nothing was changed" in aspen(f"secrets init --output {alone.base}/absent/shares", REFUSED)
+    assert "share 1" not in aspen(f"secrets init --shares 2 --threshold 2 --output {alone.base}/first-shares")
+    return (alone.base / "first-shares").read_text().splitlines(keepends=True)[:2]
 
 
 @pytest.fixture
@@ -65,6 +69,44 @@ def test_a_host_with_an_opener_opens_the_secrets_at_its_start(alone: Mount, aspe
     assert "the secrets stay sealed" in alone.new_log()
     assert f"unseal={key} has failed" in aspen("status", REFUSED)
     assert aspen("secrets status", REFUSED).startswith("sealed")
+
+
+def test_a_repeated_init_keeps_the_file_of_the_shares(alone, aspen):
+    file = alone.base / "first-shares"
+    saved = file.read_text()
+    assert "root token: " in saved
+    assert file.stat().st_mode & 0o777 == 0o600
+    for flags in ("", "--again"):
+        assert "never overwritten" in aspen(f"secrets init {flags} --output {file}", REFUSED)
+    assert "unchanged:" in aspen(f"secrets init --if-missing --output {file}")
+    assert file.read_text() == saved
+
+
+def test_a_rekey_takes_effect_only_with_a_new_file_of_its_shares(alone, aspen, shares, monkeypatch):
+    file = alone.base / "second-shares"
+    former = "".join(shares)
+    rekey = "secrets rekey --shares 2 --threshold 2 --json --output"
+    assert "inside a mount" in aspen(f"{rekey} {alone.mountpoint}/files/shares", REFUSED, former)
+    aspen(f"{rekey} -", USAGE, former)
+    assert "2 shares are needed" in aspen(f"{rekey} {file}", REFUSED, shares[0])
+    with monkeypatch.context() as patch:
+        patch.setattr("os.fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        assert "keep the former shares" in aspen(f"{rekey} {file}", REFUSED, former)
+    assert not file.exists()
+
+    assert json.loads(aspen(f"{rekey} {file}", stdin=former)) == {"file": str(file)}
+    assert "never overwritten" in aspen(f"{rekey} {file}", REFUSED, former)
+    shares[:] = file.read_text().splitlines(keepends=True)
+    aspen("secrets seal")
+    assert "are open" in aspen("secrets unseal", stdin=file.read_text())
+
+
+def test_a_token_is_saved_in_a_new_file(alone, aspen):
+    file = alone.base / "saved-token"
+    create = f"secrets write auth/token/create policies=default --field client_token --raw --output {file}"
+    assert aspen(create) == ""
+    assert "never overwritten" in aspen(create, REFUSED)
+    assert "default" in aspen(f"secrets write auth/token/lookup token=@{file}")
 
 
 def test_after_rekey_only_the_new_shares_open_the_secrets(aspen: Aspen, shares: list[str]) -> None:

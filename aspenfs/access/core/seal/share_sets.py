@@ -21,7 +21,7 @@ from aspenfs.state_machine.types import EQUAL, Compare, Operation, compare_mod_r
 
 SEAL: Final = b"s/c/seal"
 SPARE: Final = b"s/c/spare"
-NO_SECRETS: Final = "there are no secrets yet: run `aspen secrets init`"
+NO_SECRETS: Final = "there are no secrets yet: run `aspen secrets init --output FILE`"
 _UNSETTLED: Final = "unsettled"  # the arguments of `settle`, for `catch_up`
 _CHANGED: Final = "another request has changed how the secrets are opened: try again"
 

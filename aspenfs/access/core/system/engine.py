@@ -36,7 +36,8 @@ from aspenfs.state_machine.store import Store
 SHARES: Final = 5
 THRESHOLD: Final = 3
 _UNCONFIRMED: Final = (
-    "the cluster has not confirmed the last step: keep the shares, and run `aspen secrets init` again if "
+    "the cluster has not confirmed the last step: keep the shares, and run "
+    "`aspen secrets init --output NEW_FILE` if "
     "`aspen secrets status` reports that there are no secrets"
 )
 

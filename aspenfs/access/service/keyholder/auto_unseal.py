@@ -104,7 +104,8 @@ class AutoUnseal:
             )
         else:
             advice = (
-                f"run `aspen secrets init`, then `aspen secrets opener add NAME {self._path}`; if "
+                "run `aspen secrets init --output FILE`, then "
+                f"`aspen secrets opener add NAME {self._path}`; if "
                 "there were secrets before, restore a backup instead"
             )
         return conditions.UNSEAL_FAILED(

@@ -294,7 +294,9 @@ async def _identify_person(
 def _require_open(service: ForgeService) -> None:
     seal = service.secrets.seal
     if seal.config is None:
-        raise errors.Sealed("this cluster has no tokens yet: run `aspen secrets init` on one of its hosts")
+        raise errors.Sealed(
+            "this cluster has no tokens yet: run `aspen secrets init --output FILE` on a member"
+        )
     if not seal.is_open:
         raise errors.Sealed(
             "this host cannot check tokens while its secrets are sealed: "

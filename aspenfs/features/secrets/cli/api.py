@@ -5,6 +5,7 @@ names.
 import os
 import re
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import click
@@ -12,6 +13,7 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
+from aspenfs.features.secrets.cli.output_file import OutputFile, output_option
 from aspenfs.host import exact_json, strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
@@ -142,6 +144,7 @@ def read(
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @field_option
 @raw_option
+@output_option
 @json_option
 @click.pass_obj
 def write(
@@ -151,13 +154,20 @@ def write(
     field: str | None,
     as_json: bool,
     raw: bool = False,
+    output: Path | None = None,
 ) -> None:
     """Write fields to PATH.
 
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
     showing what you type. @FILE or - alone reads fields from a JSON object.
+
+    Use --output for an answer that you get only once, such as a token, shares or a private key.
     """
-    show(ask(settings, "update", path, read_fields(fields)), field, as_json, raw)
+    data = read_fields(fields)
+    with OutputFile(output) as destination:
+        response = ask(settings, "update", path, data)
+        with destination.capture("the request has taken effect, but its answer is lost"):
+            show(response, field, as_json, raw)
 
 
 @click.command("list")
