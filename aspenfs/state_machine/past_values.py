@@ -41,11 +41,13 @@ class PastValue(NamedTuple):
         return self.ending.revision if self.ending else 0
 
 
-def past_values(state: State, key: bytes) -> list[PastValue]:
+def past_values(state: State, key: bytes, *, whole: bool = False) -> list[PastValue]:
     """Implements `Store.past_values`."""
     live, has_left = state.get(key), False
     found = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
-    most, closed_in = len(found) + spared.VALUES_MAX, cache(partial(_closed_in_backup, state, key))
+    most = len(found) + spared.VALUES_MAX
+    closed_in = cache(partial(_closed_in_backup, state, key, None if whole else _BACKUP_VERSIONS_MAX))
+    compacted = history.compacted(state) if whole else 0
     newer = live
     for record, ending in _versions(state, key, live):
         if ending is not None and (ending.is_deletion or ending.moved_to):
@@ -60,7 +62,9 @@ def past_values(state: State, key: bytes) -> list[PastValue]:
             if ending is not None and _is_removal(state, key, ending):
                 found[-1] = found[-1]._replace(has_returned=True)
         elif ending is not None:
-            if len(found) == most:
+            # Compaction spares nothing of a busy key, so beyond the last values the spared ones have gaps.
+            is_in_history = whole and ending.revision >= compacted
+            if len(found) >= most and not is_in_history:
                 break
             found.append(PastValue(record, ending, written_ns(record), record.version == 1, has_left))
         elif found and newer and record.version == 1:
@@ -84,9 +88,9 @@ def _has_other_rights(backup: Record | None, record: Record) -> bool:
     return any(backup.attributes.get(name) != record.attributes.get(name) for name in _PERMISSIONS)
 
 
-def _closed_in_backup(state: State, key: bytes, backup: bytes) -> set[bytes]:
+def _closed_in_backup(state: State, key: bytes, versions_max: int | None, backup: bytes) -> set[bytes]:
     """Returns the values that have moved on from a key's backup to a third name."""
-    versions = islice(_versions(state, backup, state.get(backup)), _BACKUP_VERSIONS_MAX)
+    versions = islice(_versions(state, backup, state.get(backup)), versions_max)
     return {record.value for record, ending in versions if ending and ending.moved_to not in (b"", key)}
 
 
