@@ -73,6 +73,33 @@ def test_put_takes_a_file_as_windows_saves_it_and_stores_nothing_of_a_bad_one(as
     assert stored(file)["of"] == "env.yml"
 
 
+@pytest.mark.parametrize("verb", ["put", "patch"])
+def test_a_reference_is_expanded_or_else_stored_with_a_warning(aspen, file, verb):
+    command = f"secrets {verb} secret/db --from-file - --format env"
+    text = "A=hush\nB=x${A}"
+    assert re.search("line 2: .*--expand", aspen(command, stdin=text))
+    assert stored(file)["B"] == "x${A}"
+    assert aspen(f"{command} --expand", stdin=text) == "version 3\n"
+    assert "line 1" in aspen(f"{command} --expand", REFUSED, stdin="B=${A}")
+    aspen(f"secrets {verb} secret/db B=1 --expand", USAGE)
+    assert stored(file)["B"] == "xhush"
+
+
+def test_put_if_changed_adds_only_a_version_that_makes_a_difference(aspen, file):
+    put = "secrets put secret/db --if-changed"
+    assert json.loads(aspen(f"{put} a=1 b=2 --json"))["changed"]
+    assert re.fullmatch("unchanged: .*\nversion 2\n", aspen(f"{put} b=2 a=1"))
+    assert aspen(f"{put} a=1") == "version 3\n"
+    aspen(f"{put} a=1 --cas 2", REFUSED)
+    aspen("secrets rm secret/db")
+    aspen("secrets write secret/metadata/db delete_version_after=1h")
+    assert aspen(f"{put} a=1") == "version 4\n"
+    assert aspen(f"{put} a=1") == "version 5\n"  # which expires later
+    aspen("secrets write sys/mounts/plain type=kv-v1")
+    assert aspen("secrets put plain/db a=1 --if-changed") == ""
+    assert "unchanged:" in aspen("secrets put plain/db a=1 --if-changed")
+
+
 def test_patch_changes_only_the_named_fields(aspen, file):
     assert aspen("secrets patch secret/db password=- pin=007 --remove user", stdin="new") == "version 2\n"
     assert aspen("secrets patch secret/db pin=007").endswith("already\nversion 2\n")

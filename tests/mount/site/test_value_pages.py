@@ -227,6 +227,16 @@ def test_a_value_reaches_no_renderer_error_page_or_log(team):
     assert b"canary-" not in (team.mount.state / "daemon.log").read_bytes()
 
 
+def test_a_pasted_reference_is_expanded_or_else_stored_with_a_warning(team):
+    form = {"editor": "paste", "text": "A=hush\r\nB=x${A}\r\nC='a\r\nb'", "action": "save"}
+    page = team.admin.post("/secrets/secret/referring", form)
+    assert re.findall(r"Pasted line \d", page.text()) == ["Pasted line 2"]
+    assert "hush" not in page.response.text
+    assert fields(team, "referring")["B"] == "x${A}"
+    assert "Pasted" not in team.admin.post("/secrets/secret/expanded", form | {"expand": "on"}).text()
+    assert fields(team, "expanded")["B"] == "xhush"
+
+
 def test_a_pasted_file_that_sops_has_encrypted_is_refused(team, tmp_path):
     (path := tmp_path / "a.env").write_text("A=1\n")
     recipient = team.mount.aspen("secrets", "keygen", f"{tmp_path}/key").decode().strip()

@@ -1,4 +1,4 @@
-"""The options `--from-file` and `--format`, by which `aspen secrets put` and `patch` read a file's fields."""
+"""The options `--from-file`, `--format` and `--expand` of `aspen secrets put` and `patch`."""
 
 import os
 from collections.abc import Sequence
@@ -27,16 +27,26 @@ format_option = click.option(
     type=click.Choice(["env", "yaml", "json"]),
     help="That file's format, if its name does not tell.",
 )
+expand_option = click.option(
+    "--expand",
+    "expands",
+    is_flag=True,
+    help="In a .env file, replace ${NAME} by the value of an earlier line, except in single quotes.",
+)
 
 
-def given_fields(words: Sequence[str], files: Sequence[str], format: str | None) -> dict[str, Any]:
+def given_fields(
+    words: Sequence[str], files: Sequence[str], format: str | None, expands: bool = False
+) -> dict[str, Any]:
     """Returns the fields of `files`, and of arguments such as NAME=VALUE. No name may come twice."""
     if format and not files:
         raise click.UsageError("--format needs --from-file")
+    if expands and not any((format or _format_of(file)) == "env" for file in files):
+        raise click.UsageError("--expand needs a .env file in --from-file")
     if sum(map(reads_standard_input, [*words, *(f"@{file}" for file in files)])) > 1:
         raise click.UsageError("standard input can be read only once")
     fields: dict[str, Any] = {}
-    for some in [*(_read(file, format or _format_of(file)) for file in files), read_fields(words)]:
+    for some in [*(_read(file, format or _format_of(file), expands) for file in files), read_fields(words)]:
         if twice := some.keys() & fields.keys():
             raise click.UsageError(f"{min(twice)} comes twice")
         fields |= some
@@ -52,7 +62,7 @@ def _format_of(file: str) -> str:
     )
 
 
-def _read(file: str, format: str) -> dict[str, Any]:
+def _read(file: str, format: str, expands: bool) -> dict[str, Any]:
     from aspenfs.features.secrets.service import field_texts  # imported late, to keep `get` and `put` fast
 
     name = user_files.name_of(file)
@@ -62,13 +72,24 @@ def _read(file: str, format: str) -> dict[str, Any]:
         with failures():
             text = user_files.read_text(file, TEXT_BYTES_MAX)
             try:
-                fields = field_texts.parse_env(text) if format == "env" else field_texts.parse_yaml(text)
+                fields = _env_fields(name, text, expands) if format == "env" else field_texts.parse_yaml(text)
             except errors.InvalidArgument as error:
                 raise errors.InvalidArgument(f"{name}: {error}") from None
     if not fields:
         raise Failure(f"{name} has no fields", advice="nothing was written", name="InvalidArgument")
     _require_unwrapped(name, fields)
     return fields
+
+
+def _env_fields(name: str, text: str, expands: bool) -> dict[str, Any]:
+    """Returns the fields of a .env file, and warns of the lines that other programs read differently."""
+    from aspenfs.features.secrets.service.env_files import EnvDifference, read_env  # late, as in `_read`
+
+    file = read_env(text, expands=expands, inherited=os.environ)
+    for difference, lines in file.differences.items():
+        advice = "; --expand does that too" if difference is EnvDifference.REFERENCE else ""
+        click.echo(f"aspen: warning: {name}: {difference.warning(lines)}{advice}", err=True)
+    return file.fields
 
 
 def _require_unwrapped(name: str, fields: dict[str, Any]) -> None:

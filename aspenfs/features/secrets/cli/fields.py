@@ -20,7 +20,13 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, failures, print_json
 from aspenfs.features.secrets.cli import editor
 from aspenfs.features.secrets.cli.completion import SecretPath
-from aspenfs.features.secrets.cli.field_files import TEXT_BYTES_MAX, file_option, format_option, given_fields
+from aspenfs.features.secrets.cli.field_files import (
+    TEXT_BYTES_MAX,
+    expand_option,
+    file_option,
+    format_option,
+    given_fields,
+)
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges, SecretFields, listed
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
@@ -30,7 +36,7 @@ from aspenfs.host import exact_json, user_files
 
 _ATTEMPTS_MAX: Final = 50  # each failed one means that another writer has succeeded
 _HELP: Final = (
-    "# Each field is NAME: VALUE, as in YAML. Quote a value with special characters. Comments are dropped.\n"
+    "# A field is NAME: VALUE, in YAML. Put special characters in 'single quotes'. Comments are dropped.\n"
 )
 
 
@@ -119,6 +125,7 @@ class _Target:
 @click.option("--remove", multiple=True, metavar="NAME", help="Remove this field; several times.")
 @file_option
 @format_option
+@expand_option
 @click.option("--cas", type=int, metavar="NUMBER", help="Only if this is the newest version.")
 @json_option
 @click.pass_obj
@@ -131,6 +138,7 @@ def patch(
     format: str | None,
     cas: int | None,
     as_json: bool,
+    expands: bool = False,
 ) -> None:
     """Set or remove fields of the secret at PATH, and keep the others.
 
@@ -146,7 +154,7 @@ def patch(
     if unknown := set(remove) - shown.fields.keys():
         advice = f"nothing was written; it has {listed(shown.fields) or 'none'}"
         raise Failure(f"{path}: there is no field {listed(unknown)}", advice=advice, name="NotFound")
-    changes = FieldChanges(given_fields(fields, files, format), frozenset(remove))
+    changes = FieldChanges(given_fields(fields, files, format, expands), frozenset(remove))
     if both := changes.removed.intersection(changes.written):
         raise click.UsageError(f"{listed(both)} cannot be both set and removed")
     if SecretValue.of_fields(shown.fields).kind == RAW and "value" not in changes.names:

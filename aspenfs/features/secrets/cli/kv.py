@@ -13,7 +13,7 @@ from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.secrets.cli.api import field_option, raw_option, show
 from aspenfs.features.secrets.cli.completion import SecretPath
-from aspenfs.features.secrets.cli.field_files import file_option, format_option, given_fields
+from aspenfs.features.secrets.cli.field_files import expand_option, file_option, format_option, given_fields
 from aspenfs.host import exact_json
 
 
@@ -91,6 +91,13 @@ def get(
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @file_option
 @format_option
+@expand_option
+@click.option(
+    "--if-changed",
+    is_flag=True,
+    help='If the secret has these fields, add no version, and print "unchanged:" on stderr. It needs the '
+    'right to read. --json gets "changed".',
+)
 @click.option(
     "--cas", type=int, metavar="NUMBER", help="Only if this is the newest version; 0: only if there is none."
 )
@@ -104,6 +111,8 @@ def put(
     as_json: bool,
     files: Sequence[str] = (),
     format: str | None = None,
+    expands: bool = False,
+    if_changed: bool = False,
 ) -> None:
     """Write a new version of the secret at PATH; with KV version 1, replace its value.
 
@@ -116,19 +125,55 @@ def put(
     secret = Secret.at(settings, path)
     if cas is not None:
         secret.require_versions()
-    data = given_fields(fields, files, format)
-    if secret.has_versions:
-        data = {"data": data, "options": {} if cas is None else {"cas": cas}}
+    data = given_fields(fields, files, format, expands)
+    version = _equal_version(settings, secret, data, cas) if if_changed else None
+    is_changed = version is None
+    if version is None:
+        version = _write(settings, secret, data, cas)
+    else:
+        click.echo(f"unchanged: {path} has these fields already", err=True)
+    if as_json:
+        print_json({**version, "changed": is_changed} if if_changed else version)
+    elif version:
+        click.echo(f"version {version['version']}")
+
+
+def _equal_version(
+    settings: GlobalOptions, secret: Secret, fields: dict[str, Any], cas: int | None
+) -> Mapping[str, Any] | None:
+    """Returns the metadata of the newest version if a write of `fields` would only repeat it."""
     try:
-        written = ask(settings, "update", secret.api_path("data"), data)["data"]
+        newest = ask(settings, "read", secret.api_path("data"))["data"]
+    except Failure as failure:
+        if failure.name == "NotFound":
+            return None
+        if failure.name == "AccessDenied":
+            failure.advice = "nothing was written; --if-changed needs the right to read the secret"
+        raise
+    if not secret.has_versions:
+        return {} if exact_json.is_same(newest, fields) else None
+    metadata: Mapping[str, Any] = newest["metadata"]
+    expires = bool(metadata["deletion_time"])  # a new version would last longer
+    fails_check = cas not in (None, metadata["version"])  # the write reports that
+    if expires or fails_check or not exact_json.is_same(newest["data"], fields):
+        return None
+    return metadata
+
+
+def _write(
+    settings: GlobalOptions, secret: Secret, fields: dict[str, Any], cas: int | None
+) -> Mapping[str, Any]:
+    """Returns the metadata of the new version, which is empty with KV version 1."""
+    request = fields
+    if secret.has_versions:
+        request = {"data": fields, "options": {} if cas is None else {"cas": cas}}
+    try:
+        written = ask(settings, "update", secret.api_path("data"), request)["data"]
     except Failure as failure:
         if failure.message != UNSETTLED or cas is not None:
             raise
-        written = _put_again(settings, secret, data)
-    if as_json:
-        print_json(written or {})
-    elif written is not None:
-        click.echo(f"version {written['version']}")
+        written = _put_again(settings, secret, request)
+    return written or {}
 
 
 def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any]) -> Any:

@@ -1,17 +1,15 @@
-"""Reads the fields of a secret from .env and YAML texts, and writes them as YAML for editing.
+"""Reads the fields of a secret from a YAML text, and writes them as YAML for editing.
 
-Values are strings as they were typed, so `007` and `no` become neither a number nor a boolean. The parsers
-raise InvalidArgument with the number of a line, and never repeat the line, which may be a secret.
-`core/kv/environment.py` writes the files of secrets/.env/.
+Values are strings as they were typed, so `007` and `no` become neither a number nor a boolean. The parser
+raises InvalidArgument with the number of a line, and never repeats the line, which may be a secret.
 """
 
-import io
 import json
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
-from dotenv.parser import parse_stream
 from ruamel.yaml import events as yaml
 
 from aspenfs import errors
@@ -19,35 +17,18 @@ from aspenfs.crypto.sops import yaml_events
 from aspenfs.host import exact_json, strict_json
 
 _PLAIN: Final = re.compile(r"[\w/][\w./+=@%:,-]*(?<!:)")  # needs no quotes in YAML
-# python-dotenv halves two backslashes in single quotes. A shell and Node keep both.
-_AMBIGUOUS: Final = re.compile(r"[^=]*=\s*'[^']*\\\\")
 _COMMENT: Final = re.compile(r"[ \t]+#")
+_BREAK: Final = re.compile("[\n\x85\u2028\u2029]")
+_ESCAPE: Final = re.compile(r"\\(.)")
+_JSON_ESCAPES: Final = frozenset('"\\/bfnrtu')  # which `to_yaml` writes; YAML also has \a, \e, \P and more
+_AS_BLOCK: Final = "write | after the name's colon, and indent the lines below it"
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
-
-
-def parse_env(text: str) -> dict[str, Any]:
-    """Returns the fields that python-dotenv finds without interpolation, but refuses what it would skip."""
-    fields: dict[str, Any] = {}
-    for name, value, (source, first_line), is_malformed in parse_stream(io.StringIO(_normalized(text))):
-        line = first_line + source.removesuffix(source.lstrip()).count("\n")  # it starts with the empty lines
-        if is_malformed or (name is not None and value is None):
-            raise _error(line, "it is not NAME=VALUE, or its quotes do not match")
-        if name is not None:
-            if not name.isprintable():
-                raise _error(line, "the name has an invisible character; type it again")
-            if _AMBIGUOUS.match(source):
-                raise _error(
-                    line, r"programs read '\\' differently; use double quotes, and double each backslash"
-                )
-            _require_new(name, fields, line)
-            fields[name] = value
-    return fields
 
 
 def parse_yaml(text: str, former: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Returns the entries of a YAML mapping. A field that is no string in `former` is read as JSON.
 
-    With `former`, the text is an editor's, where an unquoted # is rather part of a password than a comment.
+    With `former`, the text is an editor's, and `_as_typed` decides about each value.
     """
     text = _normalized(text)
     events = yaml_events.events(text)
@@ -117,20 +98,47 @@ def _mapping(
             raise _error(line, "the name has an invisible character; type it again")
         _require_new(name, fields, line)
         value, last = _node(first := next(events), events, text)
-        if not (source := text[first.start_mark.index : last.end_mark.index]):
+        if first.start_mark.index == last.end_mark.index:
             raise _error(
                 line, 'the value is missing; write "" for none, and quote one that begins with # or {'
             )
-        if former is not None and source == value and _COMMENT.match(text, last.end_mark.index):
-            raise _error(line, "# would begin a comment; quote the value, or remove the comment")
-        if former and not isinstance(former.get(name, ""), str):
-            try:
-                value = strict_json.loads(source)
-            except ValueError:
-                if not isinstance(value, str):  # the numbers inside it would silently become strings
-                    raise _error(line, "this value must stay JSON; check its quotes and commas") from None
+        if former is not None:
+            value = _as_typed(value, first, last, text, was_text=isinstance(former.get(name, ""), str))
         fields[name] = value
     return fields, key
+
+
+def _as_typed(value: Any, first: yaml.Event, last: yaml.Event, text: str, *, was_text: bool) -> Any:
+    """Returns what to store for an edited value, which YAML has read as `value` from these events.
+
+    People type passwords, addresses and keys, and not YAML. So wherever YAML would drop or rearrange a part
+    of the text, the text itself is stored, or the user is asked to spell it otherwise.
+    """
+    line = _line(first)
+    source = text[first.start_mark.index : last.end_mark.index]
+    if not isinstance(first, yaml.ScalarEvent):
+        if not was_text:
+            return _json(source, line)
+        if not getattr(first, "flow_style", False):
+            raise _error(line, f"YAML would make a list or mapping of this text; {_AS_BLOCK}")
+        value = source  # such as [::1], or JSON for a variable
+    elif first.style != "|" and _BREAK.search(source):
+        raise _error(line, f"YAML would join the lines of this value; {_AS_BLOCK}")
+    elif first.style == '"' and not _JSON_ESCAPES.issuperset(_ESCAPE.findall(source)):
+        raise _error(line, "YAML would replace a backslash in double quotes; use single quotes")
+    if source == value and _COMMENT.match(text, last.end_mark.index):
+        raise _error(line, "# would begin a comment; quote the value, or remove the comment")
+    if not was_text:
+        with suppress(ValueError):
+            return strict_json.loads(source)
+    return value
+
+
+def _json(source: str, line: int) -> Any:
+    try:
+        return strict_json.loads(source)
+    except ValueError:  # as YAML, the numbers inside it would silently become strings
+        raise _error(line, "this value must stay JSON; check its quotes and commas") from None
 
 
 def _inline(value: Any) -> str:

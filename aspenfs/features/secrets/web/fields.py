@@ -20,7 +20,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges, listed
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.kv.versions import CAS_MISMATCH, SecretVersion
-from aspenfs.features.secrets.service.field_texts import parse_env
+from aspenfs.features.secrets.web.pasted_env import pasted_warnings, read_pasted, warnings_query
 from aspenfs.features.secrets.web.places import EDITED_BYTES_MAX, SecretPlace, mark_of, require_recent
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 from aspenfs.host import exact_json, strict_json
@@ -28,7 +28,7 @@ from aspenfs.state_machine.retry import Retry
 
 _PASSWORD_CHARS: Final = 32  # letters and digits, which need quotes nowhere: 190 bits
 _ALTERED: Final = re.compile("[\0\r\ud800-\udfff]")  # by a browser
-_EDITOR_FIELDS: Final = "editor", "field", "name", "text", "json", "seen"
+_EDITOR_FIELDS: Final = "editor", "field", "name", "text", "json", "expand", "seen"
 
 
 class FieldsPage:
@@ -40,6 +40,7 @@ class FieldsPage:
         self._asked = {"version": self._number} if self._number else {}
         self._editor = {name: form.get(name, "") for name in _EDITOR_FIELDS if "editor" in form}
         self._revealed: JSON = {}
+        self._warnings_query = ""  # about a pasted text
         self._found: SecretVersion | None = None
 
     async def answer(self) -> WebPage | Response:
@@ -50,7 +51,7 @@ class FieldsPage:
             self._found = await place.versions.read(place.name, self._number)
         try:
             if self._visit.is_post and (done := await self._act()):
-                return redirect(f"{place.address}?done={done}")
+                return redirect(f"{place.address}?done={done}{self._warnings_query}")
         except errors.AspenError as error:
             return self._page().refused(error)
         return self._page()
@@ -78,6 +79,7 @@ class FieldsPage:
                 name: conceal(text) if name in ("name", "text") else text
                 for name, text in self._editor.items()
             },
+            "pasted_warnings": pasted_warnings(visit.query.get("lines", "")),
             "has_versions": place.has_versions,
             "may_write": may_write and not self._number,
             "may_delete": place.may(SecretsOperation.DELETE) and not self._number,
@@ -131,13 +133,9 @@ class FieldsPage:
     def _typed(self) -> JSON:
         editor = self._editor
         if editor["editor"] == "paste":
-            if not (fields := parse_env(editor["text"].removeprefix("\ufeff"))):
-                raise errors.InvalidArgument("the text has no line NAME=VALUE")
-            if "sops_mac" in fields:
-                raise errors.InvalidArgument(
-                    "the text is encrypted by SOPS: paste the output of `aspen secrets sops decrypt FILE`"
-                )
-            return fields
+            pasted = read_pasted(editor["text"], expands=bool(editor["expand"]))
+            self._warnings_query = warnings_query(pasted)
+            return pasted.fields
         name = _name(editor["field"]) if editor["field"] else editor["name"].strip()
         if not (editor["field"] or (name and name.isprintable())):
             raise errors.InvalidArgument("the field needs a name, without invisible characters")

@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
 from aspenfs import errors
-from aspenfs.features.secrets.service.field_texts import parse_env, parse_yaml, to_yaml
+from aspenfs.features.secrets.service.env_files import parse_env
+from aspenfs.features.secrets.service.field_texts import parse_yaml, to_yaml
 from aspenfs.host import exact_json
 
 ENV = "# note\nexport PIN=007\n\nTLS = no # why\nURL=${HOME}/a#b\nNONE=\nKEY=\"a\nb\\tc\"\nQ='it\\'s ä'"
@@ -80,3 +81,29 @@ def test_no_part_of_a_value_is_dropped_silently():
     with pytest.raises(errors.InvalidArgument, match="comment"):
         parse_yaml("pw: ab #cd", {})
     assert parse_yaml("pw: 'ab #cd' # why\nno: a#b\n # why", {}) == {"pw": "ab #cd", "no": "a#b"}
+
+
+@pytest.mark.parametrize(
+    "typed", ['{"verify": false,  "tries": 3}', "[::1]", "[a, 007]", '{\n  "a": null\n}']
+)
+@pytest.mark.parametrize("former", [{}, {"a": "text"}])
+def test_an_edited_text_in_brackets_is_stored_as_typed(typed, former):
+    assert parse_yaml(f"ä: b\na: {typed}\nz: y", former) == {"ä": "b", "a": typed, "z": "y"}
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        '"hush\n  x"',
+        "'hush\n  x'",
+        "hush\n  x",
+        ">\n  hush\n  x",
+        "\n  hush: false",
+        "\n- hush",
+        r'"C:\app"',
+        "[a] #b",
+    ],
+)
+def test_an_edited_text_that_yaml_would_rearrange_is_refused(typed):
+    with pytest.raises(errors.InvalidArgument, match=r"^line \d: (?!.*hush)"):
+        parse_yaml(f"a: {typed}", {})

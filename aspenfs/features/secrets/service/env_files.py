@@ -1,0 +1,188 @@
+"""Reads a .env file, and finds the lines that python-dotenv or Compose would read differently.
+
+The format has no standard, and nobody knows which program read a file before. The syntax is python-dotenv's,
+but a line that it would skip is an error. `tools/stress env-files` lets both programs judge the warnings.
+Errors and warnings have the number of a line, and never any of its text, which may be a secret.
+`core/kv/environment.py` writes the files of secrets/.env/.
+"""
+
+import io
+import re
+from collections.abc import Container, Iterator, Mapping, Sequence
+from enum import Enum
+from typing import Final, NamedTuple
+
+from dotenv.parser import parse_stream
+from dotenv.variables import Variable, parse_variables
+
+from aspenfs import errors
+from aspenfs.features.secrets.service.env_references import EnvReference, expand_references, parse_references
+
+LINES_SHOWN_MAX: Final = 50  # in one warning, which must fit into the address of a page
+_EXPANDED_CHARS_MAX: Final = 4 << 20  # of all values, since each line could double the one before it
+_LINE_END: Final = re.compile(r"\r\n?|\n")
+_QUOTED: Final = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
+_ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
+_COMPOSE_DOLLAR: Final = re.compile(r"\$[$a-z_]", re.IGNORECASE)
+_COMPOSE_BLANKS: Final = " \t\v\f\x85\xa0"  # which it skips after the equals sign
+
+
+class EnvDifference(Enum):
+    """How another program reads a line. The value is the warning, for commands and pages alike."""
+
+    REFERENCE = "${NAME} is kept as text, but python-dotenv or Compose would expand it"
+    QUOTED_REFERENCE = "${NAME} in single quotes is kept as text, but python-dotenv would expand it"
+    OPERATOR = "python-dotenv and Compose can disagree about this reference; check the value"
+    INHERITED = "a reference ignores the environment, where python-dotenv and Compose would find its name"
+    DOLLAR = (
+        "$NAME and $$ are kept as text, but Compose would replace them; write ${NAME}, or use single quotes"
+    )
+    ESCAPE = "Compose reads a backslash before $, ' or 0 differently in double quotes; use single quotes"
+    BACKSLASHES = r"programs read '\\' differently; use double quotes, and double each backslash"
+    COMMENT = "Compose would take the comment or some white space for a part of the value; quote the value"
+    COLON = "Compose would end the name at its colon; write NAME=VALUE"
+    CARRIAGE_RETURN = "Compose would keep the carriage return as text; save the file with Unix line ends"
+
+    def warning(self, lines: Sequence[int]) -> str:
+        numbers = ", ".join(map(str, lines[:LINES_SHOWN_MAX]))
+        if len(lines) > LINES_SHOWN_MAX:
+            numbers += " and more"
+        noun = "line" if len(lines) == 1 else "lines"
+        return f"{noun} {numbers}: {self.value}"
+
+
+class EnvFile(NamedTuple):
+    fields: dict[str, str]
+    differences: dict[EnvDifference, list[int]]  # the numbers of the lines that have each
+
+
+class _Assignment(NamedTuple):
+    line: int  # where it begins
+    name: str
+    value: str  # without quotes and escapes, and not expanded
+    source: str  # all that follows the equals sign
+    quoted: str  # the value as it is written, with its quotes; empty if it has none
+
+    @property
+    def is_literal(self) -> bool:
+        return self.quoted.startswith("'")
+
+
+def read_env(text: str, *, expands: bool = False, inherited: Container[str] = ()) -> EnvFile:
+    """Returns the fields of a text. Raises InvalidArgument.
+
+    If it `expands`, references get the values of earlier lines. `inherited` has the names in the caller's
+    environment, which only serve for a warning.
+    """
+    file = EnvFile({}, {})
+    line_ends = _LINE_END.findall(text)
+    room_chars = _EXPANDED_CHARS_MAX
+    for assignment in _assignments(_LINE_END.sub("\n", text)):
+        differences = [*_reference_differences(assignment, expands), *_compose_differences(assignment)]
+        value = assignment.value
+        try:
+            _check(assignment, file.fields)
+            if expands and not assignment.is_literal:
+                parts = parse_references(value)
+                value = _joined(list(expand_references(parts, file.fields)), room_chars)
+                room_chars -= len(value)
+                differences += _expansion_differences(parts, file.fields, inherited)
+        except errors.InvalidArgument as error:
+            raise _error(assignment.line, str(error)) from None
+        if _has_carriage_return(assignment, line_ends):
+            differences.append(EnvDifference.CARRIAGE_RETURN)
+        file.fields[assignment.name] = value
+        for difference in dict.fromkeys(differences):
+            file.differences.setdefault(difference, []).append(assignment.line)
+    return file
+
+
+def parse_env(text: str) -> dict[str, str]:
+    """Returns only the fields, as they are typed. Raises InvalidArgument."""
+    return read_env(text).fields
+
+
+def _error(line: int, cause: str) -> errors.InvalidArgument:
+    return errors.InvalidArgument(f"line {line}: {cause}")
+
+
+def _assignments(text: str) -> Iterator[_Assignment]:
+    if "\0" in text:
+        raise _error(text.count("\n", 0, text.index("\0")) + 1, "it has a NUL byte; save the file as UTF-8")
+    for name, value, (whole, first_line), is_malformed in parse_stream(io.StringIO(text)):
+        line = first_line + whole.removesuffix(whole.lstrip()).count("\n")  # it starts with the empty lines
+        is_comment = name is None and not is_malformed
+        if is_comment:
+            continue
+        if name is None or value is None:
+            raise _error(line, "it is not NAME=VALUE, or its quotes do not match")
+        source = whole.partition("=")[2]
+        quoted = _QUOTED.match(source.lstrip())
+        yield _Assignment(line, name, value, source, quoted[0] if quoted else "")
+
+
+def _check(assignment: _Assignment, earlier: Mapping[str, str]) -> None:
+    if not assignment.name.isprintable():
+        raise errors.InvalidArgument("the name has an invisible character; type it again")
+    # python-dotenv halves two backslashes in single quotes. A shell, Compose and Node keep both.
+    # After an escaped quote they only get a warning, since release 0.6.0 has accepted them there.
+    if assignment.is_literal and "\\\\" in assignment.quoted.split("'")[1]:
+        raise errors.InvalidArgument(EnvDifference.BACKSLASHES.value)
+    if assignment.name in earlier:
+        raise errors.InvalidArgument("an earlier line has the same name; remove one of them")
+
+
+def _joined(pieces: Sequence[str], room_chars: int) -> str:
+    if sum(map(len, pieces)) > room_chars:
+        raise errors.InvalidArgument(f"the values expand to more than {_EXPANDED_CHARS_MAX} characters")
+    return "".join(pieces)
+
+
+def _reference_differences(assignment: _Assignment, expands: bool) -> Iterator[EnvDifference]:
+    """Finds the references that stay text."""
+    if assignment.is_literal:
+        if any(isinstance(part, Variable) for part in parse_variables(assignment.value)):
+            yield EnvDifference.QUOTED_REFERENCE
+    elif not expands and "}" in assignment.value.partition("${")[2]:
+        yield EnvDifference.REFERENCE
+
+
+def _expansion_differences(
+    parts: Sequence[str | EnvReference], earlier: Mapping[str, str], inherited: Container[str]
+) -> Iterator[EnvDifference]:
+    for part in parts:
+        if isinstance(part, str):
+            continue
+        # python-dotenv has only this operator, ends a reference at the first brace, and keeps an empty value.
+        is_known_operator = part.operator in ("", ":-")
+        has_braces = any(not isinstance(inner, str) or "{" in inner for inner in part.argument)
+        replaces_empty = bool(part.argument) and earlier.get(part.name) == ""
+        if not is_known_operator or has_braces or replaces_empty:
+            yield EnvDifference.OPERATOR
+        if part.name in inherited and part.name not in earlier:
+            yield EnvDifference.INHERITED
+
+
+def _compose_differences(assignment: _Assignment) -> Iterator[EnvDifference]:
+    if ":" in assignment.name:
+        yield EnvDifference.COLON
+    escaped = set(_ESCAPE.findall(assignment.quoted))
+    if assignment.is_literal:
+        if "\\" in escaped:
+            yield EnvDifference.BACKSLASHES
+    elif not escaped.isdisjoint("$'0"):
+        yield EnvDifference.ESCAPE
+    elif _COMPOSE_DOLLAR.search(assignment.value):
+        yield EnvDifference.DOLLAR
+    source = assignment.source.lstrip(_COMPOSE_BLANKS)
+    is_quoted = source.startswith(("'", '"'))
+    # Its comments begin only after a value and a space.
+    if not is_quoted and source.partition(" #")[0].rstrip() != assignment.value:
+        yield EnvDifference.COMMENT
+
+
+def _has_carriage_return(assignment: _Assignment, line_ends: Sequence[str]) -> bool:
+    """Whether one lies inside the quotes, or alone ends the assignment. Only a last CRLF is safe."""
+    first = assignment.line - 1
+    last = first + assignment.quoted.count("\n")
+    return "\r" in "".join(line_ends[first:last]) or "\r" in line_ends[last : last + 1]
