@@ -8,7 +8,9 @@ The Debian package holds the same links and files, in Debian's places (`tools/de
 
 import hashlib
 import os
+import shlex
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -191,11 +193,45 @@ def _install(root: Path) -> None:
     strangers += [_write(root / copy.path, copy) for copy in copies()]
     (root / CONFIGURATION).mkdir(mode=0o755, parents=True, exist_ok=True)
     updatedb.exclude_mounts(root)
+    _warn_if_closed()
     if left := [str(path) for path in strangers if path]:
         raise Failure(
             f"not made, since something else has that name: {', '.join(left)}",
             advice="move it away if nobody needs it, and run this again",
         )
+
+
+def _warn_if_closed() -> None:
+    """Warns, with the commands that fix it, if other users cannot reach all that `aspen` needs to run."""
+    needed = {
+        installed.program("aspen").parent,
+        Path(aspenfs.__file__).parents[1],  # the checkout, or site-packages
+        Path(click.__file__).parents[1],  # the libraries
+        Path(sys.executable).resolve().parent,  # pyenv and conda keep Python in a home directory
+    }
+    above = {parent for folder in needed for parent in (*folder.parents, *folder.resolve().parents)}
+    impassable = _closed_to_others(above, stat.S_IXOTH)
+    unreadable = _closed_to_others(needed, stat.S_IROTH | stat.S_IXOTH)  # made under a umask such as 077
+    closed = impassable + unreadable
+    if not closed:
+        return
+    lines = [
+        f"warning: other users and their services cannot run `aspen`, because {closed[0]} is closed to them.",
+        "  Either install it in an open place, with the system's Python; the data stays:",
+        "    (umask 022; git clone REPOSITORY_URL /opt/aspenfs) && /opt/aspenfs/tools/up --install",
+        "  or let them in, which also exposes the other world-readable files there:",
+    ]
+    if Path(closed[0]).is_relative_to("/opt"):  # it is in the right place already
+        lines[1:] = ["  Let them in:"]
+    if impassable:
+        lines.append(f"    chmod o+x {shlex.join(impassable)}")
+    if unreadable:
+        lines.append(f"    chmod -R o+rX {shlex.join(unreadable)}")
+    click.echo("\n".join(lines), err=True)
+
+
+def _closed_to_others(folders: set[Path], needed_bits: int) -> list[str]:
+    return sorted(str(folder) for folder in folders if folder.stat().st_mode & needed_bits != needed_bits)
 
 
 def _changeable_by_others(program: Path) -> Path | None:

@@ -1,6 +1,7 @@
 """`aspen install-system`: what the system needs is put in place; files of others stay as they are."""
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -106,6 +107,21 @@ def test_programs_of_root_that_others_may_change_are_named(
         monkeypatch.setattr(installed, "program", lambda name, program=program: program)
         said = install(tmp_path / program.name).stderr
         assert ("others may change /" in said) is is_named
+
+
+def test_an_installation_in_a_closed_home_prints_the_commands_that_open_it(tmp_path, monkeypatch):
+    home = tmp_path / "my home"
+    programs = home / "bin"
+    home.mkdir(0o700)
+    programs.mkdir(0o700)
+    (programs / "mount.aspen").touch()
+    monkeypatch.setattr(installed, "program", lambda name: programs / name)
+    warning = install(tmp_path / "closed").stderr
+    assert re.search(f"chmod o\\+x .*'{home}'", warning)
+    assert re.search(f"chmod -R o\\+rX .*'{programs}'", warning)
+    home.chmod(0o701)
+    programs.chmod(0o705)
+    assert "my home" not in install(tmp_path / "open").stderr
 
 
 def test_a_script_of_the_administrator_is_neither_replaced_nor_removed(tmp_path: Path) -> None:
