@@ -393,8 +393,8 @@ def _refuse_if_new(options: MountOptions, name: str, cause: str) -> None:
 
 
 def _check_rights(options: MountOptions) -> None:
-    """Raises Refused if a user other than root gives `dev`, `suid`, or an `allow_other` that fuse.conf does
-    not permit, and for `inotify` without the rights that it needs.
+    """Raises Refused if a user other than root gives `dev`, `suid`, a label of SELinux, or an `allow_other`
+    that fuse.conf does not permit, and for `inotify` without the rights that it needs.
     """
     if obstacle := echo.obstacle() if options.inotify else options.inotify_conflict:
         _refuse_if_new(options, "inotify", f"option inotify: {obstacle}; -o noinotify mounts without it")
@@ -406,7 +406,7 @@ def _check_rights(options: MountOptions) -> None:
             f"option allow_other: {FUSE_CONFIGURATION} does not let users have it; "
             f"root can add the line user_allow_other there, or leave the option out",
         )
-    for name, wanted in (("dev", options.dev), ("suid", options.suid)):
+    for name, wanted in (("dev", options.dev), ("suid", options.suid), *options.selinux_labels.items()):
         if wanted:
             raise Refused(ExitCode.USAGE, f"option {name}: only root may mount with it")
 

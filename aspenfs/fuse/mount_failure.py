@@ -16,6 +16,10 @@ _REMEDIES: Final = {
         "lets users mount only in places such as their home, and Docker needs --security-opt "
         "apparmor=unconfined"
     ),
+    "Invalid argument": (
+        "`journalctl -k` names the option that the kernel has refused: context= and its relatives need "
+        "SELinux to be enabled, and a label that its policy knows"
+    ),
     "no write access": "choose a mountpoint that you own, or mount as root",
     "failed to exec": "install fusermount3 (Debian: apt-get install fuse3), or mount with CAP_SYS_ADMIN",
     "too many FUSE": "raise mount_max in /etc/fuse.conf",

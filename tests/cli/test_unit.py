@@ -36,6 +36,12 @@ def test_without_a_configuration_it_mounts_the_cluster_of_the_state_directory(pl
     assert (options.name, options.unit) == ("demo", "aspenfs@mnt.service")
 
 
+@pytest.mark.parametrize(("given", "mlock"), [("noatime", "required"), ("mlock=optional", "optional")])
+def test_it_requires_locked_memory_unless_its_configuration_says_otherwise(place, given, mlock):
+    parsed = mount._parse_arguments(arguments(place.mountpoint, ASPEN_OPTIONS=given))
+    assert mount._options(parsed, foreground=True).effective_mlock == mlock
+
+
 @pytest.mark.parametrize(
     ("configuration", "cause"),
     [

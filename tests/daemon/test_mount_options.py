@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.daemon.mount_options import MountOptions, parse_mount, parse_spec
+from aspenfs.daemon.mount_options import MountOptions, changed_words, join_options, parse_mount, parse_spec
 from aspenfs.host.paths import SOCKET_PATH_BYTES_MAX, state_directory
 
 
@@ -334,3 +334,12 @@ def test_inotify_is_remembered_until_noinotify_and_rests_on_a_read_only_mount() 
     assert "inotify" not in after_inotify("ro,noinotify").to_json()  # release 0.3.0 would refuse it
     assert (after_inotify("ro").inotify, after_inotify("ro").words) == (False, ("inotify", "ro"))
     assert "needs a writable mount" in after_inotify("ro").inotify_conflict
+
+
+@pytest.mark.parametrize("name", ["context", "fscontext", "defcontext", "rootcontext"])
+def test_a_label_of_selinux_reaches_libfuse_whole_and_outlasts_a_restart(name):
+    options = parse(f'noatime,{name}="system_u:object_r:container_file_t:s0:c1,c2",seclabel')
+    assert rf'{name}="system_u:object_r:container_file_t:s0:c1\054c2"' in options.fuse_options()
+    assert parse(join_options(changed_words(options.words, []))) == options
+    with pytest.raises(errors.InvalidArgument, match="a label of SELinux"):
+        parse(f"{name}=httpd_sys_content_t")

@@ -7,6 +7,7 @@ from aspenfs import errors
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.access.service.account_names import NameMismatches
 from aspenfs.access.service.audit.trail import AuditTrail
+from aspenfs.access.service.keyholder import swap
 from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 
@@ -35,6 +36,9 @@ class SecretsMonitor:
     def warnings(self) -> list[ClusterProblem]:
         losses = [loss for trail in self._trails for loss in trail.losses()]
         losses += self._names.warnings if self._names else []
+        if self._seal.keys.swap_warning:
+            advice = f"{swap.REMEDY}; if the swap is encrypted or in RAM, `aspen mute keys_swappable`"
+            losses.append(conditions.KEYS_SWAPPABLE(swap.RISK, advice))
         if (failure := self._seal.file_warning) and self._seal.is_open:
             cause = f"the file of unseal= will not open the secrets at this node's next start: {failure}"
             return [

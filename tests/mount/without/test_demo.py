@@ -34,7 +34,6 @@ def demo(environment, *confinement, ending=signal.SIGINT):
     assert wait_for(lambda: not any(map(alive, pids)))
 
 
-@pytest.mark.needs("secrets")
 @pytest.mark.parametrize(
     "may_mount", [True, pytest.param(False, marks=pytest.mark.mount)], ids=["as is", "confined"]
 )

@@ -12,11 +12,10 @@ from pathlib import Path
 import hvac
 import pytest
 
-from tests.support.machine import require
 from tests.support.mount.clients import ClientHost, add_client, make_export
 from tests.support.mount.clusters import NAME, Cluster, Node
 from tests.support.mount.mounting import BIN, alive, read_pid
-from tests.support.mount.networks import ProxyNetwork, free_port
+from tests.support.mount.networks import ProxyNetwork, free_port, without_mounts
 from tests.support.mount.visitors import Visitor
 from tests.support.waiting import wait_for
 
@@ -45,7 +44,6 @@ def members(network):
 
 @pytest.fixture(scope="module")
 def token(members):
-    require("secrets")
     made = json.loads(members[1].aspen("secrets", "init", "--shares=1", "--threshold=1", "--json"))
     for node in members:
         node.aspen("kv", "put", "current", "yes")
@@ -156,3 +154,31 @@ def test_a_mount_that_fails_names_the_flag_and_starts_nothing(stranger: Node, co
     done = stranger.run("unshare", "-m", "sh", "-c", f"{confined} {init}", check=False)
     assert (done.returncode, stranger.state.exists()) == (1, False)
     assert f"--no-mount in place of {stranger.mountpoint}" in done.stderr.decode()
+
+
+@pytest.mark.needs("mounts")
+def test_with_swap_and_no_locked_memory_secrets_work_with_a_warning_unless_the_lock_is_required(stranger):
+    swaps = stranger.base / "swaps"
+    shares = stranger.base / "shares"
+    heading = "Filename Type Size Used Priority\n"
+    with_swap = f"{heading}/swap.img file 4194300 0 -2\n"
+    swaps.write_text(with_swap)
+    limited = f"prlimit --memlock={8 << 20} setpriv --bounding-set=-ipc_lock --inh-caps=-ipc_lock"
+    init = shlex.join(["aspen", "init", "other", "--no-mount", *stranger.addresses])
+    script = f"{without_mounts()}\nmount --bind {swaps} /proc/swaps && exec {limited} {init}"
+    stranger.run("unshare", "-m", "sh", "-c", script)
+    stranger._started()
+
+    assert "could be swapped" in stranger.sh(f"aspen secrets init --output {shares} 2>&1")
+    assert "could be swapped" in stranger.new_log()
+    stranger.aspen("secrets", "put", "secret/db", "value=x")
+    stranger.aspen("secrets", "seal")
+    assert stranger.sh(f"aspen secrets unseal < {shares} 2>&1").count("could be swapped") == 1
+    assert b"keys_swappable" in stranger.aspen("status")
+    swaps.write_text(heading)
+    assert b"keys_swappable" not in stranger.aspen("status")
+
+    swaps.write_text(with_swap)
+    stranger.aspen("secrets", "seal")
+    stranger.restart("-o", "mlock=required")
+    assert "mlock=optional" in stranger.sh(f"! aspen secrets unseal < {shares} 2>&1")

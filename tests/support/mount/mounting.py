@@ -15,6 +15,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+from aspenfs.access.service.keyholder import swap
 from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.fuse import mounts
 from aspenfs.host.mountpoint import set_immutable
@@ -192,6 +193,7 @@ class Mount:
         assert alive(self.pid), f"the daemon ended:\n{self.new_log()}"
         assert self.is_mounted()
         complaints = re.findall(r"^.*(?: WARNING | ERROR |Traceback).*$", self.new_log(), re.MULTILINE)
+        complaints = [line for line in complaints if swap.RISK not in line]  # that is about the machine
         assert not complaints, "\n".join(complaints)
 
     def aspen(self, *arguments: str, stdin: bytes = b"", check: bool = True) -> bytes:

@@ -22,6 +22,7 @@ class KeysHere:
 
     opening: Any = nullcontext()
     has_exited = False
+    swap_warning = ""
 
     def __init__(self) -> None:
         self.holder = KeyHolder(SystemEntropy())

@@ -69,6 +69,10 @@ class KeyHolderClient(Protocol):
     def has_exited(self) -> bool:
         """Whether the key process has exited, and no call has found that out yet."""
 
+    @property
+    def swap_warning(self) -> str:
+        """The cause and the remedy if the process has keys that could be swapped to a disk, otherwise ""."""
+
     async def ask(self, method: str, *arguments: Any) -> Any:
         """Calls a method of `KeyHolder`."""
 

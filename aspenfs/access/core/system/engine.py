@@ -37,8 +37,7 @@ SHARES: Final = 5
 THRESHOLD: Final = 3
 _UNCONFIRMED: Final = (
     "the cluster has not confirmed the last step: keep the shares, and run "
-    "`aspen secrets init --output NEW_FILE` if "
-    "`aspen secrets status` reports that there are no secrets"
+    "`aspen secrets init --output NEW_FILE` if `aspen secrets status` reports that there are no secrets"
 )
 
 
@@ -98,9 +97,15 @@ class SystemEngine:
         share = whole_share(fields.text(data, "key"))
         if fields.boolean(data, "cluster") and self._members is not None:
             told["members"] = await self._members.unseal(share)
+        warnings: tuple[str, ...] = ()
         if not seal.is_open:
             await seal.unseal(share)
-        return SecretsResponse(data={**self._status.seal(), **told})
+            warnings = self._swap_warnings()
+        return SecretsResponse(data={**self._status.seal(), **told}, warnings=warnings)
+
+    def _swap_warnings(self) -> tuple[str, ...]:
+        warning = self._seal.keys.swap_warning
+        return (warning,) if warning else ()
 
     async def _init(self, data: JSON, is_host_root: bool) -> SecretsResponse:
         """Handles sys/init. The field `again`, which Vault lacks, repeats an init whose response was lost."""
@@ -110,7 +115,7 @@ class SystemEngine:
             _require_host_root(is_host_root, "make the secrets again")
         made = await self._seal.init(shares, threshold, lambda: self._opened().found(), again=again)
         warnings = () if made.is_confirmed else (_UNCONFIRMED,)
-        return shares_response(made.shares, {"root_token": made.root_token}, warnings)
+        return shares_response(made.shares, {"root_token": made.root_token}, warnings + self._swap_warnings())
 
     # --- on an unsealed node ---
 

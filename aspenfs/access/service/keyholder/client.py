@@ -15,7 +15,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.seal.keyring import Derivation
-from aspenfs.access.service.keyholder import frames
+from aspenfs.access.service.keyholder import frames, swap
 from aspenfs.control.protocol import decode_error
 from aspenfs.host import children, python_child
 
@@ -37,10 +37,12 @@ class _Batch:
 
 class KeyProcess:
     """The `KeyHolderClient` that runs the key process as a child. It is started, sealed, by the first
-    request.
+    request. With `requires_mlock`, that request raises NotPermitted if the keys could be swapped to a disk.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, requires_mlock: bool = False) -> None:
+        self._requires_mlock = requires_mlock
+        self._is_locked = False  # the memory of the running process
         self.term = self.progress = 0
         self._process: subprocess.Popen[bytes] | None = None
         self._stream: trio.SocketStream | None = None
@@ -50,6 +52,14 @@ class KeyProcess:
     @property
     def has_exited(self) -> bool:
         return self._process is not None and self._process.poll() is not None
+
+    @property
+    def swap_warning(self) -> str:
+        is_at_risk = self.term and self._can_be_swapped()
+        return f"{swap.RISK}: {swap.REMEDY}" if is_at_risk else ""
+
+    def _can_be_swapped(self) -> bool:
+        return not self._is_locked and swap.is_on()
 
     async def ask(self, method: str, *arguments: Any) -> Any:
         """Calls a `KeyHolder` method in the key process, and returns its result or raises its error.
@@ -107,7 +117,9 @@ class KeyProcess:
             )
         self._stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
         try:
-            await self._answer()
+            self._is_locked = await self._answer()
+            if self._requires_mlock and self._can_be_swapped():
+                raise errors.NotPermitted(swap.REFUSAL)
         except errors.AspenError:
             await self.end()
             raise
@@ -131,7 +143,10 @@ class KeyProcess:
         assert self._stream is not None
         size = frames.length(await children.receive(self._stream, frames.LENGTH_BYTES))
         body = await children.receive(self._stream, size)
+        was_sealed = not self.term
         error, message, result, self.term, self.progress = frames.unpacked(body)
+        if was_sealed and (warning := self.swap_warning):
+            log.warning("%s", warning)
         if error:
             raise decode_error({"name": error, "message": message})
         return result

@@ -114,7 +114,7 @@ class SecretsStartup:
 
     async def ready(self) -> str:
         if self._needed is not None:
-            return await self._needed.ready()
+            return await self._needed.ready() or self._seal.keys.swap_warning
         if self._seal.is_open or not self._seal.was_open:
             return ""
         self._seal.forget_open()  # later restarts lose nothing

@@ -1,7 +1,8 @@
 """The key process. It runs as `python -m` of this module, with a socket as its standard input.
 
-Before it accepts a key, it locks its memory against swapping, and forbids core dumps and inspection by other
-processes. It exits with the daemon, and writes nothing but responses and the message of a handover.
+Before it accepts a key, it forbids core dumps and inspection by other processes, and locks its memory against
+swapping where that is allowed. Its first response says whether it has. It exits with the daemon, and writes
+nothing but responses and the message of a handover.
 
 That message goes to the key process of the daemon's successor, which may be of another release:
 
@@ -15,7 +16,6 @@ import signal
 import socket
 import struct
 import sys
-from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
@@ -59,11 +59,10 @@ METHODS: Final = frozenset(
 )
 
 
-def protect(parent: int) -> None:
+def protect(parent: int) -> bool:
     """Protects this process's memory from dumps and swapping, and ties its life to the process `parent`.
 
-    Raises NotPermitted, with advice, if dumps cannot be disabled, or the host has swap and the memory cannot
-    be locked.
+    Returns whether the memory is locked. Raises NotPermitted if dumps cannot be disabled.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -72,15 +71,7 @@ def protect(parent: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if libc.prctl(_PR_SET_DUMPABLE, 0):
         raise errors.NotPermitted("prctl(PR_SET_DUMPABLE) failed: the keys could be dumped")
-    if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE) and _has_swap():
-        raise errors.NotPermitted(
-            "the keys of the secrets could be swapped to a disk: run the daemon as root, or allow it to lock "
-            "64 MB (ulimit -l 65536, LimitMEMLOCK=64M), or turn swap off"
-        )
-
-
-def _has_swap() -> bool:
-    return len(Path("/proc/swaps").read_text().splitlines()) > 1
+    return not libc.mlockall(_MCL_CURRENT | _MCL_FUTURE)
 
 
 class ProcessKeyHolder(FileKeyHolder):
@@ -139,11 +130,12 @@ def main() -> None:
     connection = socket.socket(fileno=os.dup(0))
     server = KeyServer(connection, ProcessKeyHolder(SystemEntropy()))
     error = message = ""
+    is_locked = False
     try:
-        protect(int(sys.argv[1]))
+        is_locked = protect(int(sys.argv[1]))
     except errors.AspenError as raised:
         error, message = type(raised).__name__, str(raised)
-    connection.sendall(frames.packed([error, message, None, 0, 0]))
+    connection.sendall(frames.packed([error, message, is_locked, 0, 0]))
     if not error:
         os.dup2(1, 2)  # /dev/null: the log has why a start failed, but a later traceback might quote a key
         server.serve()

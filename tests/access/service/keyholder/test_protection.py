@@ -1,4 +1,4 @@
-"""The key process refuses to hold keys that could reach a disk."""
+"""The key process refuses to hold keys that could be dumped."""
 
 import os
 import subprocess
@@ -13,14 +13,11 @@ from aspenfs import errors
 from aspenfs.access.service.keyholder import client, process
 
 
-@pytest.mark.parametrize(("name", "cause"), [("prctl", "could be dumped"), ("mlockall", "LimitMEMLOCK")])
-def test_a_refusal_of_the_kernel_is_reported(monkeypatch: pytest.MonkeyPatch, name: str, cause: str) -> None:
-    libc = Mock(prctl=lambda *_: 0, mlockall=lambda *_: 0)
-    setattr(libc, name, lambda *_: -1)
+def test_a_refusal_of_the_kernel_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    libc = Mock(prctl=lambda *_: -1)
     monkeypatch.setattr(process, "ctypes", Mock(CDLL=Mock(return_value=libc)))
     monkeypatch.setattr(process, "resource", Mock())
-    monkeypatch.setattr(process, "_has_swap", lambda: True)
-    with pytest.raises(errors.NotPermitted, match=cause):
+    with pytest.raises(errors.NotPermitted, match="could be dumped"):
         process.protect(os.getppid())
     with pytest.raises(SystemExit):
         process.protect(os.getpid())  # not its parent: the daemon has ended
