@@ -4,30 +4,28 @@ import importlib
 import re
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 
 import pytest
 
 from aspenfs import moved
+from tests.support import history
 
 COMPAT = Path(__file__).parent / "compat"
-RELEASES = "0.2.0", "0.3.0", "0.4.0", "0.5.0"
-WHEELS = [COMPAT / f"aspenfs-{release}.dev0-py3-none-linux_x86_64.whl" for release in RELEASES]
-# It finds the same names in these wheels as `ast` does, which takes seconds.
+RELEASES = [name for name in history.COMMITS if name != "0.1.0"]
+# It finds the same names in these releases as `ast` does, which takes seconds.
 DEFINITION = re.compile(r"^(?:class|def|async def) ([A-Za-z]\w*)[(:]", re.MULTILINE)
 
 
-def released(file):
+def released(release):
     """Returns the public classes and functions of each module of the release."""
-    with zipfile.ZipFile(file) as wheel:
-        return {
-            path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): DEFINITION.findall(
-                wheel.read(path).decode()
-            )
-            for path in wheel.namelist()
-            if path.endswith(".py")
-        }
+    top = history.built(release)
+    found = {}
+    for file in top.rglob("*.py"):
+        path = str(file.relative_to(top))
+        module = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        found[module] = DEFINITION.findall(file.read_text())
+    return found
 
 
 def is_found(module, name):
@@ -42,11 +40,12 @@ def python(code, *options):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.needs("history")
 def test_each_released_class_and_function_is_found_or_listed_as_removed():
     missing = {
         f"{module}.{name}"
-        for wheel in WHEELS
-        for module, names in released(wheel).items()
+        for release in RELEASES
+        for module, names in released(release).items()
         for name in names
         if not is_found(module, name)
     }

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import history
 from tests.support.mount.fleets import LAYOUTS
 from tests.support.waiting import NEVER_S
 from tools.harness import steps
@@ -66,5 +67,15 @@ def test_a_step_without_time_fails_the_check_but_not_the_search(
     tmp_path, monkeypatch, command, seconds, codes
 ):
     monkeypatch.setattr(steps, "prepare", lambda *_: Steps({"life": command}, tmp_path, seconds, grace_s=0))
+    monkeypatch.setattr(history, "is_complete", lambda: True)
     runs = load("stress", "release"), load("stress", "search")
     assert [module.run(parser.parse_args(["life"])) for module, parser in runs] == codes
+
+
+def test_the_check_fails_without_a_released_commit(monkeypatch, capsys):
+    monkeypatch.setitem(history.COMMITS, "0.1.0", "1" * 40)
+    monkeypatch.setattr(steps, "prepare", lambda *_: pytest.fail("the check has begun"))
+    module, parser = load("stress", "release")
+    with pytest.raises(SystemExit):
+        module.run(parser.parse_args([]))
+    assert "git fetch --unshallow" in capsys.readouterr().err

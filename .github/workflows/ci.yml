@@ -12,6 +12,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0 # the tests build the earlier releases from their commits
           persist-credentials: false
       - name: Load the kernel modules that the tests need
         run: sudo modprobe -a fuse loop btrfs

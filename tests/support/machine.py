@@ -2,6 +2,7 @@
 
 A test names its needs by the mark `needs`, or by `require` in a fixture or helper. The mark `mount` implies
 "fuse". With ASPEN_TEST_EVERYTHING=1, as in CI, a machine that lacks anything fails the run.
+The need "history" is the checkout's and not the machine's, and only the release check insists on it.
 
 PYTEST_DONT_REWRITE, since `conftest.py` imports it before it is a plugin.
 """
@@ -14,6 +15,8 @@ from collections import Counter
 from typing import Final, NamedTuple
 
 import pytest
+
+from tests.support import history
 
 
 class Ability(NamedTuple):
@@ -51,6 +54,7 @@ ABILITIES: Final = {
         "CAP_SYS_PTRACE", "--cap-add SYS_PTRACE", "setpriv -dd | grep -q '^Effective.*sys_ptrace'"
     ),
 }
+_HISTORY: Final = "history"
 _LACKING: Final = "ASPEN_TEST_LACKING"  # the result of the probes, which workers inherit
 _LEFT_OUT: Final = "left out"
 _REASON: Final = "this machine lacks: "
@@ -69,10 +73,11 @@ def _works(probe: str) -> bool:
 
 
 def require(*needs: str) -> None:
-    """Leaves the running test out unless the machine has these keys of ABILITIES."""
+    """Leaves the running test out unless the machine has these keys of ABILITIES, or "history"."""
     for need in needs:
-        assert need in ABILITIES, need
-        if need in lacking():
+        assert need in ABILITIES or need == _HISTORY, need
+        is_met = history.is_complete() if need == _HISTORY else need not in lacking()
+        if not is_met:
             pytest.skip(_REASON + need)
 
 
@@ -103,15 +108,20 @@ def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] 
     return (_LEFT_OUT, "-", "LEFT OUT") if unmet_need(report) else None
 
 
+def _tests_need(count: int) -> str:
+    return "1 test needs" if count == 1 else f"{count} tests need"
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter):
     """Writes the lines right above pytest's last one. `tools/test` repeats them."""
     yield
     counts = Counter(map(unmet_need, terminalreporter.stats.get(_LEFT_OUT, ())))
+    if count := counts.pop(_HISTORY, 0):
+        terminalreporter.line(f"{_LEFT_OUT}: {_tests_need(count)} git's history ({history.REMEDY})")
     for need, count in counts.most_common():
         name, flags, _ = ABILITIES[need]
-        tests = "1 test needs" if count == 1 else f"{count} tests need"
-        terminalreporter.line(f"{_LEFT_OUT}: {tests} {name} (in a container: {flags})")
+        terminalreporter.line(f"{_LEFT_OUT}: {_tests_need(count)} {name} (in a container: {flags})")
     if counts:
         remedy = "run tools/test as root or with sudo, on a host or in a container with --privileged"
         terminalreporter.line(f"{_LEFT_OUT}: {counts.total()} in all; to run them all, {remedy}")

@@ -45,6 +45,7 @@ from tools.harness.figures import (
     save,
 )
 from tools.harness.fixtures import connect, new_cluster, scratch, start_peer
+from tools.harness.sources import release_or_checkout
 from tools.stress_runs.etcd_comparison.servers import Server, etcdctl
 
 QUICK = "--rounds 1 --seconds 0.3 --watches 30"
@@ -63,7 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="only these")
     parser.add_argument("--watches", type=int, default=10_000)
     parser.add_argument("--clients", type=int, nargs="+", default=CLIENTS, help="at once (default: 1 16 128)")
-    parser.add_argument("--against", type=Path, metavar="TREE", help="another checkout, for the part tls")
+    parser.add_argument("--against", type=release_or_checkout, help="a release or checkout, for the part tls")
 
 
 class Grpc:

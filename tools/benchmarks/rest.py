@@ -1,6 +1,6 @@
 """Measures the CPU time of a node at rest, alone and as a follower, with its secrets unsealed.
 
-    tools/bench rest --against ../before
+    tools/bench rest --against 0.6.0
 
 All nodes rest at the same time, so other load on the machine affects them alike.
 """
@@ -15,6 +15,7 @@ from tools.benchmarks import http
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median_ratio, new_samples, report
 from tools.harness.fixtures import connect, new_cluster
+from tools.harness.sources import release_or_checkout
 
 QUICK = "--nodes 1 --streams 1 --seconds 0.1"
 
@@ -48,7 +49,7 @@ def open_streams(node: Node, numbers: range) -> None:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--against", type=Path, metavar="DIR", help="a built checkout or an unpacked wheel")
+    parser.add_argument("--against", type=release_or_checkout, help="also this release, or built checkout")
     parser.add_argument("--nodes", type=int, choices=(1, 3), help="only the node alone, or the follower")
     parser.add_argument("--streams", type=int, default=0, help="idle event streams on each measured node")
     parser.add_argument("--seconds", type=float, default=4, help="of each round; the first of four warms up")

@@ -25,6 +25,7 @@ from tests.support.mount.releases import Release
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import print_values
+from tools.harness.sources import release_name
 
 QUICK = "--faults 2"
 USER = "nobody"  # PostgreSQL refuses to run as root
@@ -243,7 +244,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--faults", type=int, default=50, help="kills and freezes, in turn")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=PROGRAMS, help="only these")
-    parser.add_argument("--wheel", type=Path, metavar="FILE", help="run this release, not the checkout")
+    parser.add_argument("--release", type=release_name, help="run this release, not the checkout")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -252,7 +253,7 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.parser.error("a program is missing: apt-get install postgresql sqlite3")
     print(f"seed {arguments.seed}")
     rng, faults = random.Random(arguments.seed), Counter[str]()
-    release = arguments.wheel and CLEANUP.enter_context(closing(Release(arguments.wheel.resolve())))
+    release = arguments.release and CLEANUP.enter_context(closing(Release(arguments.release)))
     cluster = CLEANUP.enter_context(Cluster(3, deadline_s=4 * WAIT_S))
     for each in cluster if release else ():
         release.used_by(each)

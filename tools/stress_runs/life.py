@@ -2,7 +2,7 @@
 
     tools/stress life [--minutes 60 | --rounds N | --crashes N] [--seed N] [--nodes 3] [--clients 1]
                       [--mode wsync|nowsync|mixed] [--episodes NAME,...] [--without NAME,...]
-                      [--iroh] [--wheel FILE] [--json FILE]
+                      [--iroh] [--release NAME] [--json FILE]
 
 It prints each finding, goes on, and exits 1 if there was one. Needs root. The seed decides the choices of a
 run, not its timing. docs/dev/testing.md is the manual.
@@ -13,17 +13,18 @@ import math
 import os
 import random
 import sys
-import zipfile
 from collections import Counter
 from functools import partial
 from pathlib import Path
 
 from aspenfs.cluster.tunnel import sockets
+from tests.support import history
 from tests.support.mount.clusters import MODES
 from tests.support.mount.networks import namespaces_work, without_mounts
 from tests.support.mount.releases import Release
 from tests.support.object_store.isolation import isolate_from_aws
 from tools.harness.figures import print_table, print_values, save
+from tools.harness.sources import release_name
 from tools.stress_runs.life_episodes.run import (
     EPISODES,
     NEED_KEEPER,
@@ -55,7 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=int,
         choices=range(9),
         metavar="N",
-        help="client mounts (default: 1; none with --wheel)",
+        help="client mounts (default: 1; none with --release)",
     )
     parser.add_argument(
         "--mode", choices=MODES, help="mixed: nowsync on every second node (default: by seed)"
@@ -65,9 +66,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--episodes", type=names, metavar="NAME,...", help="only these")
     parser.add_argument("--without", type=names, default=set(), metavar="NAME,...", help="not these")
-    parser.add_argument(
-        "--wheel", type=Path, metavar="FILE", help="run this release in place of the checkout"
-    )
+    parser.add_argument("--release", type=release_name, help="run this release in place of the checkout")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the report there too")
 
 
@@ -75,21 +74,19 @@ def run(arguments: argparse.Namespace) -> int:
     parser = arguments.parser
     episodes = arguments.episodes or (set(EPISODES) if arguments.crashes is None else NEED_KEEPER)
     if arguments.clients is None:
-        arguments.clients = 0 if arguments.wheel else 1
-    if arguments.wheel:
+        arguments.clients = 0 if arguments.release else 1
+    if arguments.release:
         episodes -= NEED_OUTSIDE
     chosen = possible(episodes - arguments.without, arguments.nodes, arguments.clients, iroh=arguments.iroh)
     if not chosen:
         parser.error("no episode is left for these hosts; choose others, or --nodes 3, --clients 1 or --iroh")
-    if arguments.wheel and (arguments.clients or arguments.iroh):
-        parser.error("--clients and --iroh run only the checkout, and not --wheel")
-    if arguments.wheel and not (arguments.wheel.is_file() and arguments.wheel.suffix == ".whl"):
-        parser.error(f"{arguments.wheel} is not a wheel; those of the releases are in tests/compat/")
-    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/daemon/keeper.py").exists():
+    if arguments.release and (arguments.clients or arguments.iroh):
+        parser.error("--clients and --iroh run only the checkout, and not --release")
+    if arguments.release and not (history.built(arguments.release) / "aspenfs/daemon/keeper.py").exists():
         chosen = [name for name in chosen if name not in NEED_KEEPER]
         if not chosen:
             parser.error("that release has no keeper; choose other episodes")
-    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/features/snapshots/").exists():
+    if arguments.release and not (history.built(arguments.release) / "aspenfs/features/snapshots/").exists():
         chosen = [name for name in chosen if name != SNAPSHOT]
         if not chosen:
             parser.error("that release has no snapshots; choose other episodes")
@@ -106,7 +103,7 @@ def run(arguments: argparse.Namespace) -> int:
     isolate_from_aws()
     say = partial(print, flush=True)
     say(f"seed {arguments.seed}")
-    release = Release(str(arguments.wheel.resolve())) if arguments.wheel else None
+    release = Release(arguments.release) if arguments.release else None
     try:
         life = Life(
             arguments.seed,

@@ -11,6 +11,7 @@ import argparse
 import subprocess
 from typing import Final
 
+from tests.support import history
 from tools.harness import steps
 from tools.harness.dispatch import ROOT
 
@@ -47,6 +48,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if not history.is_complete():
+        arguments.parser.error(f"the earlier releases are built from git's history: {history.REMEDY}")
     commands = steps.chosen(arguments, STEPS)
     check = steps.prepare(arguments.parser, commands, PACKAGES, "check", MINUTES)
     commit = subprocess.run(

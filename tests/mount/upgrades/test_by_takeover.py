@@ -352,7 +352,7 @@ def test_a_daemon_that_crashes_after_the_installation_has_a_successor_of_the_new
 
 
 @long_only
-@pytest.mark.parametrize("release", ["0.5.0", "0.4.0"], indirect=True)
+@pytest.mark.parametrize("release", ["0.6.0", "0.5.0", "0.4.0"], indirect=True)
 def test_the_old_release_takes_the_mount_back_from_a_successor_that_fails(release):
     """So a successor must leave the ledger in a form that the old release can read."""
     with member_and_client(Loopback) as (cluster, client), socket.create_server(("127.0.0.1", 0)) as taken:
@@ -395,7 +395,7 @@ def test_a_client_mount_and_the_python_client_work_with_a_member_of_the_other_re
 
         member.aspen("topic", "create", "jobs")
         python = "env", f"PYTHONPATH={client.environment['PYTHONPATH']}", sys.executable, "-"
-        written_for = "0.3.0" if release.name == "0.3.0" else "0.4.0"  # 0.5.0 has the same examples
+        written_for = "0.3.0" if release.name == "0.3.0" else "0.4.0"  # later ones have the same examples
         examples = releases.COMPAT / f"client-{written_for}.py.txt"
         printed = member.run(*python, stdin=examples.read_bytes()).stdout
         assert printed.endswith(b"b'resize 1.png' {'from': b'web'} 1\nb'stop' {'from': b'web'} 1\n")

@@ -32,7 +32,11 @@ from tests.support.sizes import cases
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes.world import git
 
-SECOND, THIRD, FOURTH, FIFTH = "d8a8600", "909ee45", "801300d", "4e879c6"
+SECOND = "d8a8600"
+THIRD = "909ee45"
+FOURTH = "801300d"
+FIFTH = "4e879c6"
+SIXTH = "ef9b8d2"
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -435,17 +439,42 @@ def check_what_level_6_stores(node: FrozenNode) -> None:
         node.check({"a token follows its repository": follows, "revoked token": revoked})
 
 
+def check_the_second_factor(node: FrozenNode) -> None:
+    path = "userpass/login/careful"
+    password = node.facts["password"]
+    login = node.request(f"v1/auth/{path}", password=password)["auth"]
+    node.check({"a password alone": [bool(login["client_token"]), "mfa_requirement" in login]})
+
+    used, unused = node.facts["recovery_codes"][:2]
+    of_app = subprocess.check_output(["oathtool", "--totp", "--base32", node.facts["totp_key"]], text=True)
+    tokens = [node.log_in(path, password=password, code=code) for code in (used, unused, of_app.strip())]
+    assert [token.startswith("hvs.") for token in tokens] == [False, True, True]
+
+
+def check_what_level_7_stores(node: FrozenNode) -> None:
+    branch = node.mountpoint / "forge/team/dated/branches/main"
+    node.check({"a branch's date": [os.readlink(branch), (branch / "file-0").stat().st_mtime_ns]})
+    assert "{type}: {subject}" in (node.mountpoint / "cluster/hooks/chat.toml").read_text()
+    check_the_second_factor(node)
+    if IS_UNEXPIRED:
+        clients = node.listing("client list")[0]["clients"]
+        node.check({"clients' owners": {one["name"]: one["owner"] for one in clients}})
+        shared = node.request("v1/secret/data/shared/team", node.facts["author_token"])
+        node.check({"grant to a group": shared["data"]["data"]})
+
+
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
-        (FIFTH, "state"),
-        (FIFTH, "encrypted_backup"),
+        (SIXTH, "state"),
+        (SIXTH, "encrypted_backup"),
         (THIRD, "state"),
         (SECOND, "state"),
         long=[
+            (FIFTH, "state"),
             (FOURTH, "state"),
-            *((commit, "encrypted_backup") for commit in (FOURTH, THIRD)),
-            *((commit, "backup") for commit in (FIFTH, FOURTH, THIRD, SECOND)),
+            *((commit, "encrypted_backup") for commit in (FIFTH, FOURTH, THIRD)),
+            *((commit, "backup") for commit in (SIXTH, FIFTH, FOURTH, THIRD, SECOND)),
         ],
     ),
 )
@@ -465,10 +494,12 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check(access_of_identities(node))
             if source == "state":  # a restored cluster has another CA
                 check_saved_client_mounts(node)
-        if commit in (FOURTH, FIFTH):
+        if commit in (FOURTH, FIFTH, SIXTH):
             check_what_level_5_stores(node, is_restored=source != "state")
-        if commit == FIFTH:
+        if commit in (FIFTH, SIXTH):
             check_what_level_6_stores(node)
+        if commit == SIXTH:
+            check_what_level_7_stores(node)
         check_work_goes_on(node)
         if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
@@ -477,8 +508,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.5.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(FIFTH)) as node:
+    """The rest of `surface-0.6.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(SIXTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount

@@ -1,15 +1,14 @@
 """Nodes of an earlier release, for tests in which old and new ones meet (`tests/compat/`)."""
 
-import compileall
 import functools
 import re
 import shutil
 import subprocess
 import tempfile
-import zipfile
 from pathlib import Path
 from typing import Final
 
+from tests.support import history, machine
 from tests.support.mount.mounting import ROOT, Mount
 from tests.support.sizes import cases
 
@@ -17,21 +16,18 @@ COMPAT: Final = ROOT / "tests" / "compat"
 
 
 class Release:
-    """An earlier release, unpacked. Close it.
+    """A private copy of an earlier release. Close it.
 
     `version` is what it calls itself, such as 0.4.0.dev0, and `name` is that without the suffix.
     """
 
-    def __init__(self, wheel: str | Path) -> None:
-        self.version = Path(wheel).name.split("-")[1]
-        self.name = self.version.partition(".dev")[0]
+    def __init__(self, name: str) -> None:
+        machine.require("history")
+        self.name = name
         self.path = Path(tempfile.mkdtemp(prefix="aspen-release-"))
-        with zipfile.ZipFile(COMPAT / wheel) as archive:
-            archive.extractall(self.path)
-        # The installed script `aspen` is that of the code under test, and imports this module.
-        if not (start := self.path / "aspenfs/cli/start.py").exists():
-            start.write_text("from aspenfs.cli.aspen import main\n")
-        compileall.compile_dir(self.path, quiet=1)
+        shutil.copytree(history.built(name), self.path, dirs_exist_ok=True)
+        (metadata,) = self.path.glob("aspenfs-*.dist-info")
+        self.version = metadata.stem.removeprefix("aspenfs-")
 
     def used_by(self, node: Mount) -> None:
         """From its next start on; its commands at once."""
@@ -41,13 +37,14 @@ class Release:
         shutil.rmtree(self.path)
 
 
-FIRST: Final = functools.partial(Release, "aspenfs-0.1.0-py3-none-any.whl")
-SECOND: Final = functools.partial(Release, "aspenfs-0.2.0.dev0-py3-none-linux_x86_64.whl")
-THIRD: Final = functools.partial(Release, "aspenfs-0.3.0.dev0-py3-none-linux_x86_64.whl")
-FOURTH: Final = functools.partial(Release, "aspenfs-0.4.0.dev0-py3-none-linux_x86_64.whl")
-FIFTH: Final = functools.partial(Release, "aspenfs-0.5.0.dev0-py3-none-linux_x86_64.whl")
+FIRST: Final = functools.partial(Release, "0.1.0")
+SECOND: Final = functools.partial(Release, "0.2.0")
+THIRD: Final = functools.partial(Release, "0.3.0")
+FOURTH: Final = functools.partial(Release, "0.4.0")
+FIFTH: Final = functools.partial(Release, "0.5.0")
+SIXTH: Final = functools.partial(Release, "0.6.0")
 # The releases that have a keeper and clients, by name, with the newest last.
-RECENT: Final = {"0.3.0": THIRD, "0.4.0": FOURTH, "0.5.0": FIFTH}
+RECENT: Final = {"0.3.0": THIRD, "0.4.0": FOURTH, "0.5.0": FIFTH, "0.6.0": SIXTH}
 
 
 def recent_cases() -> list[str]:
@@ -71,7 +68,7 @@ def unpack_state(directory: Path, commit: str = "61cef80") -> None:
 
 
 def surface(kind: str) -> list[str]:
-    """Returns the items of one kind, such as `option`, that release 0.5.0 offers to scripts."""
-    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.5.0.txt").read_text())
+    """Returns the items of one kind, such as `option`, that release 0.6.0 offers to scripts."""
+    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.6.0.txt").read_text())
     assert items
     return items

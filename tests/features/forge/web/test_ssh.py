@@ -6,7 +6,6 @@ import re
 import shutil
 import sys
 import tempfile
-import zipfile
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -31,11 +30,12 @@ from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
 from aspenfs.host.entrances import Entrances
+from tests.support import history
 from tests.support.forge.gits import commit, git, new_key, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.pijul import ADD, EDIT, ROOT
 from tests.support.forge.teams import ADMIN, MAIN, in_team
-from tests.support.mount.releases import COMPAT, RECENT
+from tests.support.mount.releases import RECENT
 from tests.support.secrets.cores import Secrets
 from tests.support.waiting import DEADLINE_S, NEVER_S
 
@@ -163,10 +163,10 @@ async def test_sessions_are_observed_under_known_names_only(team, tmp_path):
     assert timing_series(entrances.timings)['ssh_errors_total{command="other"}'] == 1
 
 
+@pytest.mark.needs("history")
 @in_team
 async def test_the_relay_of_each_release_takes_the_arguments_in_a_hosts_sshd_config(team, tmp_path):
-    wheels = [COMPAT / release.args[0] for release in RECENT.values()]
-    released = [["-c", zipfile.Path(wheel, "aspenfs/cli/git_shell.py").read_text()] for wheel in wheels]
+    released = [["-c", (history.built(name) / "aspenfs/cli/git_shell.py").read_text()] for name in RECENT]
     async with serving(team, tmp_path) as host:
         variables = {"SSH_USER_AUTH": f"{tmp_path}/key", "SSH_ORIGINAL_COMMAND": "git-upload-pack 'r.git'"}
         start = partial(trio.run_process, capture_stdout=True, stdin=pkt_line.FLUSH)

@@ -1,0 +1,22 @@
+"""The types of the tools' arguments that name other code than this checkout's."""
+
+import argparse
+from pathlib import Path
+
+from tests.support import history
+
+
+def release_name(text: str) -> str:
+    """Returns the name of a release that can be built here."""
+    if text not in history.COMMITS:
+        raise argparse.ArgumentTypeError(f"{text} is none of the releases {', '.join(history.COMMITS)}")
+    if not history.is_complete():
+        raise argparse.ArgumentTypeError(f"a release is built from git's history: {history.REMEDY}")
+    return text
+
+
+def release_or_checkout(text: str) -> Path:
+    """Returns the directory with the code of a release, such as 0.6.0, or of another checkout."""
+    if Path(text).is_dir():
+        return Path(text)
+    return history.built(release_name(text))
