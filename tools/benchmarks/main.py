@@ -2,6 +2,7 @@
 
     tools/bench main --against tests/compat/aspenfs-0.5.0.dev0-py3-none-linux_x86_64.whl
     tools/bench main --nodes 3 --only read_file,grep_files --peer gluster
+    tools/bench main --against . --options acl
 
 It starts a node alone and a cluster of three, and works on the first and on a follower. The local disk and
 each peer get the same calls on ordinary files and a bare repository. All take turns at each job of each
@@ -292,8 +293,11 @@ JOBS: dict[str, tuple[str, Callable[[Target], Work | None]]] = {
 }
 
 
-def start(nodes: int, source: Path, scale: float) -> Target:
-    cluster = new_cluster(nodes, source=source).start()
+def start(nodes: int, source: Path, scale: float, options: str = "") -> Target:
+    cluster = new_cluster(nodes, source=source)
+    for node in cluster:
+        node.options = options
+    cluster.start()
     shares = json.loads(cluster[1].aspen("secrets", "init", "--json"))["keys_base64"]
     for words in (
         f"secrets allow {USER} secret/bench/",
@@ -334,6 +338,7 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", type=Path, metavar="WHEEL", help="also this release, or source tree")
+    parser.add_argument("--options", default="", help="mount options, which the other release does not get")
     parser.add_argument("--peer", action="append", default=[], help="also gluster, moosefs or bindfs")
     parser.add_argument("--nodes", type=int, choices=(1, 3), help="only the node alone, or the follower")
     parser.add_argument("--only", type=lambda text: text.split(","), default=list(JOBS), help=", ".join(JOBS))
@@ -356,7 +361,7 @@ def run(arguments: argparse.Namespace) -> None:
     targets = {label: Target(path, arguments.scale) for label, path in plain.items()}
     sizes = {label: n for label, n in (("one node", 1), ("follower", 3)) if arguments.nodes in (None, n)}
     for label, nodes in sizes.items():
-        targets[label] = start(nodes, ROOT, arguments.scale)
+        targets[label] = start(nodes, ROOT, arguments.scale, arguments.options)
         if before:
             targets[f"{label} before"] = start(nodes, before, arguments.scale)
     results = compare(targets, arguments.only, arguments.rounds)
