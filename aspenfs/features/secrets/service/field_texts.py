@@ -22,6 +22,7 @@ _BREAK: Final = re.compile("[\n\x85\u2028\u2029]")
 _ESCAPE: Final = re.compile(r"\\(.)")
 _JSON_ESCAPES: Final = frozenset('"\\/bfnrtu')  # which `to_yaml` writes; YAML also has \a, \e, \P and more
 _AS_BLOCK: Final = "write | after the name's colon, and indent the lines below it"
+_JSON_SCALAR: Final = re.compile(r"true|false|null|-?\d+(\.\d+)?(e[-+]?\d+)?", re.IGNORECASE)
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
 
 
@@ -116,22 +117,40 @@ def _as_typed(value: Any, first: yaml.Event, last: yaml.Event, text: str, *, was
     """
     line = _line(first)
     source = text[first.start_mark.index : last.end_mark.index]
-    if not isinstance(first, yaml.ScalarEvent):
-        if not was_text:
-            return _json(source, line)
-        if not getattr(first, "flow_style", False):
-            raise _error(line, f"YAML would make a list or mapping of this text; {_AS_BLOCK}")
+    if isinstance(first, yaml.ScalarEvent):
+        _check_spelling(first, source, line)
+    elif not was_text:
+        return _json(source, line)
+    elif getattr(first, "flow_style", False):
         value = source  # such as [::1], or JSON for a variable
-    elif first.style != "|" and _BREAK.search(source):
-        raise _error(line, f"YAML would join the lines of this value; {_AS_BLOCK}")
-    elif first.style == '"' and not _JSON_ESCAPES.issuperset(_ESCAPE.findall(source)):
-        raise _error(line, "YAML would replace a backslash in double quotes; use single quotes")
+    else:
+        _check_nested(text[first.start_mark.index - first.start_mark.column : last.end_mark.index], line)
     if source == value and _COMMENT.match(text, last.end_mark.index):
         raise _error(line, "# would begin a comment; quote the value, or remove the comment")
     if not was_text:
         with suppress(ValueError):
             return strict_json.loads(source)
     return value
+
+
+def _check_spelling(scalar: yaml.ScalarEvent, source: str, line: int) -> None:
+    if scalar.style != "|" and _BREAK.search(source):
+        raise _error(line, f"YAML would join the lines of this value; {_AS_BLOCK}")
+    if scalar.style == '"' and not _JSON_ESCAPES.issuperset(_ESCAPE.findall(source)):
+        raise _error(line, "YAML would replace a backslash in double quotes; use single quotes")
+
+
+def _check_nested(lines: str, first_line: int) -> None:
+    """Accepts a new list or mapping without brackets only if all that it holds is plainly text."""
+    for event in yaml_events.events(lines):
+        if not isinstance(event, yaml.ScalarEvent):
+            continue
+        line = first_line + _line(event) - 1
+        source = lines[event.start_mark.index : event.end_mark.index]
+        _check_spelling(event, source, line)
+        is_cut = source == event.value and _COMMENT.match(lines, event.end_mark.index)
+        if is_cut or _JSON_SCALAR.fullmatch(source):
+            raise _error(line, "quote this value if it is text, or else write the whole field as JSON")
 
 
 def _json(source: str, line: int) -> Any:

@@ -99,7 +99,7 @@ def test_an_edited_text_in_brackets_is_stored_as_typed(typed, former):
         "hush\n  x",
         ">\n  hush\n  x",
         "\n  hush: false",
-        "\n- hush",
+        "\n- hush #x",
         r'"C:\app"',
         "[a] #b",
     ],
@@ -107,3 +107,8 @@ def test_an_edited_text_in_brackets_is_stored_as_typed(typed, former):
 def test_an_edited_text_that_yaml_would_rearrange_is_refused(typed):
     with pytest.raises(errors.InvalidArgument, match=r"^line \d: (?!.*hush)"):
         parse_yaml(f"a: {typed}", {})
+
+
+def test_an_edit_can_add_a_list_or_mapping_of_texts():
+    edited = parse_yaml("a:\n- b\n- '1'\nc:\n  d: e\n  f: g\nh: i", {})
+    assert edited == {"a": ["b", "1"], "c": {"d": "e", "f": "g"}, "h": "i"}
