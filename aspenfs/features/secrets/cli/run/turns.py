@@ -4,6 +4,10 @@ The holder of the lock writes a line into the file before it applies a change, a
 program has stayed up. So a line without a lock is a failure, even if the whole host was lost. No start
 removes it: a service manager tries bad values again and again, and one attempt may be slow to fail.
 
+The line gets its newline only at the moment when the change is applied. Until then the program has its old
+values, and may well die of those. So a line without a lock and without a newline is no failure: nobody has
+tried the change, and the next host does. Release 0.6.0 ignores the newline, and always writes it at once.
+
 The line does not identify the change: a digest would let its readers guess passwords, and hosts may have
 inputs of their own. Instead, each host notes its own inputs when it first sees a line, and waits for them to
 change. A host that sees the line late may hold a good change back, but never applies the bad one.
@@ -74,19 +78,26 @@ class Turns:
 
     def take(self, read_inputs: Callable[[], InputState]) -> None:
         """Gets the lock, or raises Failure with the reason to wait."""
-        if not self._suspect:
-            if not self._lock():
-                raise Failure("another host has its turn")
-            self.observe(read_inputs)
         if self._suspect:
+            self._require_untried()
+            self._suspect = None
+        if not self._lock():
+            raise Failure("another host has its turn")
+        self.observe(read_inputs)
+        if self._suspect:  # a line has appeared since this poll began, and the next poll judges it
             self._unlock()
-            raise Failure(self._why_suspect())
+            raise Failure("another host has had its turn")
 
     def announce(self) -> None:
+        """Writes this host's line, and gives the other hosts time to see it."""
         when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         self._own = _LEAD + os.fsencode(f"{os.uname().nodename} at {when} ({secrets.token_hex(4)})")
-        self._write(self._own + b"\n")
+        self._write(self._own)
         time.sleep(_NOTICE_S)
+
+    def begin_trial(self) -> None:
+        """Makes the program's end count as a failure of the change. Call it just before that is applied."""
+        self._write(self._own + b"\n")
 
     def end(self) -> None:
         """Lets the next host go on. Call it at each poll, since it may have to get the lock again."""
@@ -109,13 +120,20 @@ class Turns:
             raise Failure(f"{shown(self._path)} has other content, which a turn would erase", advice=_ADVICE)
         return line
 
-    def _why_suspect(self) -> str:
+    def _require_untried(self) -> None:
+        """Raises Failure unless the line's host has left its turn before it applied the change."""
         turn = escape_bytes(self._seen)
         with open(self._path, "rb") as file, suppress(BlockingIOError):
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            if file.read(_LINE_BYTES_MAX).strip() == self._seen:
-                return f"{turn} has failed: store other values, or empty {shown(self._path)} to try these"
-        return f"waiting for {turn} to end"
+            content = file.read(_LINE_BYTES_MAX)
+            fcntl.flock(file, fcntl.LOCK_UN)  # close(2) may return before its release, and `take` locks next
+            if content == self._seen:  # which has no newline
+                return
+            if content.strip() == self._seen:
+                raise Failure(
+                    f"{turn} has failed: store other values, or empty {shown(self._path)} to try these"
+                )
+        raise Failure(f"waiting for {turn} to end")
 
     def _lock(self) -> bool:
         if self._locked is None:

@@ -126,6 +126,8 @@ class Watcher:
             turns.announce()
         if (check or turns) and not state.has_values_of(self._read()):
             raise Failure("the secrets or files have changed again")
+        if turns:
+            turns.begin_trial()
 
     def _read(self) -> InputState:
         return self._inputs.read(self._state)
