@@ -3,15 +3,19 @@
 No mount has the option `inotify`. The programs append what they see to a log.
 """
 
+import fcntl
 import json
 import os
 import signal
 import subprocess
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
 
+from aspenfs.console.output import Failure
+from aspenfs.features.secrets.cli.run.inputs import InputState
+from aspenfs.features.secrets.cli.run.turns import Turns
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN, alive
@@ -150,6 +154,9 @@ def test_the_program_replaces_the_command_and_has_the_fields_as_they_are(member,
     ("words", "code", "text"),
     [
         ("--env secret/closed true", 125, "no policy"),
+        ("--env-file secret/closed true", 125, "no policy"),
+        ("--env-file secret/app/fine true", 125, "use --env /"),
+        ("--env-file {kv}/setting true", 125, "line 1"),
         ("--env secret/app/nul true", 125, "'A' of"),
         ("--env secret/app/name true", 125, "this name"),
         ("--env secret/app/fine --check false true", 125, "--check has failed"),
@@ -287,7 +294,8 @@ def test_no_bad_change_reaches_the_program(member, start):
 
 def test_hosts_take_turns_and_a_failure_holds_the_others_until_the_next_change(member, client, start):
     put(member, "turns", A="one")
-    member.sh(f"install -o {NOBODY} /dev/null kv/app.turns")
+    # That all hosts start after an old failure must not let them skip their turns.
+    member.sh(f"echo the turn of a lost host > kv/app.turns; chown {NOBODY} kv/app.turns")
     script = 'echo "start $A $(date +%s.%N)"; test $A != wrong && exec sleep 999'
 
     def host(node):
@@ -308,6 +316,31 @@ def test_hosts_take_turns_and_a_failure_holds_the_others_until_the_next_change(m
     first_s, second_s = sorted(float(one.wait("start two")) for one in others)
     assert second_s - first_s > 3
     assert not any(one.lines("start wrong") for one in others)
+
+
+@pytest.mark.parametrize("tree", ["kv", "files"])
+@pytest.mark.parametrize("was_applied", [False, True])
+def test_a_host_that_dies_in_its_turn_holds_the_others_only_if_it_has_applied_the_change(
+    member, monkeypatch, tree, was_applied
+):
+    monkeypatch.setattr("aspenfs.features.secrets.cli.run.turns._NOTICE_S", 0)
+    path = f"{member.mountpoint}/{tree}/{was_applied}.turns"
+    dying = Turns(path)
+    dying.take(InputState)
+    dying.announce()
+    other = Turns(path)
+    other.observe(InputState)
+    with pytest.raises(Failure, match="waiting for"):
+        other.take(InputState)
+    if was_applied:
+        dying.begin_trial()
+    dying._unlock()  # as the end of its process does
+    with open(path) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # waits for that release
+        fcntl.flock(file, fcntl.LOCK_UN)
+    with pytest.raises(Failure, match="has failed") if was_applied else nullcontext():
+        other.take(InputState)
+    other.end()
 
 
 def test_a_start_reports_a_failure_and_does_not_end_it(member, start):
@@ -336,3 +369,34 @@ def test_a_signalled_program_that_never_reports_readiness_ends_its_turn(member, 
     file.chmod(0o644)
     running.wait("sending SIGHUP")
     assert wait_for(lambda: not file.read_text())
+
+
+def test_env_files_of_all_trees_are_read_and_followed(member, start):
+    put(member, "strongest", D="field")
+    put(member, "app.env", value="P=one\nA=${P}-url\nD=file\n")
+    member.sh(
+        "printf 'A=weak\nB=key' > kv/app.env; echo C=file > files/app.env; chmod 644 kv/app.env files/app.env"
+    )
+    relative = (member.mountpoint / "files/app.env").relative_to("/")
+    files = [
+        f"--env-file={one}" for one in (member.mountpoint / "kv/app.env", relative, "secret/app/app.env")
+    ]
+    script = "echo $A $B $C $D; exec sleep 999"
+    running = start(member, "--env=secret/app/strongest", *files, "--restart", script=script)
+    running.wait("one-url key file field")
+    member.sh("sed -i s/one/two/ secrets/secret/app/app.env")
+    running.wait("two-url key file field")
+
+
+def test_a_signal_that_cannot_deliver_variables_is_reported_at_the_start_and_at_a_change(member, start):
+    put(member, "signalled", A="one")
+    ways = ["--signal=HUP"], ["--signal=TERM"], ["--signal=HUP", "--restart"]
+    stale, ended, restarted = (start(member, "--env", "secret/app/signalled", *way) for way in ways)
+    for one in stale, ended, restarted:
+        one.wait("start one")
+    assert len(stale.lines("add --restart")) == 1
+    put(member, "signalled", A="two")
+    stale.wait("add --restart", 2)
+    restarted.wait("start two")
+    ended.process.wait(DEADLINE_S)
+    assert ended.lines("--restart") == restarted.lines("--restart") == []

@@ -4,7 +4,7 @@ import pytest
 
 from aspenfs.console.output import Failure
 from aspenfs.features.secrets.cli.run.command import _check_mount_has_none
-from aspenfs.features.secrets.cli.run.inputs import Secret
+from aspenfs.features.secrets.cli.run.variables import Secret
 
 
 def test_a_mount_that_shows_the_engine_decides_unless_an_address_is_named(tmp_path, monkeypatch):

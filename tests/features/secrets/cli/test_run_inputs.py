@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.features.secrets.cli.run.inputs import Inputs, Secret
+from aspenfs.features.secrets.cli.run.inputs import Inputs
+from aspenfs.features.secrets.cli.run.variables import Secret
 
 
 def changes(tmp_path, *steps):
@@ -82,3 +83,48 @@ def test_a_switched_link_is_a_change_but_a_broken_one_holds_changes_back(tmp_pat
 def test_a_skipped_entry_is_reported_once_and_counts_when_it_can_be_read(tmp_path, capsys):
     assert len(changes(tmp_path, {"tls/link": Path("../later")}, *[{}] * 6, {"later": "1"}, {})) == 9
     assert capsys.readouterr().err.count("is skipped") == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "how", "advice"),
+    [
+        ("A=hush\n", {}, "--env-file"),
+        ("hush", {}, "--env NAME=SECRET"),
+        ('{"A": "hush",}', {}, "invalid JSON"),
+        ('{"user": "a", "password": "hush"}', {"variable": "PGPASSWORD"}, ".d/FIELD"),
+        ("A=hush\n", {"variable": "A"}, "--env-file"),
+        ("", {"variable": "A"}, "is empty"),
+        ("# hush\n", {"is_env_file": True}, "no variables"),
+        ("A=$hush\n", {"is_env_file": True}, "line 1"),
+        ('{"A": "hush"}', {}, ""),
+        ("hush==", {"variable": "A"}, ""),
+        ('{"type": "a", "key": "hush"}', {"variable": "CREDENTIALS"}, ""),
+        ("A=hush\nB=${A}", {"is_env_file": True}, ""),
+    ],
+)
+def test_only_an_input_of_doubtful_use_gets_advice(tmp_path, capsys, text, how, advice):
+    (tmp_path / "input").write_text(text)
+    Inputs([Secret(f"{tmp_path}/input", **how)], []).first(waits=False)
+    said = capsys.readouterr().err
+    assert advice in said if advice else not said
+    assert "hush" not in said
+
+
+@pytest.mark.parametrize(
+    "broken", [b"", b"# note\n", b'A="hush', b"A=${hush}", b"A=\xe4", b'{"A": "x=1"}', b"A=hush\nsops_mac=x"]
+)
+def test_a_broken_env_file_is_held_back_until_it_is_mended(tmp_path, capsys, broken):
+    file = tmp_path / ".env"
+    file.write_text("A=1")
+    steps = iter([broken, None, None, "A=2\r\nB=${A}$x".encode("utf-16"), None])
+
+    def sleep(_):
+        if (content := next(steps)) is not None:
+            file.write_bytes(content)
+
+    inputs = Inputs([Secret(str(file), is_env_file=True)], [], sleep)
+    assert inputs.next(inputs.first(waits=False)).variables == {b"A": b"2", b"B": b"2$x"}
+    held, warned = capsys.readouterr().err.splitlines()
+    assert "keeps running" in held
+    assert "hush" not in held
+    assert "line 2" in warned

@@ -39,6 +39,11 @@ class Reaction(NamedTuple):
     grace_s: float  # between SIGTERM and SIGKILL
     precautions: Precautions = Precautions()
 
+    @property
+    def renews_variables(self) -> bool:
+        """Whether changed variables reach the program. After SIGTERM, a service manager starts it anew."""
+        return self.restarts or self.signal in (None, signal.SIGTERM)
+
 
 class Program:
     """The command as a child of this process, which ends when and how that child does."""
@@ -109,6 +114,8 @@ class Program:
             self._restart()
         else:
             say(f"sending {number.name} to the program, because {what} changed")
+            if state.variables != former.variables and not self._reaction.renews_variables:
+                say("the program keeps its old variables, since a signal cannot change them: add --restart")
             self._pass_on(number)
 
     # --- the program's processes ---

@@ -1,0 +1,129 @@
+"""Turns the content of one --env or --env-file into variables.
+
+An input that gives the program nothing that it is likely to use gets a warning with the option that was
+probably meant. The variables never depend on such a guess, and no message repeats a value.
+"""
+
+import codecs
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from aspenfs import errors
+from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.features.secrets.cli.run.process import shown
+from aspenfs.features.secrets.cli.run.readings import Reading, Shape, shape_of
+from aspenfs.features.secrets.core.kv.environment import VARIABLE_BYTES_MAX, variable_text
+from aspenfs.features.secrets.core.kv.rows import SecretValue
+from aspenfs.host import user_files
+
+
+class Secret(NamedTuple):
+    """A file that gives variables: its fields, its lines if it `is_env_file`, or all of it as `variable`."""
+
+    path: str
+    variable: str = ""
+    fetch: Callable[[str], Reading] | None = None  # reads `path`, if that is no file
+    is_env_file: bool = False
+
+
+class InputVariables(NamedTuple):
+    values: Mapping[bytes, bytes]  # by name
+    warnings: Sequence[str]
+
+
+def variables_of(secret: Secret, reading: Reading) -> InputVariables:
+    """Returns what an input gives. Raises Failure if it is broken, or execve(2) could not pass a variable."""
+    path = shown(secret.path)
+    if secret.is_env_file:
+        found = _of_env_file(path, reading.content)
+    elif secret.variable:
+        found = _of_whole_content(path, secret.variable, reading)
+    else:
+        found = _of_fields(path, reading.content)
+    for name, value in found.values.items():
+        _check(path, name, value)
+    return found
+
+
+def _of_env_file(path: str, content: bytes) -> InputVariables:
+    from aspenfs.features.secrets.service.env_files import read_env  # imported late, to keep --env fast
+
+    if shape_of(content) is Shape.FIELDS:
+        raise Failure(f"{path} is a JSON object, and no .env file", advice=f"use --env {path}")
+    try:
+        text = user_files.decode(content, path)
+    except errors.InvalidArgument as error:
+        raise Failure(str(error)) from None
+    try:
+        file = read_env(text, expands=True, inherited=os.environ)
+    except errors.InvalidArgument as error:
+        raise Failure(f"{path}: {error}") from None
+    if "sops_mac" in file.fields:
+        raise Failure(f"{path} is encrypted by SOPS", advice="use `aspen secrets sops exec-env`")
+    warnings = [f"{path}: {difference.warning(lines)}" for difference, lines in file.differences.items()]
+    if not file.fields:
+        warnings.append(f"{path} has no line NAME=VALUE, so the program gets no variables from it")
+    return InputVariables(_encoded(file.fields), warnings)
+
+
+def _of_whole_content(path: str, variable: str, reading: Reading) -> InputVariables:
+    warnings = []
+    name = shown(variable)
+    if reading.shape is Shape.EMPTY:
+        warnings.append(f"{path} is empty, so {name} gets no value from it")
+    elif reading.shape is Shape.FIELDS:
+        # Some programs do take a JSON document in one variable, but hardly {"password": …} in PGPASSWORD.
+        fields = SecretValue.of_file(reading.content).fields()
+        is_named_after_field = any(variable.lower().endswith(field.lower()) for field in fields)
+        if len(fields) == 1 or is_named_after_field:
+            warnings.append(
+                f"{name} gets a whole JSON object; for one field, use --env {name}={path}.d/FIELD"
+            )
+    elif reading.shape is Shape.TEXT and variable.encode() in _as_env_file(reading.content):
+        warnings.append(f"{name} gets a whole .env file; for its variables, use --env-file {path}")
+    return InputVariables({variable.encode(): reading.content}, warnings)
+
+
+def _as_env_file(content: bytes) -> Mapping[bytes, bytes]:
+    try:
+        return _of_env_file("", content).values
+    except Failure:
+        return {}
+
+
+def _of_fields(path: str, content: bytes) -> InputVariables:
+    warnings = []
+    shape = shape_of(content)
+    is_like_json = content.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{")
+    if shape is Shape.EMPTY or (shape is Shape.TEXT and is_like_json):
+        warnings.append(f"{path} is empty or invalid JSON, so the program gets no fields from it")
+    elif shape is Shape.TEXT:
+        warnings.append(
+            f"{path} has no fields, so the program gets only the variable 'value': use --env-file for a .env "
+            "file, --env NAME=SECRET for a single value, or `aspen secrets put --from-file` to import YAML"
+        )
+    return InputVariables(_encoded(SecretValue.of_file(content).fields()), warnings)
+
+
+def _encoded(fields: Mapping[str, Any]) -> dict[bytes, bytes]:
+    """Returns the bytes that the fields' own files have."""
+    return {
+        name.encode(errors="surrogatepass"): variable_text(value).encode(errors="surrogatepass")
+        for name, value in fields.items()
+    }
+
+
+def _check(path: str, name: bytes, value: bytes) -> None:
+    if not name or b"=" in name or b"\0" in name:
+        reason = "no variable can have this name"
+    elif b"\0" in value:
+        reason = "no variable can hold NUL"
+    elif len(name) + 1 + len(value) > VARIABLE_BYTES_MAX:
+        reason = "no variable can hold 128 KiB"
+    else:
+        return
+    raise Failure(
+        f"'{escape_bytes(name, limit=80)}' of {path}: {reason}",
+        advice="let the program read it as a file, and pass other fields by --env NAME=SECRET.d/FIELD",
+    )
