@@ -112,12 +112,17 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
         _table("RELATION MAKER CREDENTIAL", rows, "")
         click.echo()
     rules = {
-        (rule["path"], ",".join(rule["capabilities"]), ",".join(rule["policies"]))
+        (
+            rule["path"],
+            ",".join(rule["capabilities"]),
+            ",".join(rule["policies"]),
+            "additive" if rule.get("additive") else "ranked",
+        )
         for one in held
         for rule in one["rules"]
         if list(rule["policies"]) != ["default"] or not rule["path"].startswith(("sys/", "auth/token/"))
     }
-    _table("PATH CAPABILITIES POLICY", sorted(rules), "no rules of policies")
+    _table("PATH CAPABILITIES POLICY FORM", sorted(rules), "no rules of policies")
     click.echo()
     _print_rights(answer["rights"], "path", "no repositories, topics or exports")
 

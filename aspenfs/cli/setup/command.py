@@ -139,7 +139,8 @@ def setup(
     print_notes(steps.notes)
     click.echo(
         "\nNext:\n  aspen ticket create --setup    for each further host\n"
-        "  aspen account add NAME         for each person\n  aspen backup schedule DIR"
+        "  aspen account add NAME         for each person; --admin for an administrator\n"
+        "  aspen backup schedule DIR"
     )
     if result["keys_file"]:
         click.echo(f"\nMove {chosen.keys} to a safe place off this host.")

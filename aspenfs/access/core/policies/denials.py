@@ -89,6 +89,8 @@ class Denials:
         for key in _without(revisions, _MARKS):
             if (known := self._rules.get(key)) is None or known[0] != revisions[key]:
                 rules = await self._opened().policies.rules_of(key[len(_POLICIES) :].decode())
+                # A local user's policies count only under a `deny`, where no additive rule holds.
+                rules = [rule for rule in rules if not rule.is_additive]
                 known = revisions[key], [(rule.path, _bits(rule)) for rule in rules if _is_local(rule.path)]
             found[key] = known
         self._rules = found

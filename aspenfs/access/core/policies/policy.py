@@ -3,9 +3,12 @@
 Only one rule applies to a path. An exact match wins. Among matching wildcard rules, the winner is the one
 whose first wildcard is furthest to the right, then one that does not end in '*', then the one with fewer '+',
 then the longer one. Rules of several policies for the same path are merged, and `deny` wins.
+
+*Additive* rules, which Vault lacks, take no part in that ranking. Each of them allows a request by itself,
+unless any `deny` matches the path. So adding one takes no right away, and lifts no `deny`.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -72,6 +75,13 @@ def _new_node() -> _TrieNode:
     return _TrieNode({}, [], {}, [], [])
 
 
+class _Addition(NamedTuple):
+    """An additive rule with its templates filled in, and the name of its policy."""
+
+    rule: AclRule
+    policy: str
+
+
 class Acl:
     """The merged rules of a caller's policies, indexed for fast checks. `entity` and `values` are
     substituted into path templates. `limit` grants nothing, but `decide` applies its `deny`.
@@ -91,9 +101,14 @@ class Acl:
         self._ranks: dict[str, int] = {}
         merged: dict[str, AclRule] = {}
         self._sources: dict[str, list[tuple[str, int]]] = {}  # by path: policies and their capabilities
+        self._additions: dict[str, list[_Addition]] = {}  # by path; they are never merged
         for policy in policies:
             for rule in policy.rules:
                 for path in rules.paths_for(rule, entity, known):
+                    if rule.is_additive:
+                        addition = _Addition(replace(rule, path=path), policy.name)
+                        self._additions.setdefault(path, []).append(addition)
+                        continue
                     self._sources.setdefault(path, []).append((policy.name, rule.allows))
                     merged[path] = (
                         _merge_rules(merged[path], rule) if path in merged else replace(rule, path=path)
@@ -108,6 +123,34 @@ class Acl:
         self._rules = merged
         self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
         self._denied = [path.split("/") for path, rule in merged.items() if rule.allows & DENY]
+        self._additive = _new_node()  # finds the paths of `_additions` that match
+        for first, *_ in self._additions.values():
+            self._insert(self._additive, first.rule)
+        for rule in self._usable_additions():
+            self._insert(self._granting, rule)
+
+    def _usable_additions(self) -> Iterator[AclRule]:
+        """Yields the additive rules, except those that a `deny` covers entirely."""
+        for path, additions in self._additions.items():
+            if path.endswith("*"):
+                prefix = path.removesuffix("*").split("/")
+                is_covered = any(_covers(way, prefix) for way in self._denied)
+            else:
+                is_covered = self.has_deny(path)
+            if not is_covered:
+                yield from (addition.rule for addition in additions)
+
+    def _additions_at(self, path: str, *, listing: bool = False) -> list[_Addition]:
+        """Returns the additive rules that hold at `path`: those that match it, unless a `deny` does too."""
+        if not self._additions:
+            return []
+        spellings = [path]
+        if listing and not path.endswith("//"):  # as in `_find`
+            spellings = [path.rstrip("/"), path.rstrip("/") + "/"]
+        matching = [rule.path for one in spellings for rule in _matches(self._additive, one)]
+        if not matching or any(map(self.has_deny, spellings)):
+            return []
+        return [addition for pattern in matching for addition in self._additions[pattern]]
 
     def capabilities(self, path: str) -> Sequence[str]:
         """Returns the capabilities on `path` as `sys/capabilities` reports them: ["root"], ["deny"] or a
@@ -117,6 +160,8 @@ class Acl:
             return ["root"]
         rule = self._find(path, listing=path.endswith("/"))
         allows = rule.allows if rule is not None else 0
+        for addition in self._additions_at(path, listing=path.endswith("/")):
+            allows |= addition.rule.allows
         words = {word for word, bit in CAPABILITIES.items() if allows & bit}
         if self.limit is not None and self.limit.has_deny(path):
             words.intersection_update(self.limit.capabilities(path))
@@ -130,7 +175,7 @@ class Acl:
         """Returns a path of which `path` is named as a copy and which `may_read` refuses, or "". The flag of
         `may_read` means a prefix. A copy that its own rule names needs no right to its original.
         """
-        if self.is_root or not self._rules or path.startswith(_WITHOUT_COPIES):
+        if self.is_root or not (self._rules or self._additions) or path.startswith(_WITHOUT_COPIES):
             return ""
         copies = [(path, is_prefix)]
         for _ in range(copy_names.NESTING_MAX):
@@ -148,13 +193,15 @@ class Acl:
         return ""
 
     def names_for_reading(self, path: str) -> bool:
-        """Whether the rule that applies to `path` allows reading, and spells out its last segment."""
-        rule = self._find(path, listing=False)
-        return (
-            rule is not None
-            and bool(rule.allows & _BITS[SecretsOperation.READ])
-            and rule.path.rpartition("/")[2] == path.rpartition("/")[2]
-        )
+        """Whether a rule that holds at `path` allows reading, and spells out its last segment."""
+        if _names_for_reading(self._find(path, listing=False), path):
+            return True
+        is_named = any(_names_for_reading(one.rule, path) for one in self._additions_at(path))
+        return is_named and not self._is_copy_of_denied(path, copy_names.NESTING_MAX)
+
+    def _is_copy_of_denied(self, path: str, depth: int) -> bool:
+        originals = copy_names.originals(path) if depth else ()
+        return any(self.has_deny(one) or self._is_copy_of_denied(one, depth - 1) for one in originals)
 
     def check(
         self,
@@ -184,18 +231,17 @@ class Acl:
     ) -> bool:
         if self.is_root:
             return True
-        rule = self._find(path, listing=operation is SecretsOperation.LIST)
-        if rule is None or not rule.allows & _BITS[operation] or (sudo and not rule.allows & SUDO):
-            return False
-        if (rule.wrapping_min_s or rule.wrapping_max_s) and not _fits(rule, wrap_ttl_s):
-            return False
-        if data is None or not (rule.required or rule.denied or rule.allowed):
+        listing = operation is SecretsOperation.LIST
+        if _permits(self._find(path, listing), operation, data, sudo, wrap_ttl_s):
             return True
-        return operation in (SecretsOperation.LIST, SecretsOperation.DELETE) or parameters.satisfy(data, rule)
+        additions = self._additions_at(path, listing=listing)
+        return any(_permits(one.rule, operation, data, sudo, wrap_ttl_s) for one in additions)
 
     def allows_freely(self, operation: SecretsOperation, path: str) -> bool:
         """Whether a rule without conditions on parameters or wrapping allows the operation on `path`."""
-        return self.is_root or _is_free(self._find(path, listing=False), operation)
+        if self.is_root or _is_free(self._find(path, listing=False), operation):
+            return True
+        return any(_is_free(one.rule, operation) for one in self._additions_at(path))
 
     def allows_all(self, operation: SecretsOperation, prefix: str) -> bool:
         """Whether `allows_freely` holds for every path that begins with `prefix`.
@@ -203,6 +249,12 @@ class Acl:
         One rule must match them all, and every rule that could override it for some must allow it too.
         """
         segments = prefix.split("/")
+        is_added = any(
+            _is_free(one.rule, operation) and _covers(one.rule.path.split("/"), segments)
+            for one in self._additions_at(prefix)
+        )
+        if is_added and not self.has_deny(prefix, is_prefix=True):
+            return True
         covering = [rank for path, rank in self._ranks.items() if _covers(path.split("/"), segments)]
         if not covering:
             return self.is_root
@@ -226,27 +278,36 @@ class Acl:
         """Returns the rule that applies to a request, with the policies that it comes from."""
         if self.is_root:
             return "policy root"
-        if (rule := self._find(path, listing=operation is SecretsOperation.LIST)) is None:
-            return f"no policy has a rule for {path}"
-        deciding = rule.allows & (DENY | _BITS[operation])
-        names = {name for name, bits in self._sources[rule.path] if bits & deciding or not deciding}
-        words = ", ".join(word for word, bit in CAPABILITIES.items() if rule.allows & bit) or "nothing"
-        verdict = (
-            "denies" if rule.allows & DENY else f"allows {words}" if deciding else f"allows only {words}"
-        )
-        limits = ", with conditions" if rule.has_conditions else ""
-        return f'policy {", ".join(sorted(names))}: path "{rule.path}" {verdict}{limits}'
+        listing = operation is SecretsOperation.LIST
+        rule = self._find(path, listing)
+        additions = self._additions_at(path, listing=listing)
+        giving = [one for one in additions if one.rule.allows & _BITS[operation]]
+        if giving and not _is_free(rule, operation):
+            widest = min(giving, key=lambda one: one.rule.has_conditions)
+            return _explanation(widest.rule, [widest.policy], operation)
+        if rule is not None:
+            deciding = rule.allows & (DENY | _BITS[operation])
+            names = {name for name, bits in self._sources[rule.path] if bits & deciding or not deciding}
+            return _explanation(rule, names, operation)
+        if additions:
+            widest = max(additions, key=lambda one: one.rule.allows.bit_count())
+            return _explanation(widest.rule, [widest.policy], operation)
+        return f"no policy has a rule for {path}"
+
+    def listed_additions(self) -> list[tuple[str, list[str], list[str]]]:
+        """Returns the additive rules, in the form of `listed`."""
+        return [
+            (path, _words(one.rule), [one.policy])
+            for path in sorted(self._additions)
+            for one in self._additions[path]
+        ]
 
     def listed(self) -> list[tuple[str, list[str], list[str]]]:
-        """Returns the merged rules: each path with its capabilities and the policies that name it."""
+        """Returns the ranked rules, merged: each path with its capabilities and the policies that name it."""
         if self.is_root:
             return [("*", ["root"], ["root"])]
         return [
-            (
-                path,
-                [word for word, bit in CAPABILITIES.items() if rule.allows & bit],
-                sorted(dict(self._sources[path])),
-            )
+            (path, _words(rule), sorted(dict(self._sources[path])))
             for path, rule in sorted(self._rules.items())
         ]
 
@@ -284,7 +345,8 @@ class Acl:
         Each rule for longer paths yields one path to test, since a more specific rule may override it there.
         """
         segments = path.split("/")
-        ways = (one.split("/") for one, rule in self._rules.items() if not rule.allows & DENY)
+        every = (*self._rules.values(), *self._usable_additions())
+        ways = (rule.path.split("/") for rule in every if not rule.allows & DENY)
         rests = (way[len(segments) :] for way in ways if _leads(way, segments))
         return any(
             self.allows(SecretsOperation.CREATE, "/".join([path, *rest]), None) for rest in rests if rest
@@ -292,12 +354,11 @@ class Acl:
 
     def sudo_paths(self, operation: SecretsOperation) -> list[str]:
         """Returns the sorted paths of the rules that have both the operation and `sudo`."""
+        if self.is_root:
+            return ["*"]
         bits = _BITS[operation] | SUDO
-        return (
-            ["*"]
-            if self.is_root
-            else sorted(p for p, rule in self._rules.items() if rule.allows & bits == bits)
-        )
+        every = (*self._rules.values(), *self._usable_additions())
+        return sorted({rule.path for rule in every if rule.allows & bits == bits})
 
     def _find(self, path: str, listing: bool) -> AclRule | None:
         """Returns the rule that applies to `path`, or None. For a listing, the path is tried with and without
@@ -326,23 +387,7 @@ class Acl:
             _next(place, last).ends.append(rule)
 
     def _match(self, path: str) -> AclRule | None:
-        places, found = [self._wild], []
-        for segment in path.split("/"):
-            onward = []
-            for named, any_, prefixes, lengths, _ in places:
-                for length in lengths:
-                    rule = prefixes.get(segment[:length])
-                    if rule is not None:
-                        found.append(rule)
-                        break
-                if segment in named:
-                    onward.append(named[segment])
-                onward += any_
-            places = onward
-            if not places:
-                break
-        for place in places:
-            found += place.ends
+        found = _matches(self._wild, path)
         return max(found, key=lambda rule: self._ranks[rule.path]) if found else None
 
 
@@ -389,6 +434,63 @@ class ScopedAcl(Acl):
     def allows_all(self, operation: SecretsOperation, prefix: str) -> bool:
         checks = (super().allows_all, *(bound.allows_all for bound in self._bounds))
         return all(check(operation, prefix) for check in checks)
+
+
+def _matches(trie: _TrieNode, path: str) -> list[AclRule]:
+    """Returns all rules of a trie that match `path`."""
+    places = [trie]
+    found = []
+    for segment in path.split("/"):
+        onward = []
+        for named, any_, prefixes, lengths, _ in places:
+            for length in lengths:
+                rule = prefixes.get(segment[:length])
+                if rule is not None:
+                    found.append(rule)
+            if segment in named:
+                onward.append(named[segment])
+            onward += any_
+        places = onward
+        if not places:
+            break
+    for place in places:
+        found += place.ends
+    return found
+
+
+def _permits(
+    rule: AclRule | None, operation: SecretsOperation, data: JSON | None, sudo: bool, wrap_ttl_s: int
+) -> bool:
+    """Whether one rule allows a request whose path it matches."""
+    if rule is None or not rule.allows & _BITS[operation] or (sudo and not rule.allows & SUDO):
+        return False
+    if (rule.wrapping_min_s or rule.wrapping_max_s) and not _fits(rule, wrap_ttl_s):
+        return False
+    if data is None or not (rule.required or rule.denied or rule.allowed):
+        return True
+    return operation in (SecretsOperation.LIST, SecretsOperation.DELETE) or parameters.satisfy(data, rule)
+
+
+def _names_for_reading(rule: AclRule | None, path: str) -> bool:
+    if rule is None or not rule.allows & _BITS[SecretsOperation.READ]:
+        return False
+    return rule.path.rpartition("/")[2] == path.rpartition("/")[2]
+
+
+def _words(rule: AclRule) -> list[str]:
+    return [word for word, bit in CAPABILITIES.items() if rule.allows & bit]
+
+
+def _explanation(rule: AclRule, policies: Iterable[str], operation: SecretsOperation) -> str:
+    words = ", ".join(_words(rule)) or "nothing"
+    if rule.allows & DENY:
+        verdict = "denies"
+    elif rule.allows & _BITS[operation]:
+        verdict = f"allows {words}"
+    else:
+        verdict = f"allows only {words}"
+    limits = ", with conditions" if rule.has_conditions else ""
+    return f'policy {", ".join(sorted(policies))}: path "{rule.path}" {verdict}{limits}'
 
 
 def _leads(way: Sequence[str], segments: Sequence[str]) -> bool:

@@ -1,7 +1,7 @@
 """Stores policies, and builds and caches the `Acl` of each caller."""
 
 import re
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any, Final, TypeVar
@@ -42,7 +42,8 @@ class PolicyStore:
 
     `takes_new_syntax` returns whether all members understand the syntax that `rules.is_new_syntax` detects.
     `work` parses and merges large policies. It should run one function at a time. By `present_path`, a token
-    that is limited to a repository follows it.
+    that is limited to a repository follows it. `require_additive` raises UpgradeNeeded unless all members
+    can read additive rules.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class PolicyStore:
         takes_new_syntax: Callable[[], bool] = lambda: True,
         work: Executor = run_inline,
         present_path: PresentPath = lambda path, _: path,
+        require_additive: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._require_additive = require_additive
         self._present_path = present_path
         self._work, self._jobs = work, dict[Hashable, Callable[[], Any]]()
         self._storage, self._takes_new_syntax = storage, takes_new_syntax
@@ -82,27 +85,34 @@ class PolicyStore:
         is invalid.
         """
         work = self._work if len(text) > _INLINE_BYTES_MAX else run_inline
-        await self._storage.commit(await work(partial(self._rows, name, text, self._takes_new_syntax())))
+        policy = await work(partial(self._checked, name, text, self._takes_new_syntax()))
+        if self._require_additive and any(rule.is_additive for rule in policy.rules):
+            await self._require_additive()
+        await self._storage.commit({ROWS + policy.name: text.encode()})
 
     def rows(self, name: str, text: str) -> dict[str, bytes | None]:
-        """Returns the rows that `write` would store, and raises its errors."""
-        return self._rows(name, text, self._takes_new_syntax())
+        """Returns the rows that `write` would store for a generated policy, and raises its errors.
+
+        A caller that generates additive rules checks the feature level itself.
+        """
+        policy = self._checked(name, text, self._takes_new_syntax())
+        return {ROWS + policy.name: text.encode()}
 
     @staticmethod
-    def _rows(name: str, text: str, takes_new_syntax: bool) -> dict[str, bytes | None]:
+    def _checked(name: str, text: str, takes_new_syntax: bool) -> AclPolicy:
         name = _normalized_name(name)
         if name == "root":
             raise errors.InvalidArgument("cannot update 'root' policy")
         if len(text.encode()) > POLICY_BYTES_MAX:
             raise errors.TooLarge(f"a policy has {POLICY_BYTES_MAX} bytes at most")
-        AclPolicy.parse(name, text)
+        policy = AclPolicy.parse(name, text)
         if not takes_new_syntax and rules.is_new_syntax(text):
             raise errors.InvalidArgument(
                 f"policy {name}: older members would misread its bare CR line ends, an object among the "
                 "values of a parameter, or a template of metadata, aliases or groups: upgrade all members "
                 "first, or write the policy without these"
             )
-        return {ROWS + name: text.encode()}
+        return policy
 
     async def delete(self, name: str) -> None:
         name = _normalized_name(name)

@@ -48,7 +48,8 @@ class AclRule:
     """The permissions that one policy gives on one path pattern.
 
     `path` ends with '*' if it is a prefix, and a segment '+' matches any one segment. `allows` holds bits of
-    CAPABILITIES; it is exactly DENY if the rule denies.
+    CAPABILITIES; it is exactly DENY if the rule denies. A rule that `is_additive` hides no other rule, and
+    holds nowhere under a `deny`.
     """
 
     path: str
@@ -58,6 +59,7 @@ class AclRule:
     required: Sequence[str] = ()
     wrapping_min_s: int = 0
     wrapping_max_s: int = 0
+    is_additive: bool = False
 
     @property
     def has_conditions(self) -> bool:
@@ -208,12 +210,24 @@ def _rule(path: str, body: HclBody, line: int) -> AclRule:
         required=tuple(word.lower() for word in _texts(said.get("required_parameters"))),
         wrapping_min_s=shortest,
         wrapping_max_s=longest,
+        is_additive=_is_additive(said),
     )
+
+
+def _is_additive(said: Mapping[str, HclItem]) -> bool:
+    item = said.get("additive")
+    if item is None:
+        return False
+    if item.value is not True:  # `false` would pass the check of the feature level, and break older members
+        refuse(item.line, "additive can only be true; leave it out otherwise")
+    if _allows(said) & DENY:
+        refuse(item.line, "an additive rule cannot deny")
+    return True
 
 
 _WORDS: Final = (
     "capabilities", "policy", "allowed_parameters", "denied_parameters", "required_parameters",
-    "min_wrapping_ttl", "max_wrapping_ttl", "comment",
+    "min_wrapping_ttl", "max_wrapping_ttl", "comment", "additive",
 )  # fmt: skip
 
 

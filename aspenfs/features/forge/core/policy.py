@@ -16,6 +16,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Listed, decide
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.access.core.identity.former_names import FormerNames, OwnedName
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import REF_BYTES_MAX, printable_ref
@@ -38,6 +39,7 @@ GIT, PIJUL = KINDS = ("git", "pijul")
 ROLES: Final = ("readers", "contributors", "writers", "reporters", "admins")
 _PUSHERS: Final = ("admins", "writers", "contributors")
 _READ, _UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
+_ADMINISTRATORS: Final = f"@policy:{ADMINISTRATORS}"  # among the names of each login that has this policy
 
 
 def allows(people: Iterable[str], who: Principal) -> bool:
@@ -131,6 +133,8 @@ class RepositorySettings:
         for role in roles:
             if allows(getattr(self, role), who):
                 return Listed(True, f"among the {role} of {self.name}" if who.uid else "root has every role")
+        if who.is_called(_ADMINISTRATORS):
+            return Listed(True, "an administrator has every role")
         return Listed(False, f"not among the {' or '.join(roles)} of {self.name}")
 
     def _has_role(self, who: Principal, roles: Sequence[str], action: SecretsOperation = _UPDATE) -> bool:

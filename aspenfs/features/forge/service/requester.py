@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.audit.acts import administering, by_process
+from aspenfs.access.core.identity.built_in import EVERYBODY
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.control.command import Call, Handler
@@ -75,12 +76,24 @@ class Requester:
         def allows(authorizer: Authorizer) -> bool:
             if not (authorizer.may_sudo if sudo else authorizer.may)(operation, path):
                 needed = f"{operation.value} and sudo" if sudo else operation.value
-                advice = "log in instead" if authorizer.identity.scope else "ask an administrator"
+                advice = advice_for(authorizer, operation, path)
                 raise errors.NotPermitted(f"no policy allows you {needed} on {path}: {advice}")
             return True
 
         self._check_writable()
         return await self.service.secrets.permit(self.credentials, operation, path, allows)
+
+
+def advice_for(authorizer: Authorizer, operation: SecretsOperation, path: str) -> str:
+    """Returns the next step for a caller whose policies refuse a change."""
+    if authorizer.identity.scope:
+        return "log in instead"
+    changes_settings = operation is SecretsOperation.UPDATE and path.startswith("forge/")
+    lacks_only_sudo = authorizer.may(operation, path)
+    if changes_settings and lacks_only_sudo and EVERYBODY in authorizer.identity.person.policies:
+        # Releases up to 0.6.0 have written that policy without `sudo`.
+        return "ask an administrator to run `aspen account update-policy`"
+    return "ask an administrator"
 
 
 def known_fields(given: Mapping[str, Any], fields: str) -> dict[str, Any]:

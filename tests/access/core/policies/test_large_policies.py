@@ -24,7 +24,7 @@ def test_many_rules_are_merged_off_the_loop_and_shared_only_without_templates(la
         )
         callers = [CallerIdentity(name="", entity=name, policies=["p"]) for name in ("ann", "bob")]
         ann, bob = [await policies.acl(caller) for caller in callers]
-        assert list(map(type, results[:3])) == [dict, AclPolicy, Acl]
+        assert list(map(type, results[:3])) == [AclPolicy, AclPolicy, Acl]
         assert (ann is bob) == (last == "common") != bob.allows(SecretsOperation.READ, "bob")
         assert not bob.allows(SecretsOperation.READ, "ann")
         await policies.delete("p")

@@ -104,7 +104,7 @@ class RepositoryVisit:
             "default_branch": self.default_ref.removeprefix(HEADS),
             "open_counts": {kind: self.tracker.counts(kind)[OPEN] for kind in KINDS},
             "may_comment": may_comment,
-            "may_manage": visitor.may_manage(self.repository),
+            "is_admin": self.repository.settings.may_administer(visitor.who),
             "may_propose": may_comment and settings.may_push(visitor.who),
             "may_triage": may_comment and settings.may_write(visitor.who),
         }

@@ -14,7 +14,7 @@ from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.names import HEADS, check_repository, printable_ref
 from aspenfs.features.forge.core.policy import ROLES, RepositorySettings, change_settings, ref_pattern
 from aspenfs.features.forge.service.management import METHODS
-from aspenfs.features.forge.service.requester import Requester
+from aspenfs.features.forge.service.requester import Requester, advice_for
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.forge.web.pages.account import REFUSALS, requester_of, words_in
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
@@ -55,11 +55,11 @@ async def answer(place: RepositoryVisit) -> WebPage | Response:
 
 def _page(place: RepositoryVisit) -> WebPage:
     settings, visitor = place.repository.settings, place.visitor
+    if visitor.authorizer is None or not settings.may_administer(visitor.who):
+        raise errors.NotPermitted(f"the settings are for the admins of {settings.name}")
     if not visitor.may_manage(place.repository):
-        raise errors.NotPermitted(
-            f"the settings are for the admins of {settings.name} whom a policy allows update and sudo on "
-            f"forge/{settings.name}"
-        )
+        advice = advice_for(visitor.authorizer, SecretsOperation.UPDATE, f"forge/{settings.name}")
+        raise errors.NotPermitted(f"no policy lets you change the settings of {settings.name}: {advice}")
     return place.page(
         "settings.html",
         "settings",
