@@ -30,13 +30,14 @@ import trio
 from aspenfs import errors
 from aspenfs.control import protocol, shares
 from aspenfs.control.budget import UnreadBudget
-from aspenfs.control.command import Call, Command, ItemSubscription
+from aspenfs.control.command import Call, Command, FastPath, ItemSubscription
 from aspenfs.control.fast_path import FastPathRequests
 from aspenfs.control.notices import LeaderNotices
 from aspenfs.control.outbox import ControlOutbox
 from aspenfs.control.shares import ConnectionShare, UserShares
 from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
 from aspenfs.host import descriptors, free_memory, polling
+from aspenfs.host.callers import CALLERS
 from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
 from aspenfs.host.local_user import LocalUser
 from aspenfs.limits import (
@@ -47,6 +48,7 @@ from aspenfs.limits import (
     CONTROL_SPARE_SECONDS_MAX,
 )
 from aspenfs.seams import LateWrites
+from aspenfs.state_machine.attribution import Writer, WritingAs
 
 log = logging.getLogger(__name__)
 
@@ -447,6 +449,7 @@ class _Connection:
         timed: _TimedRequests,
     ) -> None:
         self._timed = timed
+        self._writer = Writer.of_process(peer.uid, CALLERS.login_uid(peer.pid))
         self._share, self._drain, self._late_writes = share, drain, late_writes
         self._requests_max = CONTROL_REQUESTS_MAX if share is None else shares.REQUESTS_MAX
         self.client, self.peer, self._features = hello.client, peer, hello.features
@@ -548,12 +551,16 @@ class _Connection:
             self._accepted = trio.Event()
             nursery.start_soon(self._run_counted, self._share, self._frames.claim(), request, command)
         elif self._must_wait(request) or not (
-            command and command.fast_path and self._fast_paths.start(request, command.fast_path)
+            command and command.fast_path and self._start_fast_path(request, command.fast_path)
         ):
             self._accepted = trio.Event()
             nursery.start_soon(self._run, request, command, self._accepted.set)
         elif not command.fast_path_keeps_order:
             self._accepted = self._fast_paths.written(request.id)
+
+    def _start_fast_path(self, request: protocol.ControlRequest, fast_path: FastPath) -> bool:
+        with WritingAs(self._writer):
+            return self._fast_paths.start(request, fast_path)
 
     def _must_wait(self, request: protocol.ControlRequest) -> bool:
         return bool(self._late_writes and self._late_writes.may_be_late()) and request.method != "status"
@@ -589,7 +596,7 @@ class _Connection:
     ) -> None:
         result: Any = None
         error: errors.AspenError | None = None
-        with trio.CancelScope() as scope:
+        with trio.CancelScope() as scope, WritingAs(self._writer):
             self._running[request.id] = scope
             try:
                 if self._late_writes is not None and self._must_wait(request):

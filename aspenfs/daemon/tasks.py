@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from aspenfs.state_machine import slots
+from aspenfs.state_machine.attribution import CURRENT_WRITER
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.locks.check import LOCK_CHECK
 
@@ -84,6 +85,7 @@ class BackgroundTasks:
     async def _run(work: Callable[[], Awaitable[None]]) -> None:
         slots.CURRENT.set(None)  # it is no part of the call that has spawned it
         LOCK_CHECK.set(tuple)
+        CURRENT_WRITER.set(None)
         try:
             await work()
         except Exception:

@@ -138,6 +138,14 @@ def find_account(user: str) -> HostAccount | None:
     return HostAccount(entry.pw_uid, entry.pw_name, tuple(groups))
 
 
+def user_name(uid: int) -> str:
+    """Returns this host's name for a uid, or ""."""
+    try:
+        return getpwuid(uid).pw_name
+    except (KeyError, OverflowError, OSError):
+        return ""
+
+
 def has_group(name: str) -> bool:
     try:
         getgrnam(name)

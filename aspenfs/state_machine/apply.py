@@ -29,12 +29,12 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
     The command must have been validated (`commands.check_size` or `decode`). An error caused by the command
     becomes the outcome's result. A StorageError is raised instead, because it is a fault of this node.
     """
-    kind, time_ns, request_id, body = command
+    kind, time_ns, request_id, body, by = command
     try:
         if kind == TXN:
             compares, then, else_ = body
             if request_id is None:
-                return txn.run(state, index, compares, then, else_, time_ns)
+                return txn.run(state, index, compares, then, else_, time_ns, by)
             return _run_once(state, index, command, *request_id)
         if kind == commands.GROUP:
             return writers.run_group(state, index, *body)
@@ -47,9 +47,9 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
         if kind == commands.LEASE_REVOKE:
             lease = leases.require(state, *body)
             _, effects = leases.advanced(state, index, time_ns)
-            return _end(state, index, [lease], effects)
+            return _end(state, index, [lease], effects, by)
         if kind == commands.LEASE_EXPIRE:
-            return _expire(state, index, time_ns, body)
+            return _expire(state, index, time_ns, body, by)
         if kind == commands.COMPACT:
             return Outcome(*spared.compaction(state, index, *body), ())
         if kind == commands.SPARE:
@@ -73,7 +73,7 @@ def _run_once(state: State, index: int, command: Command, client: bytes, sequenc
     if earlier is not None:
         return nothing_changed(earlier)
     compares, then, else_ = command.body
-    outcome = txn.run(state, index, compares, then, else_, command.time_ns)
+    outcome = txn.run(state, index, compares, then, else_, command.time_ns, command.by)
     assert isinstance(outcome.result, TxnResult)
     ran = then if outcome.result.succeeded else else_
     remembered = dedup.remembered(state, index, client, sequence, outcome.result, command.time_ns, ran)
@@ -112,7 +112,7 @@ def _keepalive(state: State, index: int, time_ns: int, lease: int) -> Outcome:
     return Outcome(held.ttl_ms, effects, ())
 
 
-def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...]) -> Outcome:
+def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...], by: bytes) -> Outcome:
     """Ends the leases in `candidates` whose deadline has passed in log time. The result is their number.
 
     Leases that were renewed between the proposal and this entry stay.
@@ -120,13 +120,13 @@ def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...])
     now, effects = leases.advanced(state, index, time_ns)
     found = [leases.find(state, lease) for lease in dict.fromkeys(candidates)]
     due = [lease for lease in found if lease is not None and lease.deadline_ns <= now]
-    return _end(state, index, due, effects)._replace(result=len(due))
+    return _end(state, index, due, effects, by)._replace(result=len(due))
 
 
-def _end(state: State, index: int, ended: list[Lease], effects: list[Effect]) -> Outcome:
+def _end(state: State, index: int, ended: list[Lease], effects: list[Effect], by: bytes) -> Outcome:
     """Returns the outcome of removing the leases and all keys attached to them."""
     to_delete = [key for lease in ended for key in leases.attached(state, lease.lease)]
-    removed = txn.removal(state, index, to_delete, None)
+    removed = txn.removal(state, index, to_delete, None, by)
     gone: list[Effect] = [(leases.written(index, lease)[0], None) for lease in ended]
     return Outcome(None, [*removed.effects, *gone, *effects], removed.events)
 

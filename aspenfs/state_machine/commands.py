@@ -48,12 +48,15 @@ class Command(NamedTuple):
     (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and CHECKPOINT (); EPOCH, which
     begins a writer epoch, (node, lease, position); GROUP (node, lease, after, last, fences, operations);
     SPARE (revision, bytes_max, age_s, steps, busy keys); ERASE (start, end).
+
+    `by` is the stamp for the users' keys that it changes, from feature level 8 on (`attribution.py`).
     """
 
     kind: int
     time_ns: int
     dedup: tuple[bytes, int] | None
     body: tuple[Any, ...]
+    by: bytes = b""
 
 
 def operations_of(command: Command) -> Sequence[Operation]:
@@ -86,9 +89,9 @@ def encode(command: Command) -> bytes:
     """Encodes a command for the log. Raises InvalidArgument if it contains a value that msgpack
     cannot pack.
     """
-    kind, time_ns, dedup, body = command
+    fields = command if command.by else command[:-1]  # older releases know no stamp
     try:
-        packed: bytes = _packer.pack((FORMAT, kind, time_ns, dedup, body))
+        packed: bytes = _packer.pack((FORMAT, *fields))
     except (TypeError, ValueError, OverflowError) as error:
         raise errors.InvalidArgument(f"command cannot be encoded: {error}") from error
     return packed
@@ -108,7 +111,9 @@ def decode(data: bytes | bytearray | memoryview) -> Command:
         raise errors.InvalidArgument("not a command")
     if fields[0] > FORMAT:
         raise _unknown(f"a command of format {fields[0]}")
-    if len(fields) != 5 or fields[0] != FORMAT:
+    if len(fields) == 5:
+        fields += (b"",)  # it has no stamp
+    if len(fields) != 6 or fields[0] != FORMAT:
         raise errors.InvalidArgument("not a command of a known format")
     command = tuple.__new__(Command, fields[1:])
     try:
@@ -147,11 +152,11 @@ def _unknown(what: str) -> errors.NotSupported:
 
 
 def _check(command: Command, encoded_len: int) -> None:
-    kind, time_ns, dedup, body = command
+    kind, time_ns, dedup, body, by = command
     if type(kind) is not int or type(time_ns) is not int or not 0 <= time_ns <= _INT64_MAX:
         raise errors.InvalidArgument("kind or time of a command")
-    if type(body) is not tuple:
-        raise errors.InvalidArgument("body of a command")
+    if type(body) is not tuple or type(by) is not bytes:
+        raise errors.InvalidArgument("body or stamp of a command")
     if dedup is not None:
         check_dedup(dedup)
     if kind == TXN:

@@ -24,6 +24,7 @@ import msgpack
 from aspenfs import errors
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX
 from aspenfs.state_machine import keys, levels
+from aspenfs.state_machine.attribution import BY, with_stamp
 from aspenfs.state_machine.state import Effect, State, first, internal
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Batch, Event, Record, prefix_end
 
@@ -45,10 +46,11 @@ class ChangedKey(NamedTuple):
 
 
 def recorded(
-    index: int, events: Sequence[Event], state: State | None = None, time_ns: int = 0
+    index: int, events: Sequence[Event], state: State | None = None, time_ns: int = 0, by: bytes = b""
 ) -> list[Effect]:
     """Returns the effects that add the `events` of entry `index` to the history, for keyspaces that
     have one. If the feature level of `state` allows it, values are shared, and tombstones get `time_ns`.
+    They also get the stamp `by`.
     """
     effects: list[Effect] = []
     changes: list[tuple[bytes, int, bool]] = []  # the fields of `ChangedKey`
@@ -63,7 +65,7 @@ def recorded(
                 previous = previous._replace(value=b"", attributes={_SHARED: 1, **previous.attributes})
             effects.append((keys.version_key(key, replaced), previous))
         if record is None:
-            tombstone = tombstone or _tombstone(index, state, time_ns)
+            tombstone = tombstone or with_stamp(_tombstone(index, state, time_ns), BY, by)
             effects.append((keys.version_key(key, index), tombstone))
         changes.append((key, replaced, record is None))
     if len(changes) > _PART_CHANGES and state is not None and levels.in_force(state) >= levels.LARGE_TXNS:

@@ -9,6 +9,7 @@ from typing import cast
 from aspenfs import errors
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import commands
+from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX
@@ -17,7 +18,7 @@ from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.schema import PLAIN_ROWS
 from aspenfs.state_machine.speculative.group_queue import ProposalPort
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
-from aspenfs.state_machine.state import Outcome
+from aspenfs.state_machine.state import Listable, Outcome
 from aspenfs.state_machine.store import Dedup, Observer
 from aspenfs.state_machine.types import Compare, Operation, Record, TxnResult
 from aspenfs.state_machine.watch import Signal, Watcher
@@ -82,6 +83,15 @@ class MemoryStore:
     @property
     def level_changed(self) -> list[Callable[[], object]]:
         return self.engine.level_changed
+
+    def name_writers_by(self, complete: Callable[[Writer], Writer]) -> None:
+        self.engine.name_writers_by(complete)
+
+    def current_writer(self) -> Writer | None:
+        return self.engine.current_writer()
+
+    def all_rows(self) -> Listable:
+        return self.engine.overlay
 
     def had_level(self, level: int, revision: int) -> bool:
         return was_in_force(self.engine.overlay, level, revision)

@@ -10,11 +10,13 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from aspenfs.state_machine import history, keys, spared
+from aspenfs.state_machine.attribution import stamp_of
 from aspenfs.state_machine.endings import Ending, Endings, changed_ns, is_backup, is_step, written_ns
 from aspenfs.state_machine.state import State
 from aspenfs.state_machine.types import Record, prefix_end
 
 _BACKUP_VERSIONS_MAX: Final = 100  # that are searched for a further rename
+_EARLIER_MAX: Final = 100  # a lock's key may come and go thousands of times
 _PERMISSIONS: Final = ("mode", "uid", "gid")
 
 
@@ -25,6 +27,7 @@ class PastValue(NamedTuple):
     or may have, got another name since, other than an editor's backup. `has_returned` means that the key
     was deleted and got it again, other than in an editor's save. `start` is the version that has created the
     key just before it, if that counts as no value: an empty one, or a step.
+    `earlier` has the records with the same bytes that were deleted before it, the newest first.
     """
 
     record: Record
@@ -34,6 +37,16 @@ class PastValue(NamedTuple):
     has_left: bool
     has_returned: bool = False
     start: "PastValue | None" = None
+    earlier: tuple[tuple[Record, Ending], ...] = ()
+
+    def stamp(self, key: bytes) -> bytes:
+        """Returns the stamp of its writer. An editor that has saved it unchanged is not that."""
+        record = self.record
+        for older, ending in self.earlier:
+            if not is_backup(key, ending.moved_to or b""):
+                break
+            record = older
+        return stamp_of(record)
 
     @property
     def ended(self) -> int:
@@ -41,15 +54,17 @@ class PastValue(NamedTuple):
         return self.ending.revision if self.ending else 0
 
 
-def past_values(state: State, key: bytes, *, whole: bool = False) -> list[PastValue]:
-    """Implements `Store.past_values`."""
+def past_values(
+    state: State, key: bytes, *, whole: bool = False, versions_max: int | None = None
+) -> list[PastValue]:
+    """Implements `Store.past_values`. With `versions_max` it reads no more old versions than that."""
     live, has_left = state.get(key), False
     found = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
     most = len(found) + spared.VALUES_MAX
     closed_in = cache(partial(_closed_in_backup, state, key, None if whole else _BACKUP_VERSIONS_MAX))
     compacted = history.compacted(state) if whole else 0
     newer = live
-    for record, ending in _versions(state, key, live):
+    for record, ending in islice(_versions(state, key, live), versions_max):
         if ending is not None and (ending.is_deletion or ending.moved_to):
             if (target := ending.moved_to) and found and is_backup(key, target):
                 has_left |= record.value in closed_in(target) or _has_other_rights(state.get(target), record)
@@ -59,6 +74,8 @@ def past_values(state: State, key: bytes, *, whole: bool = False) -> list[PastVa
             found[-1] = found[-1]._replace(
                 since_ns=written_ns(record), is_first=record.version == 1, start=None
             )
+            if ending is not None and ending.is_deletion and len(found[-1].earlier) < _EARLIER_MAX:
+                found[-1] = found[-1]._replace(earlier=(*found[-1].earlier, (record, ending)))
             if ending is not None and _is_removal(state, key, ending):
                 found[-1] = found[-1]._replace(has_returned=True)
         elif ending is not None:

@@ -27,6 +27,7 @@ from blake3 import blake3
 from aspenfs import errors
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, MIB
 from aspenfs.state_machine import deletions, history, keys, levels, records
+from aspenfs.state_machine.attribution import BY, stamp_of, time_in, with_stamp
 from aspenfs.state_machine.endings import Ending, Endings, is_backup, is_step, version_at, written_ns
 from aspenfs.state_machine.state import Effect, Listable, State, internal
 from aspenfs.state_machine.types import Record
@@ -39,6 +40,7 @@ _QUEUES: Final = (0, 1)
 _PLACE: Final = struct.Struct(">BQQ")  # queue, ended, time
 _ENTRY: Final = struct.Struct(f">{_PLACE.size}sI16s")  # place, bytes taken, digest of the value
 _ENDING: Final = "ending"  # the attribute: `_NOTE`, and then the key to which the value has moved
+_DELETED_BY: Final = "deleted_by"  # the attribute with the stamp of its tombstone
 _NOTE: Final = struct.Struct(">q?")  # the time in ns, and whether it was a deletion
 _ROW_OVERHEAD_BYTES: Final = 128  # its entry, checksums and the share of a page, about
 _STEP_BYTES: Final = 4 * MIB  # that one command reads, about: some 10 ms
@@ -116,13 +118,15 @@ class _Changes:
             is_same = successor.value == version.value and history.has_own_value(successor)
             if is_same or is_step(version, successor):
                 return
-            _, time_ns, _, moved_to = self._endings.of(key, version, successor)
+            _, time_ns, _, moved_to, deleted_by = self._endings.of(key, version, successor)
             if moved_to and not is_backup(key, moved_to):
                 identity += moved_to  # so that the same bytes, written again, do not erase the rename
             note = _NOTE.pack(min(time_ns, 2**63 - 1), is_deleted) + (moved_to or b"")
             version = Record(*version[:6], {**version.attributes, _ENDING: note})
+            version = with_stamp(version, _DELETED_BY, deleted_by)
         entries, digest = self._of(key), blake3(identity).digest(16)
         if entries and entries[-1][2] == digest:
+            version = self._with_first_writer(key, version, entries[-1][0])
             self._drop(key, *entries.pop()[:2])
         elif len(entries) == ROWS_MAX:
             self._drop(key, *entries.pop(0)[:2])
@@ -131,6 +135,18 @@ class _Changes:
         entries.append((place, size, digest))
         self._values[keys.SPARED + place + key] = version
         self._added_bytes[queue] += size
+
+    def _with_first_writer(self, key: bytes, version: Record, place: bytes) -> Record:
+        """Returns a version that displaces the equal value at `place`. If an editor has only saved that
+        value again, its writer stays.
+        """
+        if BY not in version.attributes:
+            return version
+        row_key = keys.SPARED + place + key
+        equal = self._values.get(row_key) or self._state.get(row_key)
+        if equal is None or not isinstance(note := equal.attributes.get(_ENDING), bytes):
+            return version
+        return with_stamp(version, BY, stamp_of(equal)) if is_backup(key, note[_NOTE.size :]) else version
 
     def _drop(self, key: bytes, place: bytes, size: int) -> None:
         self._values[keys.SPARED + place + key] = None
@@ -260,12 +276,25 @@ def values_of(state: State, key: bytes, successor: Record | None) -> Iterator[tu
         if record := state.get(keys.SPARED + place + key):
             attributes, ended = dict(record.attributes), _PLACE.unpack(place)[1]
             if isinstance(note := attributes.pop(_ENDING, None), bytes):
-                ending = Ending._make((ended, *_NOTE.unpack_from(note), note[_NOTE.size :]))
+                by = attributes.pop(_DELETED_BY, b"")
+                ending = Ending._make((ended, *_NOTE.unpack_from(note), note[_NOTE.size :], by))
             elif successor is not None and successor.create_revision == record.create_revision:
                 ending = Ending(ended, written_ns(successor), False, b"")
             else:
                 ending = Ending(ended, 0, True, None)
             yield (successor := record._replace(attributes=attributes)), ending
+
+
+def deleted_ns(row: Record) -> int:
+    """Returns the time at which the value in a row of SPARED was deleted; 0 if it was not, or if unknown."""
+    note = row.attributes.get(_ENDING)
+    time_ns, is_deletion = _NOTE.unpack_from(note) if isinstance(note, bytes) else (0, False)
+    return time_in(stamp_of(row, _DELETED_BY)) or time_ns if is_deletion else 0
+
+
+def spared_ns(row_key: bytes) -> int:
+    """Returns a time by which the value in a row of SPARED had ended. It rises along each queue."""
+    return (_place(row_key)[2] + 1) * 10**9
 
 
 def first_with_history(state: Listable, start: bytes, end: bytes) -> bytes | None:

@@ -13,6 +13,7 @@ Every implementation passes `tests/support/state_machine/conformance.py`.
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Protocol
 
+from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.endings import Ending
 from aspenfs.state_machine.engine import Dedup as Dedup
 from aspenfs.state_machine.engine import Observer as Observer
@@ -20,6 +21,7 @@ from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.spared import KeyValue
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
+from aspenfs.state_machine.state import Listable
 from aspenfs.state_machine.types import Compare, Operation, Record, TxnResult
 from aspenfs.state_machine.watch import Watcher
 
@@ -87,6 +89,15 @@ class Store(Protocol):
         Raises UpgradeNeeded, naming the members that do not support it, or NoQuorum if it is not committed in
         time.
         """
+
+    def name_writers_by(self, complete: Callable[[Writer], Writer]) -> None:
+        """Sets the function that adds names to the writer which an entrance has set (`attribution.py`)."""
+
+    def current_writer(self) -> Writer | None:
+        """Returns the writer of the running call; None if it has none, or below feature level 8."""
+
+    def all_rows(self) -> Listable:
+        """Returns the state with the store's own rows, for `recent_keys.py`. Do not keep it over an await."""
 
     def get(self, key: bytes, *, revision: int | None = None) -> Record | None:
         """Returns the record of `key`, now or as of `revision`. Raises Compacted or FutureRevision.

@@ -12,7 +12,8 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.limits import MIB, TXN_DELETED_KEYS_MAX, TXN_RANGE_BYTES_MAX, TXN_RANGE_KEYS_MAX
 from aspenfs.state_machine import history, leases, levels, types
-from aspenfs.state_machine.keys import HISTORY_KEYSPACES, USER_START, keyspace_with_history
+from aspenfs.state_machine.attribution import attributed
+from aspenfs.state_machine.keys import HISTORY_KEYSPACES, KEYS, USER_START, keyspace_with_history
 from aspenfs.state_machine.merge import apply_edits, changed_attributes
 from aspenfs.state_machine.state import Effect, Outcome, State
 from aspenfs.state_machine.types import (
@@ -42,6 +43,7 @@ def run(
     then: Sequence[Operation],
     else_: Sequence[Operation],
     time_ns: int = 0,
+    by: bytes = b"",
 ) -> Outcome:
     """Evaluates a transaction as entry `index`. Raises LeaseNotFound, TooLarge, OutOfRange or TxnTooLarge.
 
@@ -106,11 +108,17 @@ def run(
     result = _new(TxnResult, (index, succeeded, responses))
     if not after:
         return _new(Outcome, (result, (), ()))
-    return _outcome(state, index, result, before, after, time_ns)
+    return _outcome(state, index, result, before, after, time_ns, by)
 
 
 def _outcome(
-    state: State, index: int, result: TxnResult, before: Known, after: Known, time_ns: int = 0
+    state: State,
+    index: int,
+    result: TxnResult,
+    before: Known,
+    after: Known,
+    time_ns: int = 0,
+    by: bytes = b"",
 ) -> Outcome:
     """Builds the outcome of the changes in `after`, with the history rows and lease attachments
     they entail.
@@ -129,6 +137,8 @@ def _outcome(
             leased = True
         if key[:2] in HISTORY_KEYSPACES:
             historic = True
+            if record is not None and key[:2] == KEYS:
+                record = attributed(record, previous, by)
         effects.append((key, record))
         events.append(_new(Event, (key, record, previous)))
     if leased:
@@ -136,14 +146,16 @@ def _outcome(
             old, new = previous.lease if previous else 0, record.lease if record else 0
             effects += leases.moved(index, key, old, new)
     if historic:
-        effects += history.recorded(index, events, state, time_ns)
+        effects += history.recorded(index, events, state, time_ns, by)
     return _new(Outcome, (result, effects, events))
 
 
-def removal(state: State, index: int, to_delete: Sequence[bytes], result: int | None) -> Outcome:
+def removal(
+    state: State, index: int, to_delete: Sequence[bytes], result: int | None, by: bytes = b""
+) -> Outcome:
     """Returns the outcome of deleting the keys `to_delete`, all of which exist, as entry `index`."""
     before = {key: state.get(key) for key in to_delete}
-    changes = _outcome(state, index, TxnResult(index, True, ()), before, dict.fromkeys(to_delete))
+    changes = _outcome(state, index, TxnResult(index, True, ()), before, dict.fromkeys(to_delete), by=by)
     return Outcome(result, changes.effects, changes.events)
 
 

@@ -11,6 +11,7 @@ The nonce can be constant because each row key encrypts one plaintext only (`sea
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from cryptography.exceptions import InvalidTag
@@ -22,6 +23,7 @@ from aspenfs.access.core.revision_cache import RevisionCache, RowParts
 from aspenfs.access.core.seal.keyring import SALT_BYTES, Derivation, RowKeys
 from aspenfs.seams import Entropy
 from aspenfs.state_machine import slots
+from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.state import size_of
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
@@ -45,6 +47,7 @@ VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX - OVERHEAD_BYTES
 _FORMAT: Final = 1
 _NONCE: Final = bytes(12)
 _LARGE_BYTES: Final = 32 * 1024
+_DATE: Final = "mtime"  # the attribute of a `Dated` row
 _PAGE: Final = 256  # names read at a time
 
 GuardedChanges = tuple[Mapping[str, bytes | None], Mapping[str, int]]  # the arguments of a commit
@@ -63,6 +66,19 @@ class StorageStat(NamedTuple):
 
     revision: int
     size: int
+
+
+class Dated(bytes):
+    """A value whose row shows `time_ns` in clear, so that recent rows are found without decrypting all.
+    A rotation of the keys rewrites each row, and leaves that time as it is.
+    """
+
+    time_ns: int
+
+    def __new__(cls, value: bytes, time_ns: int) -> "Dated":
+        new = super().__new__(cls, value)
+        new.time_ns = time_ns
+        return new
 
 
 class EngineStorage(Protocol):
@@ -96,6 +112,12 @@ class EngineStorage(Protocol):
 
     def walk(self, prefix: str = "", *, after: str = "") -> Iterator[str]:
         """Yields all paths that begin with `prefix` in order, starting after `after`."""
+
+    def dates(self, prefix: str) -> Iterator[list[tuple[str, int]]]:
+        """Yields the paths of `walk` in pages, each with the time of its last `Dated` value, or 0."""
+
+    def current_writer(self) -> Writer | None:
+        """Returns `Store.current_writer`."""
 
     async def commit(
         self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None, *fence: Compare
@@ -222,6 +244,18 @@ class SealedStorage:
                 yield key[len(self._prefix) :].decode()
             start = page[-1][0] + b"\0"
 
+    def dates(self, prefix: str) -> Iterator[list[tuple[str, int]]]:
+        self._check_open()
+        start = self._key(prefix)
+        end = prefix_end(start)
+        path_at = len(self._prefix)
+        while page := list(islice(self._store.heads(start, end), _PAGE)):
+            yield [(key[path_at:].decode(), int(row.attributes.get(_DATE, 0))) for key, row in page]
+            start = page[-1][0] + b"\0"
+
+    def current_writer(self) -> Writer | None:
+        return self._store.current_writer()
+
     async def commit(
         self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None, *fence: Compare
     ) -> int:
@@ -271,7 +305,8 @@ class SealedStorage:
         for (path, value), salt, key in zip(written.items(), salts, keys, strict=True):
             header = bytes([_FORMAT]) + term.to_bytes(4, "big") + salt
             sealed = AESGCM(key).encrypt(_NONCE, value, self._associated(path, header))
-            operations.append(put(self._key(path), header + sealed))
+            attributes = {_DATE: value.time_ns} if isinstance(value, Dated) else None
+            operations.append(put(self._key(path), header + sealed, 0, attributes))
         return operations
 
 

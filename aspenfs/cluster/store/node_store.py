@@ -37,6 +37,7 @@ from aspenfs.cluster.wal.syncer import Hook
 from aspenfs.host.state_swap import WAL_DIRECTORY
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, START_CHECK_S, TICK_MS, WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Disk, Entropy
+from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.endings import Ending
 from aspenfs.state_machine.engine import Engine
@@ -47,6 +48,7 @@ from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.schema import PLAIN_ROWS, RowSchema
 from aspenfs.state_machine.spared import KeyValue
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
+from aspenfs.state_machine.state import Listable
 from aspenfs.state_machine.store import REVISION, Observer
 from aspenfs.state_machine.types import Record
 from aspenfs.state_machine.watch import Watcher
@@ -285,6 +287,16 @@ class NodeStore:
     @property
     def level_changed(self) -> list[Callable[[], object]]:
         return self.engine.level_changed
+
+    def name_writers_by(self, complete: Callable[[Writer], Writer]) -> None:
+        self.engine.name_writers_by(complete)
+
+    def current_writer(self) -> Writer | None:
+        return self.engine.current_writer()
+
+    def all_rows(self) -> Listable:
+        self.health.check_sound()
+        return self.engine.overlay
 
     def had_level(self, level: int, revision: int) -> bool:
         return was_in_force(self.engine.overlay, level, revision)

@@ -58,11 +58,15 @@ def _make(resources: Resources) -> EtcdSupervisor | None:
 def _control(resources: Resources, supervisor: EtcdSupervisor | None) -> Mapping[str, Command]:
     if supervisor is None:
         return {}
-    from aspenfs.features.etcd.core.rights import CHECKED_METHODS
+    from aspenfs.features.etcd.core.rights import CHECKED_METHODS, WRITING_METHODS
     from aspenfs.features.etcd.service.methods import etcd_commands
     from aspenfs.features.etcd.service.permits import permit_commands, with_permit
+    from aspenfs.features.etcd.service.writers import EtcdWriters
 
-    commands = etcd_commands(resources) | permit_commands(resources)
+    writers = EtcdWriters()
+    commands = etcd_commands(resources) | permit_commands(resources, writers)
+    for method in WRITING_METHODS:
+        commands[method] = writers.attributed(commands[method])
     for method, checked in CHECKED_METHODS.items():
         commands[checked] = with_permit(commands[method], commands["etcd.permit"])
     return {method: command._replace(internal=True) for method, command in commands.items()}

@@ -34,6 +34,7 @@ from aspenfs.features.client_mounts.service.write_marks import WriteMarks
 from aspenfs.features.client_mounts.tree import portable
 from aspenfs.features.client_mounts.tree.changes import WITH_INODE, is_change
 from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
+from aspenfs.state_machine.attribution import WritingAs
 from aspenfs.state_machine.slots import CURRENT, Slot
 
 log = logging.getLogger(__name__)
@@ -323,7 +324,7 @@ class ClientChannel(PeerChannel):
         request = observing.begin(self.session, self.address, wire)
         table, token = self.session.slots, CURRENT.set(slot)
         try:
-            with scope:
+            with scope, WritingAs(self.session.writer_of(wire)):
                 running = dispatch.run(call)
                 result = await (running if wire.name in _DATA_CALLS else self._throttle.run(running))
                 outcome = frames.encode_answer(wire.number, "", (result, call.wire_entries()))

@@ -14,6 +14,7 @@ PATH, PREFIX, LEASED = "path", "prefix", "leased"
 # Maps a method of the daemon to its twin that checks a token first. The twins have names of their own, so
 # that a daemon which would not check refuses them.
 CHECKED_METHODS: Final = {"etcd.range": "etcd.checked_range", "etcd.txn": "etcd.checked_txn"}
+WRITING_METHODS: Final = ("etcd.txn", "etcd.revoke")  # they carry the token that was checked for their call
 
 
 class Need(NamedTuple):

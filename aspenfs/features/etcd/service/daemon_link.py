@@ -10,12 +10,14 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from itertools import count
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.control import protocol
 from aspenfs.features.etcd.core.messages import pb
+from aspenfs.features.etcd.core.rights import WRITING_METHODS
 from aspenfs.histogram import Histogram
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_LEADERLESS_SECONDS, CONTROL_REQUESTS_MAX
 
@@ -107,6 +109,9 @@ class _Pool:
         return self._connections[-1]
 
 
+CHECKED_TOKEN: Final = ContextVar("checked_token", default="")  # of the API's call that this task serves
+
+
 class DaemonLink:
     """Sends requests to the daemon. `view` is the last result of `etcd.view`."""
 
@@ -176,6 +181,8 @@ class DaemonLink:
                 except Exception as error:
                     answer.set_exception(error)
 
+        if method in WRITING_METHODS:
+            params = {**params, "token": CHECKED_TOKEN.get()}
         cancel = self._calls.start(method, params, receive)
         try:
             return await answer

@@ -13,6 +13,7 @@ from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.mode_age import MODE_ID, MODE_SINCE, new_mode, record_removal
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.seams import Clock
+from aspenfs.state_machine.attribution import BY, PERMISSIONS_BY
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
@@ -52,9 +53,9 @@ def _path(key: bytes) -> bytes:
 
 
 def _is_same(key: bytes, one: Record, other: Record) -> bool:
-    """Whether two rows are equal but for the times that no user has set, as in files/."""
+    """Whether two rows are equal but for their writers, and the times that no user has set, as in files/."""
     ignored = dict.fromkeys((ATIME, CTIME, OPENED) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
-    ignored |= {MODE_ID: 0, MODE_SINCE: 0, LOCK: 0, ORIGIN: 0}
+    ignored |= {MODE_ID: 0, MODE_SINCE: 0, LOCK: 0, ORIGIN: 0, BY: 0, PERMISSIONS_BY: 0}
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
 
 

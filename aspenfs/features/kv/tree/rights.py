@@ -284,7 +284,7 @@ class UserAccess:
             may_have_left = now is None or not has_stayed or DISPLACES in now.attributes
             if not may_have_left or (left := self._rights.departure(key, revision)) is None:
                 return not count or (now is not None and has_stayed and self.reads(key, now.attributes, 0))
-            attributes, (revision, _, _, moved_to) = left
+            attributes, (revision, _, _, moved_to, _) = left
             if moved_to:
                 key = moved_to[len(KEYS) :]
             elif originals := _originals(key):

@@ -1,0 +1,43 @@
+"""Names the writer of a request to etcd's API, whose clients share the server's connections to the daemon.
+
+Each write follows a check of its token, and then carries that token again. So no request names a writer.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from aspenfs.access.core.request import CallerIdentity
+from aspenfs.access.core.writers import token_writer
+from aspenfs.control.command import Call, Command
+from aspenfs.lru import Lru
+from aspenfs.state_machine.attribution import Writer, WritingAs
+
+_WITHOUT_LOGIN: Final = Writer(person="an etcd client")  # of an address that checks no credentials
+_TOKENS_KEPT: Final = 8192  # far more than are checked between one request's check and its write
+
+
+class EtcdWriters:
+    def __init__(self) -> None:
+        # The writer of each recently checked token, by the token's hash, which this process alone can make.
+        self._writers: Lru[int, Writer] = Lru(_TOKENS_KEPT)
+
+    def note(self, identity: CallerIdentity) -> None:
+        """Remembers a caller whose token is valid."""
+        self._writers.keep(hash(identity.shown), token_writer(identity))
+
+    def attributed(self, command: Command) -> Command:
+        """Returns `command` as one that writes as the holder of its request's token."""
+
+        async def handle(call: Call) -> Any:
+            with WritingAs(self._writer_of(call.params)):
+                return await command.handler(call)
+
+        def at_once(params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
+            with WritingAs(self._writer_of(params)):
+                return command.fast_path is not None and command.fast_path(params, client, done)
+
+        return command._replace(handler=handle, fast_path=at_once)
+
+    def _writer_of(self, params: Mapping[str, Any]) -> Writer | None:
+        token = params.get("token")
+        return self._writers.get(hash(token)) if token else _WITHOUT_LOGIN
