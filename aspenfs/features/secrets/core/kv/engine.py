@@ -1,7 +1,8 @@
 """The paths of KV version 2, as in Vault: data, metadata, delete, undelete, destroy, subkeys and config.
 
 One path is specific to aspenfs: import/PATH copies a secret from another system with its version numbers and
-times. So is the option `like_version` of a write, by which a rollback keeps the layout of a JSON file.
+times. So is the option `like_version` of a write, by which a rollback keeps the layout of a JSON file, and
+the field `cas` of a deletion, by which an undo spares a newer version.
 """
 
 from collections.abc import Mapping, Sequence
@@ -43,7 +44,14 @@ _WRITE: Final = Fields("data", options=Fields("cas like_version"), version=0)
 _LIST: Final = Fields("after limit", exclude_deleted=False)
 ROUTES: Final = RouteTable(
     ApiRoute("config", read=NONE, update=_SETTINGS),
-    ApiRoute("data/{path*}", read=Fields("version"), create=_WRITE, update=_WRITE, patch=_PATCH, delete=NONE),
+    ApiRoute(
+        "data/{path*}",
+        read=Fields("version"),
+        create=_WRITE,
+        update=_WRITE,
+        patch=_PATCH,
+        delete=Fields("cas"),
+    ),
     ApiRoute("metadata", list=_LIST),
     ApiRoute(
         "metadata/{path*}",
@@ -99,7 +107,7 @@ class KvEngine(FolderEngine):
             case "data", SecretsOperation.PATCH:
                 return await self._patch(path, _object(data, "data"), _cas(data))
             case "data", SecretsOperation.DELETE:
-                await self.versions.delete(path)
+                await self.versions.delete(path, cas=fields.integer(data, "cas"))
             case "delete" | "undelete" | "destroy", SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 change = {
                     "delete": self.versions.delete,
