@@ -28,7 +28,8 @@ from aspenfs.limits import DEDUP_S
 TIMEOUT_SECONDS = 30.0
 _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
                     "state.digest", "state.compare", "events.watch"})  # fmt: skip
-_UNREPEATABLE = frozenset({"hook.replay", "kv.rollback", "leader.transfer"})  # a repetition would act again
+# A repetition of these methods would act again, or report their own change as a later one.
+_UNREPEATABLE = frozenset({"hook.replay", "kv.rollback", "kv.undo", "leader.transfer"})
 _PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.05, 1.0
 _CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections
 _WENT_AWAY = "the daemon went away before it answered: ask again"
