@@ -9,7 +9,6 @@ from typing import Any, Final
 from aspenfs.features.client_mounts.core.protocol import ITEMS_MAX
 from aspenfs.features.client_mounts.tree.link import CALLING_USER
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
-from aspenfs.fuse import tap
 from aspenfs.fuse.operations import Operations
 from aspenfs.vfs.permissions import groups_of
 
@@ -29,7 +28,9 @@ def name_callers(operations: Operations, remote: RemoteExport) -> None:
         async def as_caller(*arguments: Any) -> Any:
             if not (remote.export.trust or makes):
                 return await handler(*arguments)
-            caller, user = tap.header() if holder is operations else arguments[-1], None
+            # The tap's current request may be a later one: pyfuse3 awaits `getxattr` before some `setxattr`.
+            caller = arguments[-1]
+            user = None
             if remote.export.trust:
                 user = caller.uid, caller.gid, groups_of(caller.pid)[:ITEMS_MAX]
             elif caller.uid not in (0, remote.owner[0]):

@@ -15,6 +15,7 @@ from aspenfs.vfs import acl
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.places import ext4_directory
+from tests.support.mount.users import acting_as
 from tests.support.waiting import pause
 from tools.harness.fixtures import Loopback
 
@@ -171,3 +172,19 @@ def test_the_trash_leaves_out_what_a_program_had_deleted(member: Node, host: Cli
         remove(app)
         member.call("trash.restore", path=f"files/{mode}/app".encode())
         assert os.listdir(app) == ["db"]
+
+
+def test_setxattr_runs_as_its_caller_while_another_user_works(member: Node, host: ClientHost) -> None:
+    member.sh(f"mkdir files/share; echo a > files/share/notes; install -o {ANN} /dev/null files/share/own")
+    host.attach(make_export(member, "share", "files/share", "--trust", "users"))
+    share = host.mountpoint / "files/share"
+    reading = ["sh", "-c", f"echo; while read line < {share}/notes; do :; done"]
+    with subprocess.Popen(reading, cwd="/", user=BOB, stdout=subprocess.PIPE) as reader:
+        try:
+            reader.stdout.readline()
+            with acting_as(ANN):
+                for number in range(20):
+                    os.setxattr(share / "own", f"user.{number}", b"1", os.XATTR_CREATE)
+        finally:
+            reader.kill()
+    assert len(os.listxattr(share / "own")) == 20
