@@ -87,6 +87,11 @@ Examples:
 @click.option("--on", multiple=True, metavar="PATTERN", help="Types of events, such as 'kv.*'. Repeatable.")
 @click.option("--prefix", metavar="PATH", help="Only subjects that begin so, such as kv/app/.")
 @click.option("--where", multiple=True, metavar="FIELD=PATTERN", help="Only events with such a field.")
+@click.option(
+    "--editor-files/--no-editor-files",
+    default=None,
+    help="Also events of editors' swap files and NAME~.  [default for a new hook: no]",
+)
 @click.option("--shell", metavar="SCRIPT", help="Run /bin/sh -c SCRIPT.")
 @click.option("--webhook", metavar="URL", help="POST each event there, signed with --secret.")
 @click.option("--url-secret", metavar="SECRET", help="In place of --webhook: the secret with the URL.")
@@ -151,7 +156,12 @@ def _declaration(options: Mapping[str, Any]) -> str:
         where.setdefault(field, []).append(pattern)
     keys = options["secret"]
     tables = {
-        "": {"events": options["on"], "prefix": options["prefix"], "timeout": options["timeout"]},
+        "": {
+            "events": options["on"],
+            "prefix": options["prefix"],
+            "timeout": options["timeout"],
+            "editor_files": options.get("editor_files"),
+        },
         "where": where,
         "exec": {"command": options["command"] or None, "shell": options["shell"]},
         "webhook": {
@@ -274,7 +284,8 @@ def dry_run(
     if (name is None) == (file is None):
         raise click.UsageError("give either NAME or --file")
     text = _read(file) if file else _ask(settings, "get", name=name).result
-    answer = _ask(settings, "dry_run", text=text, revision=revision or 0, limit=limit)
+    declared = {} if file else {"name": name}
+    answer = _ask(settings, "dry_run", text=text, revision=revision or 0, limit=limit, **declared)
     events, refusal = [json.loads(item) for item in answer.items], answer.result["refusal"]
     if as_json:
         print_json({"events": events, "refusal": refusal})

@@ -20,6 +20,7 @@ from aspenfs.features.topics import api as topics
 from aspenfs.limits import KIB
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 from aspenfs.state_machine import levels
+from aspenfs.stored.rollback import is_scratch
 
 FILE_BYTES_MAX: Final = 16 * KIB
 ATTEMPTS_MAX: Final = 1_000_000
@@ -105,6 +106,7 @@ class HookDeclaration:
     timeout_s: float
     retry: RetryPolicy
     level: int = levels.FIRST  # the feature level from which on every member can read its settings
+    editor_files: bool = False  # it gets the events of editors' swap files and backups
 
     @property
     def kind(self) -> str:
@@ -117,6 +119,8 @@ class HookDeclaration:
         if event.type == GAP:
             return True
         if not self.selection.matches(event):
+            return False
+        if not self.editor_files and _is_of_editor_files(event):
             return False
         fields = {"type": event.type, "subject": (event.subject, *event.also), "data": event.data}
         is_sealed = event.type.startswith("secrets.") and event.data.get("mount") is None
@@ -134,11 +138,16 @@ def check_name(name: object) -> str:
     return name
 
 
-def parse(text: str) -> HookDeclaration:
-    """Parses a hook's TOML file. Raises InvalidArgument, which names the faulty field, or TooLarge."""
+def parse(text: str, *, editor_files: bool = False) -> HookDeclaration:
+    """Parses a hook's TOML file. Raises InvalidArgument, which names the faulty field, or TooLarge.
+
+    `editor_files` applies if the file lacks that field.
+    """
     if len(text.encode()) > FILE_BYTES_MAX:
         raise errors.TooLarge(f"the file of a hook has {FILE_BYTES_MAX} bytes at most")
-    table = TomlTable.parse(text).only("events", "prefix", "timeout", "where", "retry", *_HANDLERS)
+    table = TomlTable.parse(text).only(
+        "events", "prefix", "timeout", "where", "editor_files", "retry", *_HANDLERS
+    )
     kinds = [kind for kind in _HANDLERS if kind in table.values]
     if len(kinds) != 1:
         raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")
@@ -154,13 +163,23 @@ def parse(text: str) -> HookDeclaration:
     level = levels.HOOK_SETTINGS if is_new or _has_new_webhook_fields(webhook) else levels.FIRST
     if any(map(_matches_only_conditions, table.texts("events"))):
         level = levels.CONDITION_HOOKS
+    if "text" in webhook:
+        level = levels.CHAT_HOOKS
+    selection = _selection(table)
+    where = dict(_filters(table.table("where"), ""))
+    if "editor_files" in table.values:
+        editor_files = table.flag("editor_files")
+        level = levels.EDITOR_FILES
+    elif _names_editor_files(selection.prefix, where):
+        editor_files = True
     return HookDeclaration(
-        _selection(table),
-        dict(_filters(table.table("where"), "")),
+        selection,
+        where,
         _HANDLERS[kinds[0]](table.table(kinds[0])),
         table.seconds("timeout", 30.0, TIMEOUT_HOURS_MAX),
         retry,
-        levels.CHAT_HOOKS if "text" in webhook else level,
+        level,
+        editor_files,
     )
 
 
@@ -174,6 +193,21 @@ def _has_new_webhook_fields(webhook: Mapping[str, object]) -> bool:
 
 
 # --- which events ---
+
+
+def _is_of_editor_files(event: StreamEvent) -> bool:
+    """Whether an event concerns only such names. A rename of `conf` to `conf~` concerns `conf` too."""
+    if not event.type.startswith(("kv.", "files.", "secrets.")):
+        return False
+    paths = event.also if event.type == "kv.batch" else (event.subject, *event.also)
+    return all(is_scratch(path.encode()) for path in paths)
+
+
+def _names_editor_files(prefix: str, where: Mapping[str, tuple[str, ...]]) -> bool:
+    """Whether a filter such as `*.swp` asks for them, and would otherwise match nothing."""
+    patterns = [one for field in ("subject", "data.key", "data.path") for one in where.get(field, ())]
+    examples = [pattern.replace("*", ".x").replace("?", "p") for pattern in patterns]
+    return any(is_scratch(name.encode()) for name in (prefix, *examples))
 
 
 def _matches_only_conditions(pattern: str) -> bool:

@@ -6,7 +6,7 @@ obey rewrites the owner row, which stops the handler and fences its result (`del
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 
@@ -17,7 +17,19 @@ from aspenfs.features.hooks.core import declaration, rows
 from aspenfs.features.hooks.core.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, HookProgress
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import Operation, Record, absent, delete, delete_range, prefix_end, put
+from aspenfs.state_machine.types import (
+    Operation,
+    Record,
+    absent,
+    delete,
+    delete_range,
+    prefix_end,
+    put,
+    update,
+)
+
+# An attribute of a declaration's row. Hooks from release 0.6.0 and before lack it, and keep all their events.
+_SKIPS_EDITOR_FILES: Final = "skips_editor_files"
 
 
 class HookRegistry:
@@ -42,6 +54,11 @@ class HookRegistry:
 
     def text(self, name: str) -> str:
         return self.row(DECLARATION, name).value.decode()
+
+    def hook(self, name: str) -> declaration.HookDeclaration:
+        """Raises InvalidArgument if only a newer release can read the declaration."""
+        row = self.row(DECLARATION, name)
+        return declaration.parse(row.value.decode(), editor_files=_SKIPS_EDITOR_FILES not in row.attributes)
 
     def progress(self, name: str) -> HookProgress:
         if record := self.store.get(rows.key(PROGRESS, name)):
@@ -68,15 +85,16 @@ class HookRegistry:
         """
         key = rows.key(DECLARATION, declaration.check_name(name))
         await self.store.require_level(declaration.parse(text).level)
-        written = put(key, text.encode(), attributes={"mtime": now_ns})
         await self.store.barrier()
         if self.store.get(key) is None:
             if len(self.names()) >= rows.HOOKS_MAX:
                 raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
+            written = put(key, text.encode(), attributes={"mtime": now_ns, _SKIPS_EDITOR_FILES: 1})
             first = [written, put(rows.key(PROGRESS, name), HookProgress().encode())]
             if await self.stream.register(rows.follower(name), None, [absent(key)], first):
                 return True
         if self.text(name) != text:
+            written = update(key, text.encode(), 0, {"mtime": now_ns})
             await self._change(name, lambda now: replace(now, failing=""), [written])
         return False
 

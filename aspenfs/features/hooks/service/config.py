@@ -51,6 +51,7 @@ async def cluster_settings(hooks: HookService) -> list[Setting]:
     ]
     for name in hooks.registry.names():
         values = _declared(hooks.resources, hooks.registry.text(name))
+        values["editor_files"] = hooks.registry.hook(name).editor_files
         found += settings_of(f"hook.{name}", values, f"aspen hook put {name} -f FILE")
         is_paused = hooks.registry.progress(name).paused
         command = f"aspen hook {'resume' if is_paused else 'pause'} {name}"

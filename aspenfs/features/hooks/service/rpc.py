@@ -114,6 +114,8 @@ class HookControl:
 
         hook, left = declaration.parse(_param(call, "text", str)), _param(call, "limit", int, 0)
         start, newest = _param(call, "revision", int, 0), await self._store.barrier()
+        if "name" in call.params:  # the age of a declared hook decides a default
+            hook = self._registry.hook(_name(call))
         position = StreamPosition(start)
         while left and position.revision <= newest:
             page = await stream.read(position, hook.selection, gaps=True)

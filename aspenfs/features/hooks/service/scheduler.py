@@ -11,7 +11,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.events.core import journal_reader
-from aspenfs.features.hooks.core import declaration, rows
+from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import HookDeclaration
 from aspenfs.features.hooks.core.delivery import DeliveryRecorder, one_line
 from aspenfs.features.hooks.core.registry import HookRegistry
@@ -147,7 +147,7 @@ class HookScheduler:
         read it.
         """
         try:
-            return declaration.parse(self.registry.text(name))
+            return self.registry.hook(name)
         except errors.InvalidArgument as error:
             raise errors.NotPermitted(f"this release cannot read the hook: {error}") from None
 

@@ -416,3 +416,28 @@ async def test_a_receiver_pauses_its_hook_and_the_event_waits_for_a_resume(scene
     assert "paused by its receiver: HTTP 410" in str(running.problems())
     await registry.pause("h", False)
     assert [event.id for event in await scene.deliveries(60)] == attempts
+
+
+@pytest.mark.parametrize(
+    ("is_older", "line", "wanted"),
+    [
+        (False, "", "a.old a.new .a.swift"),
+        (False, "editor_files = true", ".a.swp a~ a.old a.new .a.swift"),
+        (False, 'where.subject = "*.swp"', ".a.swp"),
+        (True, 'timeout = "9s"', ".a.swp a~ a.old a.new .a.swift"),
+        (True, "editor_files = false", "a.old a.new .a.swift"),
+    ],
+)
+def test_only_new_hooks_skip_editors_files_unasked(is_older: bool, line: str, wanted: str) -> None:
+    async def main() -> None:
+        scene = Scene()
+        store = scene.registry.store
+        await scene.registry.declare("h", TEXT, 1)
+        if is_older:
+            await store.txn([], [put(rows.key(rows.DECLARATION, "h"), TEXT.encode(), 0, {"mtime": 1})])
+        await scene.registry.declare("h", f"{TEXT}{line}\n", 2)
+        for name in (b".a.swp", b"a~", b"a.old", b"a.new", b".a.swift"):
+            await store.txn([], [put(b"k/" + name, b"")])
+        assert [event.data["key"] for event in await scene.deliveries(30)] == wanted.split()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
