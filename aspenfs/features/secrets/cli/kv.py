@@ -15,6 +15,7 @@ from aspenfs.features.secrets.cli.api import field_option, raw_option, show
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.field_files import expand_option, file_option, format_option, given_fields
 from aspenfs.host import exact_json
+from aspenfs.stored.rollback import is_scratch
 
 
 class Secret(NamedTuple):
@@ -191,12 +192,14 @@ def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any])
 
 @click.command("ls")
 @click.argument("path", type=SecretPath())
+@click.option("--all", "everything", is_flag=True, help="Also editors' deleted swap files and backups.")
 @json_option
 @click.pass_obj
-def ls(settings: GlobalOptions, path: str, as_json: bool) -> None:
+def ls(settings: GlobalOptions, path: str, as_json: bool, everything: bool = False) -> None:
     """List the secrets below PATH. Without the right to list it, you see the way to your own."""
     missing = f"there are no secrets below {path}"
-    listing = Secret.at(settings, path).api_path("metadata")
+    folder = Secret.at(settings, path)
+    listing = folder.api_path("metadata")
     try:
         keys = ask(settings, "list", listing, missing=missing)["data"]["keys"]
     except Failure as failure:
@@ -205,10 +208,27 @@ def ls(settings: GlobalOptions, path: str, as_json: bool) -> None:
         about = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}", {"way": True})
         if not (keys := about["data"].get("way")):
             raise
+    if folder.has_versions and not everything:
+        keys = [name for name in keys if not _is_left_by_editor(settings, listing, name)]
     if as_json:
         print_json(keys)
     else:
         click.echo("\n".join(keys))
+
+
+def _is_left_by_editor(settings: GlobalOptions, listing: str, name: str) -> bool:
+    """Whether a listed name is that of an editor's file, and deleted."""
+    is_vims_test_file = name == "4913"
+    if not (is_vims_test_file or is_scratch(name.encode())):
+        return False
+    try:
+        metadata = ask(settings, "read", f"{listing.rstrip('/')}/{name}")["data"]
+    except Failure as failure:
+        if failure.name not in ("AccessDenied", "NotFound"):
+            raise
+        return False
+    newest = metadata["versions"].get(str(metadata["current_version"]))
+    return newest is not None and _state(newest).startswith(("deleted", "destroyed"))
 
 
 @click.command("rm")
