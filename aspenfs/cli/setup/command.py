@@ -95,6 +95,7 @@ def setup(
     It creates the cluster unless this host has a node already. It mounts under a systemd unit, initializes
     the secrets, arranges unsealing at boot, serves HTTPS with a certificate that renews itself, and turns
     inotify on. The shares and the key of the backups go into one file, which you then move off the host.
+    A cluster that it creates has POSIX ACLs, unless you pass `-o noacl`.
 
     Repeat it after an interruption, or to change a choice. It never replaces the shares or the backup key.
     """
@@ -128,7 +129,7 @@ def setup(
             unit.check(cluster, directory)
         check_keys(chosen.keys)
         if found is None:
-            NodePlan(settings, cluster, mountpoint, node).create()
+            NodePlan(settings, cluster, mountpoint, _with_acls(node)).create()
         mount_existing(directory, cluster, mountpoint, node, chosen.has_unit)
         steps = HostSetup(directory, settings.timeout_s, chosen)
         result = steps.run(new_port=https_port)
@@ -168,6 +169,13 @@ def print_notes(notes: Mapping[str, str]) -> None:
     for topic, text in notes.items():
         lines = textwrap.wrap(text, 98, break_long_words=False, break_on_hyphens=False)
         click.echo(f"  {topic:9}" + (text if topic == "at boot" else f"\n{'':11}".join(lines)))
+
+
+def _with_acls(node: NodeOptions) -> NodeOptions:
+    """Turns ACLs on for a new cluster, unless -o decides. Later it would take a new mount on every member."""
+    if "acl" in given_options(node.mount_options):
+        return node
+    return node._replace(mount_options=(*node.mount_options, "acl"))
 
 
 def _with_options(before: Choices | None, node: NodeOptions) -> Choices:

@@ -72,6 +72,8 @@ def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(h
     assert finish(b, "join", ticket, "--if-missing") == {"changed": False}
     assert "learner" not in [row["role"] for row in b.call("member.list")["members"]]
     assert (b.state / "backup-recipients").read_text().split() == first["backup_recipients"]
+    for host in hosts:
+        host.sh("touch files/shared; setfacl -m u:4001:r files/shared")
     assert len(a.aspen("secrets", "opener", "ls").split()) == 2
     ann = json.loads(b.aspen("account", "add", "ann", "--json"))
     assert "a user ann already" in a.refused("account", "add", "ann")
