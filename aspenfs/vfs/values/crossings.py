@@ -1,7 +1,7 @@
 """Refuses the renames between trees or engines after whose EXDEV mv(1) would destroy or publish a value.
 
 kv/ and secrets/keys/ show the same keys, which mv cannot know: it removes the target, and with it the source.
-And secrets/keys/ ignores the mode that mv gives to its copy.
+And secrets/keys/ encrypts nothing, and keeps neither owners nor the modes of directories.
 """
 
 import stat

@@ -15,20 +15,32 @@ from aspenfs.access.core.listing import names_below, raw_names
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.kv.rows import RAW, Fence, SecretValue, Source, StoredFields, guards_only
+from aspenfs.features.secrets.core.kv.rows import (
+    RAW,
+    Fence,
+    KeyAttributes,
+    SecretValue,
+    Source,
+    StoredFields,
+    guards_only,
+    no_changes,
+)
 from aspenfs.seams import Clock
 from aspenfs.state_machine.departures import Departures
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.symlinks import as_regular_file
+from aspenfs.state_machine.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Record,
+    compare_create_revision,
     compare_mod_revision,
     delete,
+    merge,
     prefix_end,
+    set_attributes,
     update,
 )
 
@@ -79,10 +91,11 @@ class PlainKeys:
         source: Source | None = None,
         fence: Fence = guards_only,
         lock_number: int = 0,
+        attributes: KeyAttributes = no_changes,
     ) -> int:
         """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent.
 
-        `source`, `fence` and `lock_number` are as in `StoredFields`.
+        `source`, `fence`, `lock_number` and `attributes` are as in `StoredFields`.
         """
         if not path:
             raise errors.InvalidArgument("a key needs a name")
@@ -94,17 +107,28 @@ class PlainKeys:
         changes.update(mtime=self._clock.time_ns(), ctime=b"", atime=b"")  # as for a replacement in kv/
         if lock_number:
             changes["lock"] = lock_number
-        operations = [update(key, value, 0, changes)]
+        removal = []
         if source is not None:
             unchanged.append(compare_mod_revision(_key(source[0]), EQUAL, source[1]))
-            operations.append(delete(_key(source[0])))
-        while True:
+            removal.append(delete(_key(source[0])))
+        retry = Retry()
+        while retry.attempt():
             fences = await fence()
+            held = self._store.get(key)
+            wanted = attributes(held)
+            operations = [update(key, value, 0, {**changes, **wanted}), *removal]
+            same_key = [] if attributes is no_changes else [_still(key, held, sets_mode=MODE in wanted)]
             try:
-                return await self._change(operations, [*unchanged, *fences])
+                return await self._change(operations, [*unchanged, *same_key, *fences])
             except errors.Conflict:
-                if await fence() == fences:  # or its locks were reclaimed meanwhile
+                were_locks_reclaimed = await fence() != fences
+                if not were_locks_reclaimed and self._store.get(key) == held:
                     raise
+
+    async def set_mode(self, path: str, mode: int, seen: int) -> int:
+        """Returns the new revision. Raises Conflict unless `seen` is the key's."""
+        change = merge(_key(path), set_attributes({MODE: mode}))
+        return await self._change([change], [compare_mod_revision(_key(path), EQUAL, seen)])
 
     def expect_departure(self, uid: int, path: bytes) -> None:
         self._departures.setdefault(uid, Departures(self._store)).expect(path)
@@ -153,7 +177,13 @@ class PlainKeys:
             case SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 if isinstance(data := request.data, StoredFields):
                     revision = await self.write(
-                        path, data.value.content, data.stamp, data.source, data.fence, data.lock_number
+                        path,
+                        data.value.content,
+                        data.stamp,
+                        data.source,
+                        data.fence,
+                        data.lock_number,
+                        data.attributes,
                     )
                     return SecretsResponse(version=revision)
                 await self.write(path, _value_in(data))
@@ -170,6 +200,13 @@ class PlainKeys:
 
 def _key(path: str) -> bytes:
     return KEYS + path.encode(errors="surrogateescape")
+
+
+def _still(key: bytes, held: Record | None, *, sets_mode: bool) -> Compare:
+    """Returns the compare that holds while the attributes that were chosen for `held` are right."""
+    if held is not None and sets_mode:
+        return compare_mod_revision(key, EQUAL, held.mod_revision)
+    return compare_create_revision(key, EQUAL, held.create_revision if held else 0)
 
 
 def _value_in(data: JSON) -> bytes:

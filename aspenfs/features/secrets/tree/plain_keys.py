@@ -1,6 +1,7 @@
 """secrets/keys/: the keys of kv/ as files, with access controlled by policies."""
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -10,6 +11,7 @@ from urllib.parse import quote, unquote_to_bytes
 from aspenfs import errors, limits
 from aspenfs.access.core.request import ExactPath, SecretsOperation
 from aspenfs.access.core.router import Authorizer
+from aspenfs.features.secrets.core import key_modes
 from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
@@ -35,7 +37,9 @@ from aspenfs.features.secrets.tree.key_names import (
 )
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.state_machine.endings import CONTINUES, DISPLACES, LEAVES
-from aspenfs.state_machine.types import Compare
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.swap_files import SWAP, swap_mark
+from aspenfs.state_machine.types import Attributes, Compare, Record
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
@@ -47,7 +51,8 @@ _PLAIN: Final = frozenset(
 
 
 class PlainKeysView(EngineView, WrittenView):
-    def __init__(self, place: ViewContext) -> None:
+    def __init__(self, place: ViewContext, is_guarded: Callable[[bytes], bool] = lambda _: False) -> None:
+        self._is_guarded = is_guarded
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
         self._writers, self._directories, self._fence = place.writers, place.directories, place.fence
@@ -106,7 +111,17 @@ class PlainKeysView(EngineView, WrittenView):
         time_ns = record.attributes.get("mtime")
         time_ns = time_ns if isinstance(time_ns, int) else record.mod_revision  # as in kv/
         found = value_file(len(record.value), time_ns, reads=reads, writes=writes)
-        return found._replace(version=record.mod_revision)
+        return found._replace(mode=found.mode | self._shown_bits(raw, record), version=record.mod_revision)
+
+    def _shown_bits(self, key: bytes, record: Record) -> int:
+        """Returns the bits of a key's mode in kv/ that policies do not replace.
+
+        An editor that saves a new file gives it the mode that it has seen here. If that were always 0600, a
+        save would close the key to its readers in kv/. Below a guard there are none.
+        """
+        if self._is_guarded(key[: key.rfind(b"/") + 1]):
+            return 0
+        return key_modes.mode_of(record.attributes) & 0o155
 
     async def value_name(self, path: str) -> str:
         return key_of(path)
@@ -145,7 +160,13 @@ class PlainKeysView(EngineView, WrittenView):
         return await self._writer(who, key, flags, None if flags & os.O_TRUNC else value, seen)
 
     async def _writer(
-        self, who: Authorizer, key: str, flags: int, value: bytes | None, seen: int = 0
+        self,
+        who: Authorizer,
+        key: str,
+        flags: int,
+        value: bytes | None,
+        seen: int = 0,
+        mode: int | None = None,
     ) -> SecretWriter:
         """Returns an open file that begins with the `value` of revision `seen`, or that empties the key."""
         writing = Writing(self.mount, key, who.identity.uid, who.identity.pid or 0, limits.VALUE_BYTES_MAX)
@@ -155,9 +176,15 @@ class PlainKeysView(EngineView, WrittenView):
             if value is None
             else writing._replace(seen=seen)
         )
-        return SecretWriter(self._writers, writing, value or b"").join(flags, newest)
+        writer = SecretWriter(self._writers, writing, value or b"")
+        # If the key is deleted elsewhere before this file is stored, it returns with its present mode.
+        record = self.keys.get(key)
+        writer.mode = mode if record is None else key_modes.mode_of(record.attributes)
+        return writer.join(flags, newest)
 
-    async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def create(
+        self, who: Authorizer, path: str, flags: int, mode: int = key_modes.DEFAULT_MODE
+    ) -> OpenFile:
         """Opens a new key, which is stored on close. As in kv/, it is created at once with O_EXCL or without
         O_TRUNC, if the policies allow `update` too.
         """
@@ -171,16 +198,51 @@ class PlainKeysView(EngineView, WrittenView):
         is_deferred = flags & (os.O_TRUNC | os.O_EXCL) == os.O_TRUNC
         if not (exists or is_deferred) and who.may(SecretsOperation.UPDATE, self._policy_path(key), empty):
             try:
-                seen = await self.store(who, key, b"", 0)
+                seen = await self.store(who, key, b"", 0, new=key_modes.created_by(who.identity.uid, mode))
             except errors.Conflict:  # another host was first
                 if flags & os.O_EXCL:
                     raise errors.AlreadyExists(path) from None
                 return await self.open(who, path, flags)
-            return await self._writer(who, key, flags, b"", seen)
+            return await self._writer(who, key, flags, b"", seen, mode)
         await who.check(
             SecretsOperation.UPDATE if exists else SecretsOperation.CREATE, self._policy_path(key)
         )
-        return await self._writer(who, key, flags, None)
+        return await self._writer(who, key, flags, None, mode=mode)
+
+    async def chmod(self, who: Authorizer, path: str, mode: int) -> None:
+        """Sets the mode of a key that this user has created, or is creating. Any other key keeps its own."""
+        if (raw := target_of(path).key) is None or self._has_below(path):
+            return
+        key = as_text(raw)
+        async with self._writers.changing(self.mount, key):
+            for writer in self._writers.of(self.mount, key, who):
+                writer.mode = mode
+            retry = Retry()
+            while retry.attempt():
+                with suppress(errors.Conflict):
+                    return await self._store_mode(who, key, mode & key_modes.ALLOWED_BITS)
+
+    async def _store_mode(self, who: Authorizer, key: str, mode: int) -> None:
+        record = self.keys.get(key)
+        if record is None or not key_modes.may_change(who.identity.uid, record):
+            return
+        before = key_modes.mode_of(record.attributes)
+        if record.value and not self.may_read(who, key):
+            mode &= before  # or this user could read in kv/ what somebody else has written since
+        if mode == before:
+            return
+        self.check_write(who, key)
+        with who.record(SecretsOperation.UPDATE, self._policy_path(key)):
+            revision = await self.keys.set_mode(key, mode, record.mod_revision)
+        for writer in self._writers.at(self.mount, key):
+            writer.note_same_value(record.mod_revision, revision)
+
+    def _of_open_file(self, who: Authorizer, key: str) -> Attributes:
+        """Returns the attributes with which this user's open file would create a key."""
+        for writer in self._writers.of(self.mount, key, who):
+            if writer.mode is not None:
+                return key_modes.created_by(who.identity.uid, writer.mode)
+        return {}
 
     async def newest(self, key: str) -> int:
         record = self.keys.get(key)
@@ -205,7 +267,20 @@ class PlainKeysView(EngineView, WrittenView):
         *,
         sends_cas: bool = True,
         source: Source | None = None,
+        new: Attributes | None = None,
     ) -> int:
+        """A key that does not exist gets the attributes `new`, by default those of the user's open file."""
+        if new is None:
+            new = self._of_open_file(who, name)
+
+        def attributes(replaced: Record | None) -> Attributes:
+            if replaced is None:
+                return {**new, **swap_mark(as_bytes(name))}
+            if source is not None:
+                return key_modes.after_rename(who.identity.uid, new, replaced)
+            # Unlike a request of the API, the editor's own write leaves its swap file marked.
+            return swap_mark(as_bytes(name)) if SWAP in replaced.attributes else {}
+
         fields, fence = SecretValue(RAW, content).fields(), self._fence(f"{self.mount}/{name}")
         unlocked = list[Compare]()
         if source is not None and self._moving_number is not None:
@@ -214,6 +289,7 @@ class PlainKeysView(EngineView, WrittenView):
         async def compares() -> list[Compare]:
             return [*await fence(), *unlocked]
 
+        fields.attributes = attributes
         fields.only_at(seen, source, compares)
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         self._directories.note_stored(name)
@@ -263,19 +339,23 @@ class PlainKeysView(EngineView, WrittenView):
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         key, target = key_of(path), key_of(new_path)
         async with self._writers.adding(self, self.mount, target, who) as seen:
-            self._check_plain(key)
-            await self.store(who, target, await self.content(who, key), seen)
+            carried = self._carried(who, key)
+            await self.store(who, target, await self.content(who, key), seen, new=carried)
 
-    def _check_plain(self, key: str) -> None:
-        """Refuses another name for a key whose mode may keep it from the users of kv/."""
+    def _carried(self, who: Authorizer, key: str) -> Attributes:
+        """Returns the attributes for another name of a key. Raises NotSupported if it would lose any."""
         record = self.keys.get(key)
-        if record is not None and (record.lease or record.attributes.keys() - _PLAIN):
+        if record is None:
+            return self._of_open_file(who, key)
+        carried = key_modes.carried(record)
+        if record.lease or record.attributes.keys() - _PLAIN - {SWAP, *carried}:
             raise errors.NotSupported(
                 "this key would lose its owner, mode or lease: rename or link it in kv/"
             )
+        return carried
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
-        """Moves the value in one transaction. The target keeps its owner and mode."""
+        """Moves the value in one transaction. An existing target keeps its owner, and gets no wider mode."""
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
@@ -287,13 +367,13 @@ class PlainKeysView(EngineView, WrittenView):
             return
         async with self._writers.changing(self.mount, key, target):
             record, revision, value = self.keys.get(key), await self.newest(key), b""
-            self._check_plain(key)
+            carried = self._carried(who, key)
             creator = who if record is None and self._writers.is_creating(self.mount, key, who) else None
             if creator is None:
                 value = await self.content(who, key)
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._policy_path(key)):
-                new_revision = await self.store(who, target, value, seen, source=(key, revision))
+                new_revision = await self.store(who, target, value, seen, source=(key, revision), new=carried)
             self._directories.note_deleted(path, self._stays)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
 

@@ -187,6 +187,7 @@ class SecretWriter(DraftFile):
     is_appender = is_shared = False
     version = -1  # the newest at its open, or the last that was stored from its buffer
     tail: bytes | None = None  # of a replacement: what other files have appended since the truncation
+    mode: int | None = None  # that a key gets if this file creates it
     former_buffer = 0  # identifies its buffer in the previous daemon
 
     def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
@@ -377,6 +378,15 @@ class SecretWriter(DraftFile):
             seen, emptied_at = (version if one == base else one for one in (at.seen, at.emptied_at))
             self.writing = at._replace(seen=seen, emptied_at=emptied_at, is_new=False)
 
+    def note_same_value(self, base: int, version: int) -> None:
+        """Notes that a chmod(2) has made `version` of the version `base`, which is no conflicting write."""
+        if self.writing.seen == base:
+            self.writing = self.writing._replace(seen=version)
+        if self.writing.emptied_at == base:
+            self.writing = self.writing._replace(emptied_at=version)
+        if self.version == base:
+            self.version = version
+
     async def release(self) -> None:
         try:
             await self.commit()
@@ -424,6 +434,7 @@ class SecretWriter(DraftFile):
             "writing": self.writing,
             "content": content,
             "changed": self._is_changed,
+            "mode": self.mode,
             "shared": (id(self.buffer), self.is_appender, self.version),
             "appended": (self.buffer.appended_from, self.tail),
         }
@@ -432,6 +443,7 @@ class SecretWriter(DraftFile):
     def adopt(cls, writers: OpenWriters, description: dict[str, Any]) -> "SecretWriter":
         writer = cls(writers, Writing(*description["writing"]), description["content"] or b"")
         writer._is_changed = description["changed"]
+        writer.mode = description.get("mode")
         writer.former_buffer, writer.is_appender, writer.version = description.get("shared", (0, False, -1))
         writer.buffer.appended_from, writer.tail = description.get("appended", (None, None))
         for other in writers:

@@ -1,0 +1,49 @@
+"""Decides which mode a key has in kv/ when it is written through secrets/keys/.
+
+After `cp -p tls.key secrets/keys/`, the key has the file's mode 0600. It belongs to the daemon's user and not
+to its creator, who would otherwise keep it in kv/ after losing the policy. For the same reason no mode lets
+the group or others write. The creator is only noted, as the user whose chmod(2) counts. A policy that allows
+writing a key does not allow changing who else reads it.
+"""
+
+from typing import Final
+
+from aspenfs.state_machine.symlinks import MODE
+from aspenfs.state_machine.types import Attributes, Record
+
+CREATOR: Final = "creator"  # the attribute with the uid
+DEFAULT_MODE: Final = 0o644  # of a key without a mode
+ALLOWED_BITS: Final = 0o755
+
+
+def mode_of(attributes: Attributes) -> int:
+    mode = attributes.get(MODE)
+    return mode if isinstance(mode, int) else DEFAULT_MODE
+
+
+def created_by(uid: int | None, mode: int) -> Attributes:
+    """Returns the attributes of a new key."""
+    return {MODE: mode & ALLOWED_BITS, CREATOR: uid or 0}
+
+
+def carried(record: Record) -> Attributes:
+    """Returns the attributes that go with a value to its new name."""
+    if CREATOR not in record.attributes:
+        return {}
+    return {MODE: mode_of(record.attributes), CREATOR: record.attributes[CREATOR]}
+
+
+def may_change(uid: int | None, record: Record) -> bool:
+    """Whether a user decides the mode of a key. That ends when it gets an owner or a group in kv/."""
+    attributes = record.attributes
+    if CREATOR not in attributes or "uid" in attributes or "gid" in attributes:
+        return False
+    return uid in (0, attributes[CREATOR])
+
+
+def after_rename(uid: int | None, source: Attributes, target: Record) -> Attributes:
+    """Returns the changes for a key that a rename replaces: its creator can close it so, but not open it."""
+    if not may_change(uid, target):
+        return {}
+    withheld = 0o044 & ~mode_of(source)
+    return {MODE: mode_of(target.attributes) & ~withheld}
