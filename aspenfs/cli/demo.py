@@ -200,7 +200,7 @@ class _DemoCluster:
             click.echo("The demo goes on without a repository: git is not installed")
             return
         self._run("aspen", "forge", "create", "app", "--description", "A sample repository", "--writer", "*")
-        self._run("git", "init", "--initial-branch=main", "app")
+        self._run("git", "init", "--initial-branch=main", "--object-format=sha1", "app")
         git = partial(
             self._run, "git", "-C", "app", "-c", "user.name=Ann", "-c", "user.email=ann@example.net"
         )

@@ -42,7 +42,7 @@ def copy_objects(
     def copy(address: str, variables: Mapping[str, str]) -> None:
         for group in copying.groups(wanted):
             with tempfile.TemporaryDirectory(prefix="aspen-lfs-") as scratch:
-                git(scratch, "init", "--quiet", "--bare", "--template=")
+                git(scratch, "init", "--quiet", "--bare", "--template=", "--object-format=sha1")
                 git(scratch, "--git-dir=.", "fast-import", "--quiet", stdin=copying.commit_of(group))
                 fetch = ["git", "--git-dir", scratch, *copying.options(address), *copying.FETCH]
                 shown = 2 if os.isatty(2) else subprocess.DEVNULL  # its progress; errors go to stderr anyway

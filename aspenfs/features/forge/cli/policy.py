@@ -67,7 +67,7 @@ def check(asking: TrackerClient, /, commit: str, **report: Any) -> None:
     epilog="""\b
 To get back what a forced push has removed:
   aspen forge reflog team/app main
-  git -C /mnt/aspen/forge/team/app.git branch rescued OLD"""
+  git --git-dir /mnt/aspen/forge/team/app.git branch rescued OLD"""
 )
 @on_repository
 @click.argument("ref", default="")

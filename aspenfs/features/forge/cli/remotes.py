@@ -121,7 +121,7 @@ def import_(
         if theirs.refs:
             _fetch(path, source, public, theirs)
         if theirs.head is not None and given["branch"] is None:
-            run_git(path, "symbolic-ref", "HEAD", os.fsdecode(theirs.head))
+            run_git(path, "--git-dir=.", "symbolic-ref", "HEAD", os.fsdecode(theirs.head))
     except BaseException:
         with suppress(Failure):  # the first failure is the one to report
             ask_patiently(settings, "delete", name=name)

@@ -5,6 +5,7 @@ from collections import Counter
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.features.forge.core.formats import CONVERT_ADVICE
 
 IMPORT_LOCK: Final = "objects/import.lock"  # in a bare repository: its owner's changes close no issues
 NAMESPACES: Final = (b"refs/heads/", b"refs/tags/", b"refs/notes/")
@@ -37,7 +38,7 @@ def read_listing(output: bytes) -> RemoteRefs:
         elif len(value) == 64:
             raise errors.NotSupported(
                 "that repository uses SHA-256, and the forge only SHA-1: "
-                "convert it with `git fast-export` and `git fast-import`, or keep it in files/"
+                f"{CONVERT_ADVICE}; or keep it in files/"
             )
         elif name.startswith(NAMESPACES) and not name.endswith(b"^{}"):
             refs[name] = value

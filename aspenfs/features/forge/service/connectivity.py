@@ -59,8 +59,8 @@ async def describe_broken_refs(path: Path, name: str, bare: str) -> list[str]:
         *(f"error: the history of {printable_ref(ref)} is incomplete, so clones fail\n" for ref in broken),
         *["error: more refs may be affected\n"] * (len(broken) == BROKEN_REFS_MAX),
         "To add the missing objects from a repository that has them:\n",
-        f"    git -C {bare} fetch --refetch --no-tags PATH-OR-URL BRANCH\n",
+        f"    git --git-dir {bare} fetch --refetch --no-tags PATH-OR-URL BRANCH\n",
         "If none has them, delete each of these refs, and then drop all unreachable objects:\n",
-        f"    git -C {bare} update-ref -d REF\n",
+        f"    git --git-dir {bare} update-ref -d REF\n",
         f"    aspen forge gc {name} --prune now --force\n",
     ]

@@ -63,6 +63,10 @@ def plain_environment(directory: Path) -> dict[str, str]:
         "PATH": os.environ.get("PATH", os.defpath),
         "GIT_CONFIG_NOSYSTEM": "1",
         "GIT_CONFIG_GLOBAL": os.devnull,
+        # From version 3.0, git would not take its working directory for a bare repository.
+        "GIT_CONFIG_COUNT": "1",
+        "GIT_CONFIG_KEY_0": "safe.bareRepository",
+        "GIT_CONFIG_VALUE_0": "all",
         "GIT_CEILING_DIRECTORIES": str(directory.parent),
         "GIT_NO_REPLACE_OBJECTS": "1",  # a pushed refs/replace/ must not change what is verified or reviewed
     }

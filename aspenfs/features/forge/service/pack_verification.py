@@ -35,8 +35,10 @@ _ZLIB_INFLATION_MAX: Final = 1032
 _OVER_LIMIT: Final = re.compile(r"attempting to allocate (\d+) over limit")
 # git streams blobs above the threshold. Without one it allocates each object, so GIT_ALLOC_LIMIT refuses a
 # huge one before it is inflated. git 2.41 and newer would write a .rev file beside the index.
+# It runs outside any repository, where git would assume its default hash: SHA-256 from version 3.0.
 _INDEX_PACK: Final = (
-    "git", "-c", f"core.bigFileThreshold={sys.maxsize}", "-c", "pack.writeReverseIndex=false", "index-pack"
+    "git", "-c", f"core.bigFileThreshold={sys.maxsize}", "-c", "pack.writeReverseIndex=false",
+    "index-pack", "--object-format=sha1",
 )  # fmt: skip
 
 

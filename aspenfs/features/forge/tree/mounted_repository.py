@@ -1,5 +1,6 @@
 """The state that a mount keeps for one repository: its host-local files, and its recent users."""
 
+import logging
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -7,6 +8,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core.audit import record_read
+from aspenfs.features.forge.core.formats import FIRST_PUSH_ADVICE
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -16,6 +18,8 @@ from aspenfs.features.forge.tree.bare.work_files import WorkFiles
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.lru import Lru
 from aspenfs.vfs.tree import Caller
+
+log = logging.getLogger(__name__)
 
 RECENT_VISIT_NS: Final = 60_000_000_000
 REPEATED_NS: Final = 50_000_000  # far less than the 5 s for which the groups of the host are cached
@@ -90,6 +94,7 @@ class MountedRepository:
         self.pack_names = Lru[Hashable, bytes].of_bytes(PACK_NAMES_BYTES_MAX)
         self.time_ns = forge.clock.time_ns()  # of the last change of a ref, as far as this mount has seen
         self._refs_version = -1
+        self._advised_pusher = 0  # the last thread for which `advise_first_push` has logged
         self._any_loose = -1, False  # as of that version of the objects
 
     @property
@@ -158,6 +163,14 @@ class MountedRepository:
             return
         if (process := self.host.callers.process(thread)) is not None and process.name == b"git":
             replaced.commands[thread] = replaced.commands.get(process.parent, replaced.revision)
+
+    def advise_first_push(self, thread: int) -> None:
+        """Logs advice on SHA-256 once for each process that serves a push while there is no branch."""
+        if thread == self._advised_pusher or self.ref_below(b"refs/heads"):
+            return
+        if self.host.callers.runs(thread, b"git-receive-pack"):
+            self._advised_pusher = thread
+            log.info("first push repository=%s: %s", self.repository.settings.name, FIRST_PUSH_ADVICE)
 
     def drop_abandoned(self) -> None:
         """Removes the host-local files of processes that have exited."""

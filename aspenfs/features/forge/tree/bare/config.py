@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.formats import CREATE_ADVICE
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
 from aspenfs.features.forge.tree.bare.layout import CONFIG
@@ -31,6 +32,7 @@ _ALLOWED: Final = re.compile(
 # Git's probes find no modes and links here, though a work tree has both. A clone raises the version for a
 # while, which means nothing without an extension.
 _IGNORED: Final = (b"core.filemode", b"core.symlinks", b"core.repositoryformatversion")
+_FORMATS: Final = (b"extensions.objectformat", b"extensions.refstorage")
 _SSH_PASSWORD: Final = re.compile(rb"(ssh://[^/:@\[]+):[^/\n]*(?=@)")
 # A user's name can be a token too. The second form is a password with a slash that was not escaped.
 _USER: Final = re.compile(rb"(?<!ssh)://([^/\n]*|[^/:\[\n]*:(?!\d*/).*)@")
@@ -71,6 +73,8 @@ def own_settings(content: bytes) -> bytes:
     """
     settings = _parse(content.replace(_SPARES_PATCHES, b""))
     own = [one for one in settings if one not in _FIXED]
+    if any(one.name in _FORMATS for one in own):
+        raise errors.NotPermitted(CREATE_ADVICE)
     refused = [one for one in own if not _ALLOWED.fullmatch(one.name)]
     if refused := refused or [one for one in _FIXED if one not in settings]:
         name = refused[0].name.decode(errors="replace")

@@ -18,6 +18,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.branch_protection import rules_of, symbolic_ref_chain
+from aspenfs.features.forge.core.formats import FIRST_PUSH_ADVICE
 from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, check_ref, check_repository, printable_ref
 from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
 from aspenfs.features.forge.core.ports import Principal, RefChange
@@ -189,6 +190,8 @@ class ReceivePackServer:
 
     async def advertise(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
         visitor.pusher(repository)
+        if not any(repository.refs.below(HEADS)):
+            log.info("first push repository=%s: %s", repository.settings.name, FIRST_PUSH_ADVICE)
         # Refs of patches appear without names, so that `git push --mirror` does not try to delete them.
         refs = [
             b"%b %b" % (value, b".have" if name.startswith(PATCHES) else name)
