@@ -1,4 +1,4 @@
-"""Deploys from the forge, on changing hosts, equal a fresh clone or fail."""
+"""Deploys from the forge, on changing hosts, equal a fresh clone, or the same commands on a disk."""
 
 import random
 import re
@@ -27,92 +27,141 @@ def hosts():
         yield cluster
 
 
-def test_a_checkout_fails_only_if_it_leaves_a_deleted_file_and_keeps_the_default_branch(hosts):
+class Deployment:
+    """A repository with the branches main and staging and the tags v0 to v3, and a work tree in files/.
+
+    Version N has its number in `f`, and the file `dN/page`. Staging is at v1, and main at v3.
+    """
+
+    def __init__(self, node, name):
+        self.name = name
+        self.source = make(node.base / name, 0)
+        for number in range(4):
+            git(self.source, "rm", "-r", "--ignore-unmatch", "d*")
+            (self.source / f"d{number}").mkdir()
+            (self.source / f"d{number}/page").write_text("text")
+            commit(self.source, "f", str(number))
+            git(self.source, "tag", "-am", "release", f"v{number}")
+        git(self.source, "branch", "staging", "v1")
+        node.call("forge.create", name=name, writers=["*"])
+        git(self.source, "push", "--mirror", node.mountpoint / f"forge/{name}.git")
+        run(node.mountpoint, "install", "-d", "-o", str(NOBODY), f"files/{name}")
+
+    def options(self, top, tree=None):
+        return f"--git-dir={top}/forge/{self.name}.git", f"--work-tree={tree or top / 'files' / self.name}"
+
+    def deploy(self, node, command, outcome=git, *, uid=NOBODY, tree=None):
+        return outcome(node.base, *self.options(node.mountpoint, tree), *command.split(), uid=uid)
+
+    def bare(self, node, command, outcome=git, *, uid=NOBODY):
+        return outcome(node.base, self.options(node.mountpoint)[0], *command.split(), uid=uid)
+
+    def default_branch(self, node):
+        return (node.mountpoint / f"forge/{self.name}.git/HEAD").read_text().strip().rpartition("/")[2]
+
+
+def files_in(tree):
+    return {str(path.relative_to(tree)): path.is_file() and path.read_text() for path in tree.rglob("*")}
+
+
+def version(number):
+    return {f"d{number}": False, f"d{number}/page": "text", "f": str(number)}
+
+
+@pytest.mark.parametrize("seed", range(sized(1, long=8)))
+def test_one_users_commands_on_random_members_give_what_they_give_on_a_disk(hosts, tmp_path, seed):
+    site = Deployment(hosts[1], f"random{seed}")
+    git(tmp_path, "clone", "--bare", site.source, f"forge/{site.name}.git")
+    (tmp_path / "files" / site.name).mkdir(parents=True)
+    chance = random.Random(seed)
+    forms = [
+        *["checkout -qf {}", "reset --hard {}", "clean -fd"] * 2,
+        *["checkout -q {}", "checkout -qf", "checkout -q {} -- .", "reset {}"],
+        *["describe --dirty", "status -sb"],
+    ]
+    commands = ["checkout -qf main"]
+    for _ in range(sized(4, long=10)):
+        for form in chance.sample(forms, len(forms)):
+            revision = chance.choice(["main", "staging", "v0", "v1", "v2", "v3"])
+            commands.append(form.format(revision))
+
+    def outcome(command, top, other_top):
+        done = run(tmp_path, "git", *site.options(top), *command.split())
+        described = git(tmp_path, site.options(other_top)[0], "describe")
+        return done.returncode, done.stdout, described, files_in(other_top / "files" / site.name)
+
+    for count, command in enumerate(commands, 1):
+        members = [node.mountpoint for node in chance.choices(hosts.living, k=2)]
+        assert outcome(command, *members) == outcome(command, tmp_path, tmp_path), commands[:count]
+        assert site.default_branch(hosts[1]) == "main"
+    assert site.bare(hosts[2], "show-ref") == git(tmp_path, site.options(tmp_path)[0], "show-ref")
+
+
+def test_a_checkout_is_ones_own_until_somebody_sets_the_default_branch(hosts):
     first, second, _ = hosts
-    first.call("forge.create", name="r", writers=["*"])
-    work, bare = make(first.base / "checked"), first.mountpoint / "forge/r.git"
-    shared, local = second.mountpoint / "files/out", second.base / "out"
-    run(work, "install", "-d", "-o", str(NOBODY), shared, local)
+    site = Deployment(first, "own")
+    site.deploy(first, "checkout -f staging")
+    site.bare(second, "branch -m staging next")
+    assert site.bare(first, "branch --show-current") == "next"
+    assert site.bare(first, "branch --show-current", uid=0) == "main"
+    for server in ("git-upload-pack", "git upload-pack"):
+        listing = "ls-remote", "--symref", f"--upload-pack={server}", "forge/own.git"
+        assert git(first.mountpoint, *listing, uid=NOBODY).startswith("ref: refs/heads/main")
 
-    def check_out(node, tree, outcome=git, command="checkout -f main", uid=NOBODY):
-        there = f"--git-dir={node.mountpoint}/forge/r.git", f"--work-tree={node.mountpoint / tree}"
-        return outcome(node.base, *there, *command.split(), uid=uid)
+    site.deploy(first, "checkout -f v0")
+    site.deploy(second, "symbolic-ref HEAD refs/heads/next", uid=0)
+    assert site.default_branch(first) == site.bare(first, "branch --show-current") == "next"
 
-    (work / "pages").mkdir()
-    for name in ("pages/old", "setting"):  # the second host has no index, and then a stale one
-        commit(work, name, "withdrawn")
-        git(work, "push", bare, "main", f"main:refs/tags/{name}")
-        check_out(first, "files/out")
-        git(work, "reset", "--hard", "HEAD~")
-        git(work, "push", "-f", bare, "main")
-        for command in ("checkout -f main", "reset --hard"):
-            check_out(second, shared, refused, command)
-        assert f"(1): '{name}'" in second.new_log()
-        (local / "setting").write_text("never in git")
-        check_out(second, local, uid=0)
-        (shared / name).unlink()
-        check_out(second, shared)
-    check_out(second, shared, command="checkout -f tags/setting")
-    check_out(second, shared, command="reset --hard tags/pages/old")
-    assert check_out(second, shared, command="describe --tags") == "pages/old"
-    check_out(second, shared, refused, "commit --allow-empty -m lost")
-    assert ((shared / "pages/old").exists(), (shared / "setting").exists()) == (True, False)
-    own = second.mountpoint / "forge/r.git"
-    refused(own, "update-ref", "--no-deref", "HEAD", "main", uid=NOBODY)
-    assert git(own, "symbolic-ref", "HEAD", uid=NOBODY) == "refs/heads/main"
-    assert git(bare, "rev-parse", "HEAD") == git(work, "rev-parse", "main")
-    check_out(second, shared)
-    assert check_out(second, shared, command="symbolic-ref HEAD") == "refs/heads/main"
-    git(work, "checkout", "--detach")
-    head = commit(work, "f", "on no branch")
-    git(work, "clone", "--bare", work, copy := bare.with_name("detached.git"))
-    assert git(copy, "rev-parse", "HEAD") == head
+    first.call("forge.set", name="own", protect=["main"])  # now the default branch takes an admin
+    site.deploy(first, "checkout -f main")
+    site.bare(second, "symbolic-ref HEAD refs/heads/main", refused)
+    site.bare(second, "symbolic-ref HEAD refs/heads/next")
+    assert site.bare(first, "branch --show-current") == "next"
+    site.bare(second, "update-ref --no-deref HEAD main", refused, uid=0)
+
+    git(site.source, "checkout", "--detach")
+    head = commit(site.source, "f", "on no branch")
+    git(site.source, "clone", "--bare", ".", copy := first.mountpoint / "forge/detached.git")
+    assert git(copy, "rev-parse", "HEAD", uid=NOBODY) == head
 
 
-def test_a_rollback_on_another_host_leaves_no_file_behind_silently(hosts):
+def test_a_commit_on_another_member_needs_a_branch_that_has_not_moved(hosts):
+    first, second, third = hosts
+    site = Deployment(first, "guarded")
+    site.deploy(first, "checkout -f v0")
+    site.deploy(second, "commit --allow-empty -m lost", refused)
+    site.deploy(first, "checkout -f staging")
+    site.deploy(second, "commit --allow-empty -m kept")
+    site.bare(first, "branch -f staging v2", uid=0)
+    site.deploy(third, "commit -am undoing", refused)
+    assert "refs/heads/staging may have changed without your index" in third.new_log()
+
+
+def test_work_trees_on_disks_keep_their_own_index(hosts):
     first, second, _ = hosts
-    work = make(first.base / "rolled")
-    commit(work, "old", "withdrawn")
-    git(work, "rm", "old")
-    commit(work, "new", "premature")
-    git(work, "clone", "--bare", work, first.mountpoint / "forge/rolled.git")
-    (first.mountpoint / "files/rolled").mkdir()
-
-    def check_out(node, revision, outcome=git):
-        there = "--git-dir=forge/rolled.git", "--work-tree=files/rolled"
-        outcome(node.mountpoint, *there, "checkout", "-f", revision)
-
-    check_out(first, "main")
-    for node, revision, left in ((second, "main~", "new"), (first, "main", "old")):
-        check_out(node, revision, refused)
-        assert f"(1): '{left}'" in node.new_log()
-        (node.mountpoint / "files/rolled" / left).unlink()
-        check_out(node, revision)
+    site = Deployment(first, "local")
+    run(second.base, "install", "-d", "-o", str(NOBODY), local := second.base / "on-disk")
+    for number in range(3):
+        site.deploy(first, f"checkout -f v{number}")
+        site.deploy(second, f"checkout -f v{number + 1}", tree=local)
+        assert files_in(first.mountpoint / "files/local") == version(number)
+        assert files_in(local) == version(number + 1)
+    run(first.mountpoint, "rm", "forge/local.git/index", uid=NOBODY)
+    assert site.deploy(first, "ls-files") == ""
 
 
-def test_a_rollback_ends_on_all_hosts_when_somebody_who_may_set_head_names_a_branch(hosts):
+def test_a_pruned_checkout_stops_no_command_and_moves_no_branch(hosts):
     first, second, _ = hosts
-    first.call("forge.create", name="back", writers=["*"])
-    work = make(first.base / "back")
-    for text in ("former", "latest"):
-        commit(work, "page", text)
-    git(work, "push", first.mountpoint / "forge/back.git", "main", "main:next")
-
-    def deploy(node, *revision, uid=0):
-        run(work, "install", "-d", "-o", str(uid), tree := node.base / f"back{uid}")
-        there = "--git-dir=forge/back.git", f"--work-tree={tree}"
-        git(node.mountpoint, *there, "checkout", "-f", *revision, uid=uid)
-        return (tree / "page").read_text().strip()
-
-    by_writer = partial(deploy, second, "main", uid=NOBODY)
-    change = partial(second.call, "forge.set", name="back")
-    for end in (by_writer, partial(change, branch="next"), *[partial(change, branch="main")] * 2):
-        assert deploy(first, "main~") == deploy(first) == "former"
-        end()
-        assert deploy(first) == "latest"
-    change(protect=["main"])  # now HEAD takes an admin
-    deploy(first, "main~")
-    assert (by_writer(), deploy(first)) == ("latest", "former")
+    site = Deployment(first, "pruned")
+    site.deploy(first, "checkout -f v3")
+    site.bare(first, "branch -f main v2")
+    site.bare(first, "tag -d v3")
+    first.aspen("forge", "gc", "pruned", "--prune", "now", "--force")
+    site.bare(second, "log --all")
+    site.deploy(second, "reset --hard v0")
+    site.deploy(second, "clean -fd")
+    assert files_in(first.mountpoint / "files/pruned") == version(0)
+    assert site.bare(first, "describe main") == "v2"
 
 
 def install_recipe(hosts):

@@ -82,7 +82,7 @@ class ForgeRowCheck:
             except _UNREADABLE as error:
                 yield where, (f"a row cannot be read: {error}", None)
         lfs = rows.LFS_OBJECT, rows.LFS_PART, rows.LFS_LOCK
-        for kind in (*rows.PLAIN, rows.PACK, rows.LOOSE, *lfs, rows.PIJUL_CHANGE):
+        for kind in (*rows.PLAIN, *rows.CHECKOUTS, rows.PACK, rows.LOOSE, *lfs, rows.PIJUL_CHANGE):
             for identity in sorted({key[: rows.ID_BYTES] for key, _ in self._below(kind)} - known.keys()):
                 yield (
                     f"repository {identity.hex()}",

@@ -22,6 +22,8 @@ PART: Final = KEYSPACE + b"q"  # id, name of a pack or object, number -> time, d
 COLLECTION: Final = KEYSPACE + b"C"  # id -> the state of its garbage collection
 MIRROR: Final = KEYSPACE + b"M"  # id -> its mirroring
 GIT_CONFIG: Final = KEYSPACE + b"G"  # id, uid -> the user's own part of `config`
+OWN_HEAD: Final = KEYSPACE + b"H"  # id, uid -> what HEAD says to that user's git
+CHECKED_OUT: Final = KEYSPACE + b"W"  # id, uid -> CheckedOut
 # Git LFS: docs/dev/design/forge.md.
 LFS_OBJECT: Final = KEYSPACE + b"L"  # id, oid -> LfsObject
 LFS_PART: Final = KEYSPACE + b"Q"  # id, upload, number -> digests
@@ -45,6 +47,7 @@ IMPORT: Final = KEYSPACE + b"I"  # id, ... -> what was last imported: `tracker/i
 _TRACKER: Final = (LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, IMPORT, THREAD, CHECKS)
 # The rows of a repository, many of each kind, that name no chunks.
 PLAIN: Final = (REF, REFLOG, GIT_CONFIG, CHANNEL, *_TRACKER)
+CHECKOUTS: Final = (OWN_HEAD, CHECKED_OUT)  # alike, but snapshots do not keep them
 ID_BYTES: Final = 8
 TIME_BYTES: Final = 8
 DIGEST_BYTES: Final = 32

@@ -3,10 +3,10 @@
 """
 
 import logging
-import marshal
 import os
 import shutil
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+import tempfile
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -19,10 +19,11 @@ from aspenfs import errors
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.objects import loose
 from aspenfs.features.forge.core.repository import Repository, pack_name
-from aspenfs.features.forge.service import lfs, work_tree_search
+from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.fsck import check_objects
 from aspenfs.features.forge.service.git_process import ConcurrencyLimit
 from aspenfs.features.forge.service.last_commits import LastCommits
+from aspenfs.features.forge.service.pack_cache import disk_errors
 from aspenfs.features.forge.service.pack_verification import (
     DescriptorSource,
     DiskSource,
@@ -36,15 +37,13 @@ from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.saved_indexes import SavedIndexes
 from aspenfs.features.forge.service.spool import FileSpool, leave, take
 from aspenfs.features.forge.service.ssh_socket import SshSocket
-from aspenfs.host import callers, python_child
+from aspenfs.features.forge.tree.bare.work_files import WORK_FILE_BYTES_MAX
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.mount_table import aspen_mounts
 from aspenfs.seams import Clock, Succession
-from aspenfs.vfs.tree import Caller
 
 log = logging.getLogger(__name__)
 
-_SEARCH_S: Final = 30  # of a work tree; the repository's directory is locked meanwhile
 AT_ONCE_BYTES: Final = 1024  # a loose object of that size inflates to 1 MiB at most, and needs no thread
 
 
@@ -83,16 +82,18 @@ class GitHost:
     def take_spools(self, left: Any) -> list[FileSpool] | None:
         return take(self._succession, left, self.directory)
 
-    async def find_checked_out(self, caller: Caller, files: Mapping[bytes, set[bytes]]) -> list[bytes] | None:
-        module, ids = work_tree_search.__name__, (caller.pid, caller.uid, caller.gid)
-        options = python_child.prepare_bare(module, *ids, imports=[module, callers.__name__])
-        with trio.move_on_after(_SEARCH_S), suppress(OSError):
-            given = marshal.dumps(dict(files))
-            done = await trio.run_process(
-                options.pop("args"), stdin=given, capture_stdout=True, check=False, **options
-            )
-            return None if done.returncode else done.stdout.split(b"\0")[:-1]
-        return None
+    async def index_of(self, repository: Repository, tree: bytes) -> bytes:
+        with disk_errors(), tempfile.TemporaryDirectory(dir=self.directory) as scratch:
+            index = trio.Path(scratch, "index")
+            async with self.git.session(repository) as git:
+                done = await git("read-tree", tree, environment={"GIT_INDEX_FILE": str(index)})
+            if "No space left" in done.stderr or "Out of diskspace" in done.stderr:
+                raise errors.NoSpace(f"no space in {self.directory} for an index: free space on that disk")
+            if done.code:
+                raise errors.NotFound(f"git cannot read the tree {tree.decode()}: {done.stderr[-200:]!a}")
+            if (await index.stat()).st_size > WORK_FILE_BYTES_MAX:
+                raise errors.TooLarge(f"the tree {tree.decode()} has too many files")
+            return await index.read_bytes()
 
     def is_replicated(self, device: int) -> bool:
         return any(os.makedev(one.major, one.minor) == device for one in aspen_mounts())

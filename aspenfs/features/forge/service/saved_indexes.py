@@ -1,9 +1,8 @@
 """Keeps the git indexes of `git --work-tree` on this host's disk, in one file for each repository and uid.
-A second file names the base of each index, and a third its detached HEAD.
+Files beside it have its base, the place of its work tree, and a detached HEAD as release 0.6.0 keeps it.
 """
 
 import os
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -42,7 +41,7 @@ class SavedIndexes:
             await trio.to_thread.run_sync(write, self._path(repository, uid))
 
     async def remove(self, repository: bytes, uid: int) -> None:
-        for suffix in (".base", ""):
+        for suffix in (".base", ".place", ""):
             await trio.Path(self._path(repository, uid, suffix)).unlink(missing_ok=True)
 
     def base(self, repository: bytes, uid: int) -> bytes:
@@ -51,20 +50,22 @@ class SavedIndexes:
         except FileNotFoundError:
             return b""
 
-    def matched_ns(self, repository: bytes, uid: int) -> int:
-        for suffix in (".base", ""):
-            with suppress(FileNotFoundError):
-                return self._path(repository, uid, suffix).stat().st_mtime_ns
-        return 0
-
     def set_base(self, repository: bytes, uid: int, commit: bytes) -> None:
         """Neither syncs nor fails: a missing or outdated base only makes the forge refuse a commit."""
         path = self._path(repository, uid, ".base")
         with suppress(OSError):
             if commit != self.base(repository, uid):
                 path.write_bytes(commit)
-            now_ns = time.time_ns()  # the kernel's own stamp may precede that of the commit's reflog entry
-            os.utime(path, ns=(now_ns, now_ns))
+
+    def is_in_mount(self, repository: bytes, uid: int) -> bool | None:
+        try:
+            return self._path(repository, uid, ".place").read_bytes() == b"mount"
+        except FileNotFoundError:
+            return None
+
+    async def set_in_mount(self, repository: bytes, uid: int, is_in_mount: bool) -> None:
+        if is_in_mount != self.is_in_mount(repository, uid):
+            await self._write(self._path(repository, uid, ".place"), b"mount" if is_in_mount else b"disk")
 
     def head(self, repository: bytes, uid: int) -> bytes:
         try:
@@ -74,12 +75,16 @@ class SavedIndexes:
 
     async def set_head(self, repository: bytes, uid: int, head: bytes) -> None:
         path = self._path(repository, uid, ".head")
-        with disk_errors():
-            if head:
-                self._directory.mkdir(mode=0o700, exist_ok=True)
-                await trio.to_thread.run_sync(write_file, path, head)
-            else:
+        if head:
+            await self._write(path, head)
+        else:
+            with disk_errors():
                 path.unlink(missing_ok=True)
+
+    async def _write(self, path: Path, content: bytes) -> None:
+        with disk_errors():
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            await trio.to_thread.run_sync(write_file, path, content)
 
     def drop_deleted(self, exists: Callable[[bytes], object]) -> None:
         for path in self._directory.glob("[0-9a-f]" * 16 + "-*"):

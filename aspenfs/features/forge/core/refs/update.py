@@ -22,7 +22,7 @@ from aspenfs.features.forge.core.branch_protection import (
 from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, printable_ref
 from aspenfs.features.forge.core.policy import GIT, RefRule, change_settings, pack_settings
 from aspenfs.features.forge.core.ports import Principal, RefChange
-from aspenfs.features.forge.core.refs import dates, default_branch, detached, reflog
+from aspenfs.features.forge.core.refs import checkouts, dates, default_branch, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_between, is_ancestor
 from aspenfs.features.forge.core.refs.connectivity import check_complete
 from aspenfs.features.forge.core.refs.mirrored import BY_MIRROR, check_not_mirrored
@@ -291,7 +291,7 @@ class _Attempt:
             self._check_patch_ref(change)
         self._expect(name, old)
         if name == b"HEAD":
-            self._plan.operations.extend(detached.end_all(repository))
+            self._plan.operations.extend(checkouts.clear_heads(repository))
         if old == new and merging is None:
             return
         if self._who.token != BY_MIRROR:

@@ -18,8 +18,7 @@ from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, check_ref
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
-from aspenfs.features.forge.core.refs import detached
-from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC, read_ref
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.core.refs.update import RefChange
 from aspenfs.features.forge.core.repository import pack_name
@@ -329,25 +328,29 @@ class GitWriteHandler:
         return await self._take_index(file, new_path, pack[2])
 
     async def _store_head(self, lock: LocalFile) -> None:
-        """Sets the default branch, or detaches the HEAD of the caller's work tree."""
-        area, value = self.area, lock.content(REF_FILE_BYTES_MAX).strip()
-        if not area.creation.note_head(self._caller) and OBJECT_ID.fullmatch(value):
-            if area.work.has_work_tree(self._caller):
-                await area.work.detach(value, self._caller, self._who)
-                return
-            if (lock.base or b"").startswith(SYMBOLIC):
-                raise errors.NotPermitted(
-                    "a detached HEAD would leave all users without a default branch: "
-                    "check a tag or commit out with `git --work-tree=DIR read-tree --reset -u REVISION`"
-                )
-        # Each checkout writes HEAD, which may take an admin.
-        settings = area.repository.settings
-        attaches = (
-            detached.may_exist(area.repository) and not settings.rules and settings.may_write(self._who)
-        )
-        if value != lock.base or attaches or settings.may_administer(self._who):
+        """Sets the caller's own HEAD in a checkout, and otherwise the default branch."""
+        work = self.area.work
+        value = read_ref(lock.content(REF_FILE_BYTES_MAX))
+        is_clone = self.area.creation.note_head(self._caller)
+        detaches = OBJECT_ID.fullmatch(value) and (lock.base or b"").startswith(SYMBOLIC)
+        if not is_clone and work.heads.is_set_by(self._caller, value):
+            await work.heads.set(self._user.uid, value)
+        elif detaches and not is_clone:
+            raise errors.NotPermitted(
+                "a detached HEAD would leave all users without a default branch: "
+                "check a tag or commit out with `git --work-tree=DIR read-tree --reset -u REVISION`"
+            )
+        else:
+            await self._set_default_branch(lock, value)
+        await work.note_head(self._caller)
+
+    async def _set_default_branch(self, lock: LocalFile, value: bytes) -> None:
+        settings = self.area.repository.settings
+        may_set = settings.may_administer(self._who) or (settings.may_write(self._who) and not settings.rules)
+        # Anybody may name the present one, as a hidden git does in each checkout.
+        if value != lock.base or may_set:
             await self._transaction().commit(b"HEAD.lock", lock)
-        await area.work.attach(self._caller)
+        await self.area.work.heads.attach(self._user.uid, value)
 
     # --- objects ---
 

@@ -1,0 +1,101 @@
+"""Gives a user the same git index on every host, if their work tree is in the mount.
+
+Git deletes only the files that its index lists, and `git clean` all the others. So the index of a work tree
+that hosts share must be shared too. It is replicated as the id of its tree, from which another host makes it
+anew. After `git add`, a mixed reset or a checkout of paths, git knows no tree, so the index is stored whole.
+
+The index of a work tree on a host's own disk stays on that host. The format is in gitformat-index(5).
+"""
+
+import logging
+import re
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.refs import checkouts
+from aspenfs.features.forge.core.refs.checkouts import CheckedOut
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile
+from aspenfs.limits import KIB
+
+log = logging.getLogger(__name__)
+
+STORED_INDEX_BYTES_MAX: Final = 512 * KIB  # some 5,000 files, in one row
+_ENTRY_COUNT: Final = slice(8, 12)
+_FIRST_STAT: Final = slice(12, 36)  # times, device and inode of the first entry's file
+_FIRST_DEVICE: Final = slice(28, 32)
+_ROOT_TREE: Final = re.compile(rb"TREE.{4}\0\d+ \d+\n(.{20})", re.DOTALL)  # the extension "Cache tree"
+
+
+class ReplicatedIndex:
+    """The index of one user in one repository, during one call of git."""
+
+    def __init__(self, repository: Repository, uid: int, host: ForgeHost) -> None:
+        self._repository = repository
+        self._uid = uid
+        self._host = host
+
+    async def publish(self, index: LocalFile, former: LocalFile | None) -> None:
+        """Notes where the work tree of a new index is, and replicates the index if that is in the mount."""
+        content = _content(index)
+        # Git keeps the entry of an unchanged file, though the mount may have another device number by now.
+        is_entry_kept = content[_FIRST_STAT] in _content(former)
+        is_in_mount = self._is_in_mount(content, is_device_current=not is_entry_kept)
+        if is_in_mount and checkouts.are_replicated(self._repository):
+            await self._store(_describe(content, index.time_ns))
+        if is_in_mount is not None:
+            await self._host.indexes.set_in_mount(self._repository.id, self._uid, is_in_mount)
+
+    async def _store(self, new: CheckedOut) -> None:
+        if len(new.index_file) <= STORED_INDEX_BYTES_MAX:
+            await checkouts.set_checked_out(self._repository, self._uid, new)
+        else:
+            self._log_unshared("it has staged changes, and is too large")
+            await checkouts.forget_checked_out(self._repository, self._uid)  # or it would replace this one
+
+    async def replacement(self, own: LocalFile | None) -> tuple[bytes, int] | None:
+        """Returns the content and time of the index that another host has published, unless `own` will do."""
+        wanted = checkouts.checked_out(self._repository, self._uid)
+        if wanted is None:
+            return None
+        content = _content(own)
+        if wanted.has_same_files(_describe(content, 0)) or self._is_in_mount(content) is False:
+            return None
+        try:
+            made = wanted.index_file or await self._host.index_of(self._repository, wanted.tree)
+        except (errors.NotFound, errors.NotSupported, errors.TooLarge) as error:
+            # Such an error lasts, so it would also stop the checkout that makes a new index.
+            self._log_unshared(str(error))
+            return None
+        await self._host.indexes.set_in_mount(self._repository.id, self._uid, True)
+        return made, wanted.time_ns
+
+    async def remove(self) -> None:
+        if self._host.indexes.is_in_mount(self._repository.id, self._uid):
+            await checkouts.forget_checked_out(self._repository, self._uid)
+
+    def _is_in_mount(self, content: bytes, *, is_device_current: bool = False) -> bool | None:
+        """Whether the work tree of an index is in the mount, or None if git has not looked at it yet."""
+        noted = self._host.indexes.is_in_mount(self._repository.id, self._uid)
+        device = int.from_bytes(content[_FIRST_DEVICE]) if any(content[_ENTRY_COUNT]) else 0
+        if device and (is_device_current or noted is None):
+            return self._host.is_replicated(device)
+        return noted
+
+    def _log_unshared(self, cause: str) -> None:
+        log.info(
+            "index not replicated repository=%s uid=%d: %s; run `git checkout -f`, then `git clean`",
+            self._repository.settings.name,
+            self._uid,
+            cause,
+        )
+
+
+def _content(index: LocalFile | None) -> bytes:
+    return index.spool.read(0, index.size) if index else b""
+
+
+def _describe(content: bytes, time_ns: int) -> CheckedOut:
+    if root := _ROOT_TREE.search(content):
+        return CheckedOut(root[1].hex().encode(), b"", time_ns)
+    return CheckedOut(b"", content, time_ns)
