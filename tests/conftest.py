@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Generator
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -51,7 +52,19 @@ def _is_worker(config: pytest.Config) -> bool:
     return hasattr(config, "workerinput")
 
 
+def _require_libraries() -> None:
+    missing = [
+        name for name in ("trio", "pyfuse3", "hypothesis", "hvac", "pytest_timeout") if not find_spec(name)
+    ]
+    if missing:
+        raise pytest.UsageError(
+            f"this Python lacks {', '.join(missing)}: run tools/test, which installs what the tests need, "
+            "and takes pytest's arguments"
+        )
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    _require_libraries()
     isolate_from_host(config)
     isolate_from_aws()
     gc.set_threshold(20_000)  # by default, every 700th new object starts a collection

@@ -36,10 +36,17 @@ def overwrite_in_place(descriptor: int) -> None:
     """Asks Btrfs to overwrite an empty file's later content in place, which needs no free space (chattr +C).
     Other file systems refuse or ignore that.
     """
-    flags = (ctypes.c_int * 2)()
     with suppress(OSError):
-        fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
-        flags[0] = flags[0] & ~(_FS_COMPR_FL | _FS_NOCOMP_FL) | _FS_NOCOW_FL
+        change_inode_flags(descriptor, add=_FS_NOCOW_FL, remove=_FS_COMPR_FL | _FS_NOCOMP_FL)
+
+
+def change_inode_flags(descriptor: int, *, add: int = 0, remove: int = 0) -> None:
+    """Changes the flags that chattr(1) sets (ioctl_iflags(2)), unless they are so already. Raises OSError."""
+    flags = (ctypes.c_int * 2)()  # the kernel uses an int, although the numbers have the size of a long
+    fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
+    wanted = flags[0] & ~remove | add
+    if wanted != flags[0]:
+        flags[0] = wanted
         fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, flags)
 
 

@@ -4,21 +4,16 @@ A file that is saved there never reaches the cluster, and the next mount covers 
 while aspenfs is not mounted at the path.
 """
 
-import fcntl
 import os
 import shlex
-import struct
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from aspenfs.host import conditions
+from aspenfs.host import conditions, linux
 from aspenfs.host.mount_table import read_mounts
 
 _NAMES_SHOWN: Final = 3
-_FLAGS: Final = struct.Struct("I")  # ioctl_iflags(2), although the numbers have the size of a long
-_FS_IOC_GETFLAGS: Final = 0x8000_6601 | struct.calcsize("l") << 16
-_FS_IOC_SETFLAGS: Final = 0x4000_6602 | struct.calcsize("l") << 16
 _FS_IMMUTABLE_FL: Final = 0x10
 
 
@@ -46,8 +41,9 @@ def set_immutable(path: str | os.PathLike[str], is_immutable: bool) -> None:
     """Does what `chattr +i` or `chattr -i` does. Unlike a mode, it stops root too. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        (old,) = _FLAGS.unpack(fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, _FLAGS.pack(0)))
-        if bool(old & _FS_IMMUTABLE_FL) != is_immutable:
-            fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, _FLAGS.pack(old ^ _FS_IMMUTABLE_FL))
+        if is_immutable:
+            linux.change_inode_flags(descriptor, add=_FS_IMMUTABLE_FL)
+        else:
+            linux.change_inode_flags(descriptor, remove=_FS_IMMUTABLE_FL)
     finally:
         os.close(descriptor)

@@ -43,11 +43,6 @@ ABILITIES: Final = {
         "--cap-add SYS_ADMIN --cap-add NET_ADMIN",
         "unshare -n ip link add probe type bridge",
     ),
-    "secrets": Ability(
-        "memory that cannot be swapped",
-        "--cap-add IPC_LOCK",
-        "test $(wc -l < /proc/swaps) = 1 || setpriv -dd | grep -q '^Effective.*ipc_lock' || ulimit -l 65536",
-    ),
     "immutable": Ability("immutable files", "--cap-add LINUX_IMMUTABLE", "chattr +i . && chattr -i ."),
     "devices": Ability("CAP_MKNOD", "--cap-add MKNOD", "mknod f c 1 3"),
     "tracing": Ability(

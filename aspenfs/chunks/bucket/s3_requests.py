@@ -282,7 +282,9 @@ class S3Requests:
             return errors.AlreadyExists(f"{path} exists already")
         if status in expected and status == 416:
             return errors.OutOfRange(f"{path} is too short")
-        if status == 507 or _FULL.search(code):
+        # Garage answers AccessDenied, and names its quota only in the text.
+        names_quota = status == 403 and "quota is reached" in str(response.get("Error", {}).get("Message"))
+        if status == 507 or _FULL.search(code) or names_quota:
             return errors.BucketFull(f"{self._address} is full ({answer}); free space or raise its quota")
         headers = response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
         if code in _EXPIRED and isinstance(self._made.credentials, RefreshableCredentials):

@@ -252,7 +252,9 @@ def test_a_pause_beyond_the_patience_fails_all_requests_at_once(proxy: Proxy) ->
 
 
 def test_lasting_faults_are_not_retried_and_name_the_next_step(proxy: Proxy) -> None:
+    of_garage = b"<Error><Code>AccessDenied</Code><Message>Bucket size quota is reached</Message></Error>"
     cases: list[tuple[Fault, type[Exception], str]] = [
+        (page(403, of_garage), errors.BucketFull, "raise its quota"),
         (error(403, "QuotaExceeded"), errors.BucketFull, "raise its quota"),
         (error(507, ""), errors.BucketFull, "is full"),
         (error(403, "InvalidAccessKeyId"), errors.BucketRefused, "aspen chunks login"),

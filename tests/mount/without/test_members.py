@@ -157,6 +157,7 @@ def test_a_mount_that_fails_names_the_flag_and_starts_nothing(stranger: Node, co
 
 
 @pytest.mark.needs("mounts")
+@pytest.mark.usefixtures("unforked")  # a forked successor would escape the limits
 def test_with_swap_and_no_locked_memory_secrets_work_with_a_warning_unless_the_lock_is_required(stranger):
     swaps = stranger.base / "swaps"
     shares = stranger.base / "shares"
