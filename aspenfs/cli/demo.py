@@ -34,7 +34,6 @@ _MEMBERS: Final = "a", "b", "c"
 _ENDING: Final = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 # These variables could lead a command to a real node, login, repository or service manager.
 _DROPPED: Final = "ASPEN_", "VAULT_", "BAO_", "GIT_", "XDG_", "NOTIFY_SOCKET", "WATCHDOG_"
-_EVERYTHING: Final = 'path "*" { capabilities = ["create", "read", "update", "delete", "list", "sudo"] }'
 _PROGRAM: Final = 'from pathlib import Path\n\nport = {}\nprint("listening on", port)\n'
 
 
@@ -188,9 +187,8 @@ class _DemoCluster:
             self._run("aspen", "secrets", "put", "secret/app/mail", "value=an-example-token")
 
     def _add_people(self) -> None:
-        self._password = json.loads(self._run("aspen", "account", "add", "demo", "--json"))["password"]
-        self._run("aspen", "secrets", "write", "sys/policies/acl/admin", f"policy={_EVERYTHING}")
-        self._run("aspen", "identity", "group", "admins", "--add", "demo", "--policies", "admin")
+        added = self._run("aspen", "account", "add", "demo", "--admin", "--json")
+        self._password = json.loads(added)["password"]
         self._run("aspen", "account", "add", "ann")
 
     def _add_forge(self) -> None:

@@ -164,6 +164,29 @@ def look_up(is_group: bool, name: str, number: int) -> tuple[str, int | None]:
     return own_name, own_number
 
 
+def supplementary_members(gid: int) -> list[pwd.struct_passwd]:
+    """Returns the members of a group that have another primary group."""
+    try:
+        names = getgrgid(gid).gr_mem
+    except (KeyError, OverflowError, OSError):
+        return []
+    members = []
+    for name in names:
+        with suppress(KeyError, OSError):  # a group can list an account that was removed
+            members.append(getpwnam(name))
+    return [member for member in members if member.pw_gid != gid]
+
+
+def group_members(group: str) -> list[tuple[int, int]]:
+    """Returns the uid and primary gid of all members of the group with this name or gid."""
+    try:
+        gid = int(group) if group.isdecimal() else getgrnam(group).gr_gid
+    except (KeyError, ValueError, OSError):
+        return []
+    primary = [(uid, gid) for uid in uids_with_gid(gid)]
+    return primary + [(member.pw_uid, member.pw_gid) for member in supplementary_members(gid)]
+
+
 def uids_with_gid(gid: int) -> list[int]:
     """Returns the listed users whose primary group this is. It may wait for a directory service."""
     return [entry.pw_uid for entry in getpwall() if entry.pw_gid == gid]

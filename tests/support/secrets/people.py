@@ -8,6 +8,7 @@ import trio
 import trio.testing
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
+from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.logins import methods
 from aspenfs.access.core.logins.approle import AppRoles
@@ -112,6 +113,17 @@ class Place(Secrets):
 
 def new_key():
     return public_text(ed25519.Ed25519PrivateKey.generate().public_key()).strip()
+
+
+def with_older_member(store):
+    """Keeps the feature level where it is, as a member with an earlier release does."""
+
+    async def require_level(level):
+        if level > store.level:
+            raise errors.UpgradeNeeded(f"this needs feature level {level}")
+
+    store.is_only_member = False
+    store.require_level = require_level
 
 
 def suspend_commits(store):

@@ -1,32 +1,43 @@
-"""Computes a user's rights before and after `aspen secrets allow` or `disallow`, by calling `decide`.
+"""Computes what somebody may do after `aspen secrets allow` or `disallow`, by calling `decide`.
 
-Only the most specific rule applies to a path, so a new rule can hide another, or be hidden itself. A pattern
+That can differ from the grant, since a `deny` keeps it from holding, and other rules can give more. A pattern
 is tried as a path, in which `*` and `+` stand for a name that no rule has. A pattern of hosts is tried alike.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from itertools import zip_longest
+from typing import NamedTuple
 
-from aspenfs import errors
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.identity.people import Accounts, People
 from aspenfs.access.core.identity.rows import ENTITY, GROUP
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
-from aspenfs.access.core.logins.grant_texts import undelete_paths
+from aspenfs.access.core.logins.grant_texts import GrantLine, undelete_paths
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser, identity_by_rules
+from aspenfs.access.core.policies.policy import matches
 from aspenfs.access.core.policies.policy_store import PolicyStore
-from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
 from aspenfs.access.core.system.status import NodeDescription
 
 MemberNames = Mapping[str, Mapping[AccountName, HostAnswer]]  # by host
 Granted = Sequence[tuple[UnixUser, Mapping[str, Sequence[str]]]]  # grants, with their capabilities by path
 
 
+class NamedCaller(NamedTuple):
+    """One of the ways in which somebody calls, with their name for messages."""
+
+    name: str
+    identity: CallerIdentity
+
+
 class GrantJudge:
-    """`wanted` is the rule that a request names, and `rules` are all rules of auth/unix."""
+    """`wanted` is the rule that a request names, and `rules` are all rules of auth/unix.
+
+    Its loops let other tasks run at each step, since a holder can have many paths, and a group many members.
+    """
 
     def __init__(
         self, people: People, policies: PolicyStore, accounts: Accounts, node: NodeDescription
@@ -67,38 +78,62 @@ class GrantJudge:
                     warnings += filter(None, [grant.mismatch(host or "this host", some[name])])
         return found, list(dict.fromkeys(warnings))
 
-    async def check_no_loss(
-        self,
-        wanted: UnixUser,
-        before: Collection[UnixUser],
-        after: Collection[UnixUser],
-        texts: Mapping[str, str],
-    ) -> list[str]:
-        """Raises InvalidArgument if the rules `after` and the policies `texts` take a right from a user.
+    def has_account(self, uid: int) -> bool:
+        return self._accounts(str(uid)) is not None
 
-        A uid without an account may have any group, so a loss in a group of another number is only returned
-        as a warning.
-        """
-        warnings, others = list[str](), list[tuple[int, int]]()
-        if wanted.gid is not None:
-            uids = await self._node.in_turn(lambda: self._node.uids_with_gid(wanted.gid or 0))
-            unlisted = [] if self._accounts(str(wanted.gid)) else [wanted.gid]
-            users = [(uid, wanted.gid) for uid in (ID_MAX, *uids, *unlisted)]
-        else:
-            users = [(uid := wanted.uid or 0, self._ids(wanted)[1])]
-            if not self._accounts(str(uid)):
-                others = [(uid, gid) for gid in sorted({one.gid for one in before if one.gid is not None})]
-        for ids in dict.fromkeys([*users, *others]):
-            own = _of(ids, after)
-            for host in self._hosts(own):
-                old = await self._subject(ids, _of(ids, before), host, {}, {})
-                if loss := _loss(old, await self._subject(ids, own, host, texts, {})):
-                    who = f"gid {ids[1]}" if ids[0] == ID_MAX else f"uid {ids[0]}"
-                    if ids not in users:
-                        warnings.append(f"with the primary group {ids[1]}, {who} has lost {loss}")
-                        break
-                    raise _refusal(who, loss)
-        return warnings
+    async def ids_served(self, wanted: UnixUser) -> list[tuple[int, int]]:
+        """Returns the uid and gid of each known user of a rule. ID_MAX stands for a group's other users."""
+        gid = wanted.gid
+        if gid is None:
+            return [self._ids(wanted)]
+        uids = await self._node.in_turn(lambda: self._node.uids_with_gid(gid))
+        unlisted = [] if self.has_account(gid) else [gid]  # a uid without an account is its own gid
+        return [(uid, gid) for uid in (ID_MAX, *uids, *unlisted)]
+
+    async def members_of(self, group: str) -> list[tuple[int, int]]:
+        """Returns the uid and primary gid of this host's members of a Unix group, also supplementary ones."""
+        return list(await self._node.in_turn(lambda: self._node.group_members(group)))
+
+    async def processes(
+        self, users: Iterable[tuple[int, int]], rules: Collection[UnixUser], holds_on: Callable[[str], bool]
+    ) -> list[NamedCaller]:
+        """Returns a process of each user on each host where a grant holds."""
+        found = []
+        for ids in users:
+            account = self._accounts(str(ids[0]))
+            name = account.name if account else f"uid {ids[0]}"
+            hosts = filter(holds_on, self.hosts_of(ids, rules))
+            found += [NamedCaller(name, await self.process(ids, rules, host)) for host in hosts]
+        return found
+
+    async def kept_out(self, callers: Iterable[NamedCaller], lines: Sequence[GrantLine]) -> list[str]:
+        """Returns the names of those whom a `deny` keeps from all or part of what stored `lines` allow."""
+        names = set()
+        for name, caller in callers:
+            await self._node.sleep(0)
+            if _is_kept_out(Subject(unsuspended(caller), await self._policies.acl(caller)), lines):
+                names.add(name)
+        return sorted(names)
+
+    async def effects_for(
+        self, caller: CallerIdentity, granted: Mapping[str, Sequence[str]], named: Sequence[str]
+    ) -> list[JSON]:
+        """Returns what `effects` does, for a caller whose rights are the same on all hosts."""
+        subject = Subject(caller, await self._policies.acl(caller))
+        implied = set(undelete_paths(granted).values())
+        told: dict[str, tuple[str, ...]] = {}  # the capabilities by path
+        found = []
+        for path in dict.fromkeys((*granted, *named)):
+            if path not in implied:
+                await self._node.sleep(0)
+                told[path] = capabilities_at(subject, path)
+                unexpected = set(granted.get(path, ())) ^ set(told[path])
+                found.append((path, told[path], deciding_rule(subject, path, unexpected)))
+        found += await self._differences(subject, told)
+        return [
+            {"path": path, "capabilities": list(words), "hosts": ["*"], "except": [], "rule": rule}
+            for path, words, rule in found
+        ]
 
     async def effects(
         self,
@@ -115,20 +150,21 @@ class GrantJudge:
         """
         ids, found = self._ids(wanted), dict[tuple[str, tuple[str, ...], str], list[str]]()
         paths = dict.fromkeys([*(path for _, some in granted for path in some), *named])
-        hosts = self._hosts(own := _of(ids, rules))
+        hosts = self.hosts_of(ids, rules)
         for host in hosts:
-            subject = await self._subject(ids, own, host, {}, names.get(host, {}))
+            caller = await self.process(ids, rules, host, names.get(host))
+            subject = Subject(caller, await self._policies.acl(caller))
             told: dict[str, tuple[str, ...]] = {}
             for path in paths:
+                await self._node.sleep(0)
                 given = {word for grant, some in granted if grant.is_for(host) for word in some.get(path, ())}
                 if given or path in named:
-                    words = told[path] = _capabilities(subject, path)
+                    words = told[path] = capabilities_at(subject, path)
                     if given or words:
-                        found.setdefault((path, words, _rule(subject, path, given ^ {*words})), []).append(
-                            host
-                        )
-            for exception in _exceptions(subject, told):
-                found.setdefault(exception, []).append(host)
+                        rule = deciding_rule(subject, path, given ^ {*words})
+                        found.setdefault((path, words, rule), []).append(host)
+            for difference in await self._differences(subject, told):
+                found.setdefault(difference, []).append(host)
         found |= {(path, (), ""): hosts for path in named if all(path != key[0] for key in found)}
         return [
             {
@@ -148,108 +184,92 @@ class GrantJudge:
         account = self._accounts(str(wanted.uid))
         return wanted.uid, int(account.groups[0]) if account and account.groups else wanted.uid
 
-    def _hosts(self, rules: Iterable[UnixUser]) -> list[str]:
+    def hosts_of(self, ids: tuple[int, int], rules: Iterable[UnixUser]) -> list[str]:
+        """Returns the names and patterns of all hosts between which a user's rights can differ."""
         members = (name.lower() for name in self._node.hosts() if name)
-        return sorted({"*", *members, *(host for rule in rules for host in rule.hosts)})
+        return sorted({"*", *members, *(host for rule in _of(ids, rules) for host in rule.hosts)})
 
-    async def _subject(
+    async def process(
         self,
         ids: tuple[int, int],
         rules: Iterable[UnixUser],
         host: str,
-        texts: Mapping[str, str],
-        names: Mapping[AccountName, HostAnswer],
-    ) -> Subject:
+        names: Mapping[AccountName, HostAnswer] | None = None,
+    ) -> CallerIdentity:
+        """Returns the identity of a process. `names` has what its host calls accounts, if that is known."""
+
         def look_up(is_group: bool, name: str, number: int) -> HostAnswer:
-            return names.get(AccountName(is_group, name, number)) or self._node.look_up(
-                is_group, name, number
-            )
+            answer = names.get(AccountName(is_group, name, number)) if names else None
+            return answer or self._node.look_up(is_group, name, number)
 
-        known = await self._people.of_process(identity_by_rules(rules, *ids, None, host, look_up))
-        return Subject(known, await self._policies.acl_with(known, texts))
+        await self._node.sleep(0)
+        return await self._people.of_process(identity_by_rules(_of(ids, rules), *ids, None, host, look_up))
+
+    async def _differences(
+        self, subject: Subject, told: dict[str, tuple[str, ...]]
+    ) -> list[tuple[str, tuple[str, ...], str]]:
+        """Returns each path whose capabilities differ from those of the nearest folder in `told`, with them
+        and with its rule. It is added to `told`, since a path below it can differ again.
+        """
+        patterns = [path for path, _, _ in (*subject.acl.listed(), *subject.acl.listed_additions())]
+        inner: set[str] = set()
+        for folder in (path for path in told if path.endswith("*")):
+            await self._node.sleep(0)
+            inner.update(overlaps(folder, patterns))
+        found = []
+        for path in sorted(inner - told.keys(), key=lambda one: (len(one.rstrip("*")), one)):
+            await self._node.sleep(0)
+            above = [one for one in told if one.endswith("*") and path.startswith(one[:-1])]
+            if above and (words := capabilities_at(subject, path)) != (usual := told[max(above, key=len)]):
+                told[path] = words
+                found.append((path, words, deciding_rule(subject, path, {*words} ^ {*usual})))
+        return found
 
 
-def require_no_loss(who: str, old: Subject, new: Subject) -> None:
-    if loss := _loss(old, new):
-        raise _refusal(who, loss)
+def kept_out_warnings(names: Sequence[str]) -> list[str]:
+    return [f"a deny keeps these members from all or part of it: {', '.join(names)}"] if names else []
 
 
-def _refusal(who: str, loss: str) -> errors.InvalidArgument:
-    return errors.InvalidArgument(
-        f"nothing was changed, because only the most specific rule counts, and {who} would "
-        f"lose {loss}. Add --write, or leave it as it is"
-    )
-
-
-def effects_for(subject: Subject, granted: Mapping[str, Sequence[str]], named: Sequence[str]) -> list[JSON]:
-    """Returns what `GrantJudge.effects` does, for a subject whose rights are the same on all hosts."""
-    implied = undelete_paths(granted).values()
-    told = {path: _capabilities(subject, path) for path in (*granted, *named) if path not in implied}
-    found = [
-        (path, told[path], _rule(subject, path, {*granted.get(path, ())} ^ {*told[path]})) for path in told
-    ]
-    return [
-        {"path": path, "capabilities": list(words), "hosts": ["*"], "except": [], "rule": rule}
-        for path, words, rule in (*found, *_exceptions(subject, told))
-    ]
+def _is_kept_out(subject: Subject, lines: Sequence[GrantLine]) -> bool:
+    for acl in filter(None, (subject.acl, subject.acl.limit)):
+        denied = [path for path, words, _ in acl.listed() if "deny" in words]
+        for line in lines if denied else ():
+            for path in filter(acl.is_under_deny, (line.path, *overlaps(line.path, denied))):
+                if set(line.capabilities) - {"list", *capabilities_at(subject, path)}:
+                    return True
+    return False
 
 
 def _of(ids: tuple[int, int], rules: Iterable[UnixUser]) -> list[UnixUser]:
     return [rule for rule in rules if rule.ids in ((ids[0], None), (None, ids[1]))]
 
 
-def _capabilities(subject: Subject, path: str) -> tuple[str, ...]:
+def unsuspended(caller: CallerIdentity) -> CallerIdentity:
+    """Returns a caller as it is once a suspension ends, since a grant outlasts that."""
+    return replace(caller, person=replace(caller.person, is_disabled=False))
+
+
+def capabilities_at(subject: Subject, path: str) -> tuple[str, ...]:
     return tuple(one.value for one in SecretsOperation if decide(subject, one, path, data=None).is_allowed)
 
 
-def _rule(subject: Subject, path: str, words: set[str]) -> str:
+def deciding_rule(subject: Subject, path: str, words: set[str]) -> str:
     """Returns the rule that decides about the first of these capabilities; "" if there are none."""
     operation = next((one for one in SecretsOperation if one.value in words), None)
     return decide(subject, operation, path, data=None).rule if operation else ""
 
 
-def _exceptions(
-    subject: Subject, told: dict[str, tuple[str, ...]]
-) -> Iterator[tuple[str, tuple[str, ...], str]]:
-    """Yields each path whose capabilities differ from those of the nearest folder in `told`, with them and
-    with its rule. It is added to `told`, since there can be exceptions from it too.
-    """
-    folders = [path for path in told if path.endswith("*")]
-    for path in sorted(
-        {*_overlaps(subject, folders)} - told.keys(), key=lambda one: (len(one.rstrip("*")), one)
-    ):
-        above = [one for one in told if one.endswith("*") and path.startswith(one[:-1])]
-        if above and (words := _capabilities(subject, path)) != (usual := told[max(above, key=len)]):
-            told[path] = words
-            yield path, words, _rule(subject, path, {*words} ^ {*usual})
-
-
-def _loss(old: Subject, new: Subject) -> str:
-    """Returns in words the first right that `new` lacks, or "". A suspension hides none."""
-    old, new = (
-        one._replace(identity=replace(one.identity, person=replace(one.identity.person, is_disabled=False)))
-        for one in (old, new)
-    )
-    former = [path for path, _, _ in old.acl.listed()]
-    added = sorted({path for path, _, _ in new.acl.listed()} - {*former})
-    for path in [*added, *_overlaps(old, added), *former]:
-        if lost := {*_capabilities(old, path)} - {*_capabilities(new, path)}:
-            return f"{', '.join(sorted(lost))} on {path} ({_rule(old, path, lost)})"
-    return ""
-
-
-def _overlaps(subject: Subject, patterns: Sequence[str]) -> Iterator[str]:
-    """Yields for each pattern and each rule of a subject a path that both match, if there is one."""
+def overlaps(pattern: str, others: Iterable[str]) -> Iterator[str]:
+    """Yields for each of the patterns `others` a path that both it and `pattern` match, if there is one."""
 
     def exactness(segment: str) -> tuple[bool, int]:
         return not segment.endswith("*") and segment not in ("", "+"), len(segment)
 
-    pairs = (
-        zip_longest(pattern.split("/"), other.split("/"), fillvalue="")
-        for other, _, _ in subject.acl.listed()
-        for pattern in patterns
-    )
-    yield from dict.fromkeys("/".join(max(pair, key=exactness) for pair in one) for one in pairs)
+    for other in others:
+        pairs = zip_longest(pattern.split("/"), other.split("/"), fillvalue="")
+        path = "/".join(max(pair, key=exactness) for pair in pairs)
+        if matches(pattern, path) and matches(other, path):
+            yield path
 
 
 def _widest(hosts: Sequence[str]) -> list[str]:

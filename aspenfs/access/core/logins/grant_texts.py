@@ -1,31 +1,92 @@
-"""Reads and edits the policy of a grant, which has a line for each path. Other lines stay as they are."""
+"""Reads and edits the policy of a grant, which has a line for each path. Other lines stay as they are.
+
+A line is *additive*, or else *ranked* like any rule of Vault. `ranked_grants.py` says when the second form is
+written. A stored line never changes its form.
+"""
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
-from typing import Final
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.policies import rules
 
 READS: Final = ("read", "list")
 WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
+_WRITES_OF_METADATA: Final = (
+    "create",
+    "read",
+    "update",
+    "patch",
+    "list",
+)  # `delete` would erase all versions
+# hvac sends delete_version_after="0s" with each change of custom metadata, and that value shortens nothing.
+_KEEPS_RETENTION: Final = (
+    'denied_parameters = { "max_versions" = [] }, '
+    'allowed_parameters = { "*" = [], "delete_version_after" = ["0s", "0"] }'
+)
+
+
+class GrantLine(NamedTuple):
+    path: str
+    capabilities: tuple[str, ...]
+    is_additive: bool
+
+    @property
+    def text(self) -> str:
+        keywords = [_KEEPS_RETENTION] if self.capabilities == _WRITES_OF_METADATA else []
+        if self.is_additive:
+            keywords.append("additive = true")
+        return line(self.path, self.capabilities, keywords)
+
+    def for_reading(self) -> "GrantLine":
+        return self._replace(capabilities=READS)
+
+
+class GrantForm(NamedTuple):
+    """How new lines are written: as release 0.6.0 did, or additive except at the paths in `exceptions`."""
+
+    is_released: bool = False
+    exceptions: Collection[str] = ()
+
+    @property
+    def has_ranked_lines(self) -> bool:
+        return self.is_released or bool(self.exceptions)
+
+    def lines(self, paths: Sequence[str], *, writes: bool) -> list[GrantLine]:
+        """Returns the lines that allow `paths`. A writer may also undelete what they may delete."""
+        wanted: dict[str, tuple[str, ...]] = dict.fromkeys(paths, WRITES if writes else READS)
+        for top, rest in _versioned(paths) if writes else ():
+            wanted[f"{top}/undelete{rest}"] = WRITES
+            if not self.is_released:
+                wanted[f"{top}/metadata{rest}"] = _WRITES_OF_METADATA
+        return [
+            GrantLine(path, words, is_additive=not self.is_released and path not in self.exceptions)
+            for path, words in wanted.items()
+        ]
+
+
+ADDITIVE: Final = GrantForm()
+RELEASED: Final = GrantForm(is_released=True)
+
+
+def _versioned(paths: Collection[str]) -> list[tuple[str, str]]:
+    """Returns MOUNT and /NAME wherever `paths` have both MOUNT/data/NAME and MOUNT/metadata/NAME."""
+    splits = (
+        (path[: at.start()], path[at.end() :]) for path in paths for at in re.finditer("/data(?=/)", path)
+    )
+    return [(top, rest) for top, rest in splits if f"{top}/metadata{rest}" in paths]
 
 
 def undelete_paths(paths: Collection[str]) -> dict[str, str]:
     """Returns MOUNT/undelete/NAME by MOUNT/data/NAME, if `paths` have that and MOUNT/metadata/NAME."""
-    splits = (
-        (path[: at.start()], path[at.end() :]) for path in paths for at in re.finditer("/data(?=/)", path)
-    )
-    return {
-        f"{top}/data{rest}": f"{top}/undelete{rest}"
-        for top, rest in splits
-        if f"{top}/metadata{rest}" in paths
-    }
+    return {f"{top}/data{rest}": f"{top}/undelete{rest}" for top, rest in _versioned(paths)}
 
 
-def line(path: str, capabilities: Sequence[str]) -> str:
-    return f"path {json.dumps(path, ensure_ascii=False)} {{ capabilities = {json.dumps(capabilities)} }}\n"
+def line(path: str, capabilities: Sequence[str], keywords: Sequence[str] = ()) -> str:
+    body = ", ".join([f"capabilities = {json.dumps(capabilities)}", *keywords])
+    return f"path {json.dumps(path, ensure_ascii=False)} {{ {body} }}\n"
 
 
 def capabilities(text: str) -> Mapping[str, Sequence[str]]:
@@ -35,15 +96,45 @@ def capabilities(text: str) -> Mapping[str, Sequence[str]]:
     return {path: [word for word, bit in rules.CAPABILITIES.items() if bit & bits[path]] for path in bits}
 
 
-def with_paths(text: str, paths: Sequence[str], words: Sequence[str]) -> str:
-    had = capabilities(text)
-    lines = [line(path, words) for path in paths if {*words} - {*had.get(path, ())}]
-    return text + "\n" * bool(lines and text and not text.endswith("\n")) + "".join(dict.fromkeys(lines))
+def missing_lines(text: str, lines: Iterable[GrantLine]) -> list[GrantLine]:
+    """Returns the lines whose capabilities a policy lacks at their paths.
+
+    A ranked rule stands for an additive line, so that a repeated `allow` leaves an older grant as it is. An
+    additive rule cannot stand for a ranked line, which is meant to hold under a `deny`.
+    """
+    stored = rules.read(text)
+    missing = []
+    for one in dict.fromkeys(lines):
+        bits = 0
+        for rule in stored:
+            if rule.path == one.path and (one.is_additive or not rule.is_additive):
+                bits |= rule.allows
+        if not all(bits & rules.CAPABILITIES[word] for word in one.capabilities):
+            missing.append(one)
+    return missing
+
+
+def with_lines(text: str, lines: Iterable[GrantLine]) -> str:
+    added = "".join(one.text for one in missing_lines(text, lines))
+    lacks_line_end = added and text and not text.endswith("\n")
+    return text + ("\n" if lacks_line_end else "") + added
+
+
+def stored_lines(text: str, paths: Iterable[str]) -> list[GrantLine]:
+    """Returns the lines for `paths` that a policy has exactly as `allow` writes them."""
+    stored = {one.strip() for one in text.splitlines()}
+    possible = (
+        GrantLine(path, words, is_additive)
+        for path in paths
+        for words in (READS, WRITES, _WRITES_OF_METADATA)
+        for is_additive in (False, True)
+    )
+    return [one for one in possible if one.text.strip() in stored]
 
 
 def without_paths(name: str, text: str, paths: Sequence[str]) -> str:
     """Returns the policy `name` without its lines for `paths`. Raises InvalidArgument if one was edited."""
-    gone = {line(path, words).strip() for path in paths for words in (READS, WRITES)}
+    gone = {one.text.strip() for one in stored_lines(text, paths)}
     text = "".join(one for one in text.splitlines(True) if one.strip() not in gone)
     if left := capabilities(text).keys() & {*paths}:
         raise errors.InvalidArgument(

@@ -1,8 +1,8 @@
 """Adds and removes the paths of `aspen secrets allow`, each request in one transaction.
 
 A *grant* is a rule of auth/unix and a policy of the same name. A user has one for each set of hosts:
-user-ann, user-ann.grant-2, and so on. So no request changes the hosts of a rule, and earlier releases enforce
-grants too. Lines that somebody has added to such a policy stay as they are. What the first rule or
+user-ann, user-ann.grant-2, and so on. So no request changes the hosts of a rule.
+Lines that somebody has added to such a policy stay as they are. What the first rule or
 its policy denies is copied into a new grant for other hosts, where it would not hold otherwise.
 
 A request with `account` makes grants that are bound to that name (`account_names.py`), apart from older ones.
@@ -20,16 +20,17 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.logins import grant_texts, names
-from aspenfs.access.core.logins.grant_effects import GrantJudge
+from aspenfs.access.core.logins.grant_effects import GrantJudge, NamedCaller, kept_out_warnings
 from aspenfs.access.core.logins.grant_paths import check_is_secret
-from aspenfs.access.core.logins.grant_texts import READS, WRITES
-from aspenfs.access.core.logins.users import USERS_MAX, UnixUser, UnixUsers, changed_rule
+from aspenfs.access.core.logins.grant_texts import ADDITIVE, READS, RELEASED, WRITES, GrantForm, GrantLine
+from aspenfs.access.core.logins.ranked_grants import RankedGrants
+from aspenfs.access.core.logins.users import ID_MAX, USERS_MAX, UnixUser, UnixUsers, changed_rule
 from aspenfs.access.core.mounts import MountTable
 from aspenfs.access.core.policies import rules
 from aspenfs.access.core.policies.policy_store import ROWS, PolicyStore
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.storage import SealedStorage
-from aspenfs.state_machine.levels import NAMED_GRANTS
+from aspenfs.state_machine.levels import ADDITIVE_RULES, NAMED_GRANTS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
 
@@ -52,7 +53,9 @@ class UserGrants:
         policy_rows: SealedStorage,
         judge: GrantJudge,
         mounts: MountTable,
+        ranked: RankedGrants,
     ) -> None:
+        self._ranked = ranked
         self._mounts = mounts
         self._users, self._user_rows, self._judge = users, user_rows, judge
         self._store, self._policies, self._policy_rows = store, policies, policy_rows
@@ -80,16 +83,9 @@ class UserGrants:
             await check_is_secret(self._mounts, subject, path)
         data = {name: value for name, value in data.items() if name != "secrets"}
         while retry.attempt():
-            revision, expected = self._users.revision, dict[str, int]()
-            draft = GrantDraft(
-                request.path.partition("/")[2], data, await self._users.all(), self._has_policy
-            )
-            for grant in draft.grants():
-                decide(subject, SecretsOperation.READ, f"sys/policies/acl/{grant.name}").require()
-                entry = await self._policy_rows.get(ROWS + grant.name)
-                draft.texts[grant.name] = entry.value.decode() if entry else ""
-                expected[ROWS + grant.name] = entry.revision if entry else 0
-            draft.plan([rule for name in draft.denying() for rule in await self._policies.rules_of(name)])
+            revision = self._users.revision
+            form = await self._form(subject, request.path, data)
+            draft, expected = await self._planned(subject, request.path, data, form)
             with suppress(errors.Conflict):
                 warnings = await self._commit(subject, draft, revision, expected)
                 break
@@ -103,7 +99,49 @@ class UserGrants:
         effects = await self._judge.effects(draft.wanted, draft.after(), draft.granted(), taken, found)
         warnings += self._judge.unknown_hosts(draft.wanted.hosts) if "allow" in data else []
         warnings += await self._judge.namesakes(draft.wanted)
-        return SecretsResponse(data={"rules": shown, "effects": effects}, warnings=[*warnings, *mismatches])
+        kept_out = []
+        if draft.verb == "allow":
+            kept_out = await self._judge.kept_out(await self._served(draft), draft.lines)
+        if draft.wanted.gid is not None:  # for a user, the effects show it
+            warnings += kept_out_warnings(kept_out)
+        answer = {"rules": shown, "effects": effects, "kept_out": kept_out}
+        return SecretsResponse(data=answer, warnings=[*warnings, *mismatches])
+
+    async def _form(self, subject: Subject, path: str, data: JSON) -> GrantForm:
+        """Returns the form of the lines that a request adds."""
+        if "allow" not in data:
+            return ADDITIVE
+        draft, _ = await self._planned(subject, path, data, ADDITIVE)
+        if not await IdentityIndex(self._store).reaches(ADDITIVE_RULES):
+            return RELEASED
+        if draft.wanted.uid is None:
+            return ADDITIVE
+        callers = [caller.identity for caller in await self._served(draft)]
+        return await self._ranked.with_exceptions(callers, draft.changed_texts(), draft.lines)
+
+    async def _planned(
+        self, subject: Subject, path: str, data: JSON, form: GrantForm
+    ) -> tuple["GrantDraft", dict[str, int]]:
+        """Returns a draft with the request applied, and the revision of each row that it has read."""
+        draft = GrantDraft(path.partition("/")[2], data, await self._users.all(), self._has_policy, form)
+        expected = {}
+        for grant in draft.grants():
+            decide(subject, SecretsOperation.READ, f"sys/policies/acl/{grant.name}").require()
+            entry = await self._policy_rows.get(ROWS + grant.name)
+            draft.texts[grant.name] = entry.value.decode() if entry else ""
+            expected[ROWS + grant.name] = entry.revision if entry else 0
+        draft.plan([rule for name in draft.denying() for rule in await self._policies.rules_of(name)])
+        return draft, expected
+
+    async def _served(self, draft: "GrantDraft") -> list[NamedCaller]:
+        """Returns the processes of known users to which a request gives its paths."""
+        grants = [grant for grant, had in draft.granted() if had.keys() & set(draft.paths)]
+
+        def holds_on(host: str) -> bool:
+            return draft.wanted.is_for(host) and any(grant.is_for(host) for grant in grants)
+
+        users = [ids for ids in await self._judge.ids_served(draft.wanted) if ids[0] != ID_MAX]
+        return await self._judge.processes(users, draft.after(), holds_on)
 
     def _has_policy(self, name: str) -> bool:
         return self._policy_rows.stat(ROWS + name) is not None
@@ -123,11 +161,9 @@ class UserGrants:
             decide(
                 subject, action, f"auth/unix/users/{name}", data=rule_fields(rule) if rule else {}
             ).require()
-        if rows and draft.verb == "allow":
-            texts = {name: draft.texts[name] for name in draft.changed}
-            warnings = await self._judge.check_no_loss(
-                draft.wanted, draft.former.values(), draft.after(), texts
-            )
+        if rows and draft.form.has_ranked_lines:
+            affected = await self._ranked.processes(draft.wanted, list(draft.former.values()), draft.after())
+            warnings = await self._ranked.check(affected, draft.changed_texts())
         if rows:
             users = await self._users.rows(draft.changed, revision)
             await self._user_rows.commit_together(
@@ -144,7 +180,12 @@ class GrantDraft:
     """
 
     def __init__(
-        self, name: str, data: JSON, users: Iterable[UnixUser], is_taken: Callable[[str], bool]
+        self,
+        name: str,
+        data: JSON,
+        users: Iterable[UnixUser],
+        is_taken: Callable[[str], bool],
+        form: GrantForm = RELEASED,
     ) -> None:
         verb, name = min(data.keys() & _VERBS), names.checked(name, "user name")
         if other := data.keys() - {verb, "write", "uid", "gid", "hosts", "account"}:
@@ -158,6 +199,8 @@ class GrantDraft:
             raise errors.InvalidArgument("hosts: needs the names of hosts, or *")
         self.wanted, self.verb, self._data, self._is_taken = wanted, verb, data, is_taken
         self.paths = fields.texts(data, verb)
+        self.form = form
+        self.lines = form.lines(self.paths, writes=fields.boolean(data, "write"))
         self.former = {user.name: user for user in users}
         self.changed: dict[str, UnixUser | None] = {}
         self.texts: dict[str, str] = {}
@@ -171,6 +214,9 @@ class GrantDraft:
     def after(self) -> list[UnixUser]:
         """Returns all rules, as they are with the changes."""
         return [rule for _, rule in sorted({**self.former, **self.changed}.items()) if rule is not None]
+
+    def changed_texts(self) -> dict[str, str]:
+        return {name: self.texts[name] for name in self.changed}
 
     def _rules(self) -> list[UnixUser]:
         """Returns the rules for the number, without those that are bound to another name than the given."""
@@ -203,29 +249,33 @@ class GrantDraft:
         self._denials = "".join(
             sorted({grant_texts.line(one.path, ["deny"]) for one in held if one.allows & rules.DENY})
         )
-        paths, writes = self.paths, fields.boolean(self._data, "write")
-        capabilities, account = WRITES if writes else READS, self.wanted.account
+        writes = fields.boolean(self._data, "write")
         if self.verb == "disallow":
-            self.disallow(paths, only_writes=writes)
+            self.disallow(self.paths, only_writes=writes)
             return
+        named = [one for one in self.lines if one.path in self.paths]
         if "hosts" in self._data:
-            self.allow(paths, capabilities, self.wanted.hosts, account)
-        elif lacking := self.lacking(paths, capabilities):
-            self.allow(lacking, capabilities, self.common_hosts(), account)
-        for grant in self.grants() if writes else ():  # who may remove a secret may bring it back
-            had = grant_texts.capabilities(self.texts[grant.name])
-            undoing = [
-                one
-                for path, one in grant_texts.undelete_paths(paths).items()
-                if "delete" in had.get(path, ())
-            ]
-            self._add(grant, [path for path in undoing if path not in had], WRITES)
+            self._allow(named, self.wanted.hosts, self.wanted.account)
+        elif lacking := self._lacking(named):
+            self._allow(lacking, self.common_hosts(), self.wanted.account)
+        if writes:
+            self._allow_undeleting()
 
-    def lacking(self, paths: Sequence[str], capabilities: Sequence[str]) -> list[str]:
-        """Returns the paths that no grant has with these capabilities."""
-        own = (one for one in self.grants() if one.account in ("", self.wanted.account))
-        grants = [grant_texts.capabilities(self.texts[one.name]) for one in own]
-        return [path for path in paths if all({*capabilities} - {*had.get(path, ())} for had in grants)]
+    def _allow_undeleting(self) -> None:
+        """Lets each grant that may delete a named secret bring it back, also an older grant."""
+        undeleting = grant_texts.undelete_paths(self.paths)
+        for grant in self.grants():
+            had = grant_texts.capabilities(self.texts[grant.name])
+            wanted = {one for path, one in undeleting.items() if "delete" in had.get(path, ())}
+            by_hand = {path for path, words in had.items() if tuple(words) != WRITES}
+            self._add(grant, [one for one in self.lines if one.path in wanted - by_hand])
+
+    def _lacking(self, lines: Sequence[GrantLine]) -> Sequence[GrantLine]:
+        """Returns the lines that no grant has."""
+        for grant in self.grants():
+            if grant.account in ("", self.wanted.account):
+                lines = grant_texts.missing_lines(self.texts[grant.name], lines)
+        return lines
 
     def common_hosts(self) -> list[str]:
         """Returns the hosts on which all rules of the user's name hold. Raises InvalidArgument for none.
@@ -240,15 +290,13 @@ class GrantDraft:
             )
         return common
 
-    def allow(
-        self, paths: Sequence[str], capabilities: Sequence[str], hosts: Sequence[str], account: str
-    ) -> None:
+    def _allow(self, lines: Sequence[GrantLine], hosts: Sequence[str], account: str) -> None:
         same = (one for one in self.grants() if ({*one.hosts}, one.account) == ({*hosts}, account))
-        self._add(next(same, None) or replace(self._new(hosts), account=account), paths, capabilities)
+        self._add(next(same, None) or replace(self._new(hosts), account=account), lines)
 
-    def _add(self, grant: UnixUser, paths: Sequence[str], capabilities: Sequence[str]) -> None:
+    def _add(self, grant: UnixUser, lines: Sequence[GrantLine]) -> None:
         text = self.texts.get(grant.name) or self._denials
-        if (longer := grant_texts.with_paths(text, paths, capabilities)) != text:
+        if (longer := grant_texts.with_lines(text, lines)) != text:
             self.texts[grant.name], self.changed[grant.name] = longer, grant
 
     def _new(self, hosts: Sequence[str]) -> UnixUser:
@@ -262,7 +310,7 @@ class GrantDraft:
 
     def disallow(self, paths: Sequence[str], *, only_writes: bool) -> None:
         """Raises InvalidArgument if a path was not allowed, or cannot be taken away as it is named."""
-        kept: list[tuple[list[str], Sequence[str], Sequence[str], str]] = []
+        kept: list[tuple[list[GrantLine], Sequence[str], str]] = []  # the arguments for `_allow`
         missing, named = {*paths}, self.wanted.hosts
         for grant in self.grants():
             had = grant_texts.capabilities(self.texts[grant.name])
@@ -278,20 +326,20 @@ class GrantDraft:
             if found and len(others) < len(grant.hosts):
                 missing -= {*found}
                 undoing = (one for path, one in grant_texts.undelete_paths(paths).items() if path in found)
-                gone = [
-                    *found,
-                    *(path for path in undoing if grant_texts.line(path, WRITES) in self.texts[grant.name]),
-                ]
-                self._remove(grant, gone)
-                kept += [([path], had[path], others, grant.account) for path in gone if others]
-                kept += [(found, READS, grant.hosts, grant.account)] if only_writes else []
+                gone = grant_texts.stored_lines(self.texts[grant.name], [*found, *undoing])
+                self._remove(grant, [*found, *(one.path for one in gone)])
+                if others:
+                    kept.append((gone, others, grant.account))
+                if only_writes:
+                    reads = [one.for_reading() for one in gone if one.path in found]
+                    kept.append((reads, grant.hosts, grant.account))
         if missing:
             raise errors.InvalidArgument(
                 f"no grant allows exactly {'writing ' if only_writes else ''}{min(missing)} on these hosts, "
                 "so nothing was changed: `aspen access show USER` lists all rights"
             )
         for arguments in kept:
-            self.allow(*arguments)
+            self._allow(*arguments)
         for grant in self.grants():
             if grant.name in self.changed and not self.texts[grant.name]:
                 policies = [policy for policy in grant.policies if policy != grant.name]

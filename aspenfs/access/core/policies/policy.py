@@ -147,7 +147,7 @@ class Acl:
         spellings = [path]
         if listing and not path.endswith("//"):  # as in `_find`
             spellings = [path.rstrip("/"), path.rstrip("/") + "/"]
-        matching = [rule.path for one in spellings for rule in _matches(self._additive, one)]
+        matching = [rule.path for one in spellings for rule in _matching_rules(self._additive, one)]
         if not matching or any(map(self.has_deny, spellings)):
             return []
         return [addition for pattern in matching for addition in self._additions[pattern]]
@@ -197,11 +197,12 @@ class Acl:
         if _names_for_reading(self._find(path, listing=False), path):
             return True
         is_named = any(_names_for_reading(one.rule, path) for one in self._additions_at(path))
-        return is_named and not self._is_copy_of_denied(path, copy_names.NESTING_MAX)
+        return is_named and not self.is_under_deny(path)
 
-    def _is_copy_of_denied(self, path: str, depth: int) -> bool:
+    def is_under_deny(self, path: str, depth: int = copy_names.NESTING_MAX) -> bool:
+        """Whether a `deny` matches `path`, or a path of which it is named as a copy."""
         originals = copy_names.originals(path) if depth else ()
-        return any(self.has_deny(one) or self._is_copy_of_denied(one, depth - 1) for one in originals)
+        return self.has_deny(path) or any(self.is_under_deny(one, depth - 1) for one in originals)
 
     def check(
         self,
@@ -387,7 +388,7 @@ class Acl:
             _next(place, last).ends.append(rule)
 
     def _match(self, path: str) -> AclRule | None:
-        found = _matches(self._wild, path)
+        found = _matching_rules(self._wild, path)
         return max(found, key=lambda rule: self._ranks[rule.path]) if found else None
 
 
@@ -436,7 +437,14 @@ class ScopedAcl(Acl):
         return all(check(operation, prefix) for check in checks)
 
 
-def _matches(trie: _TrieNode, path: str) -> list[AclRule]:
+def matches(pattern: str, path: str) -> bool:
+    """Whether the path of a rule matches `path`."""
+    way = pattern.split("/")
+    segments = path.split("/")
+    return len(way) <= len(segments) and _leads(way, segments)
+
+
+def _matching_rules(trie: _TrieNode, path: str) -> list[AclRule]:
     """Returns all rules of a trie that match `path`."""
     places = [trie]
     found = []

@@ -31,6 +31,7 @@ class NodeDescription(NamedTuple):
     members' names, and `has_group` whether this host has a group of a name. `sleep` waits for some seconds.
     `in_turn` runs one function at a time off the event loop. `look_up` and `ask_members` find the names of
     uids and gids on this host and on all members, and `uids_with_gid` the users of a primary group.
+    `group_members` returns the uid and primary gid of all members of a group.
     """
 
     release: str = ""
@@ -44,6 +45,7 @@ class NodeDescription(NamedTuple):
     look_up: LookUp = no_names
     ask_members: AskMembers = no_members
     uids_with_gid: Callable[[int], Iterable[int]] = lambda _: ()
+    group_members: Callable[[str], Iterable[tuple[int, int]]] = lambda _: ()
 
 
 ALONE: Final = NodeDescription()

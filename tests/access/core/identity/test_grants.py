@@ -7,7 +7,13 @@ import trio
 
 from aspenfs import errors
 from tests.support.forge.hosted import in_trio
-from tests.support.secrets.people import Place, believing, rule, suspend_commits  # noqa: F401 – a fixture
+from tests.support.secrets.people import (
+    Place,
+    believing,  # noqa: F401 – a fixture
+    rule,
+    suspend_commits,
+    with_older_member,
+)
 
 GRANTS = "identity/grants"
 
@@ -50,8 +56,9 @@ async def test_simultaneous_grants_to_a_group_all_hold_until_its_policy_is_taken
 
 
 @in_trio
-async def test_a_grant_hides_no_right_that_a_login_gives():
+async def test_a_ranked_grant_hides_no_right_that_a_login_gives():
     at = await Place().start()
+    with_older_member(at.store)
     await at.write("sys/policies/acl/wide", policy=rule("x/*", "read", "update"))
     await at.write("sys/auth/userpass", type="userpass")
     await at.write("auth/userpass/users/ann", password="a long password", token_policies="wide")

@@ -11,7 +11,7 @@ from aspenfs.access.core.system.status import NodeDescription
 from aspenfs.access.core.unsealed import USERS
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
-from tests.support.secrets.people import rule, suspend_commits
+from tests.support.secrets.people import rule, suspend_commits, with_older_member
 
 RULE, POLICY = "auth/unix/users/user-ann", "sys/policies/acl/user-ann"
 
@@ -149,8 +149,9 @@ def effects(response):
     ("holder", "wider"), [({"uid": 7}, "a/*"), ({"gid": 7}, "a/*"), ({"uid": 7, "hosts": "x"}, "+/b/c")]
 )
 @in_trio
-async def test_allowing_a_read_that_would_hide_a_right_to_write_changes_nothing(holder, wider):
+async def test_a_ranked_read_that_would_hide_a_right_to_write_changes_nothing(holder, wider):
     secrets = await Secrets().init()
+    with_older_member(secrets.store)
     await secrets("update", "sys/policies/acl/wide", {"policy": rule(wider, "read", "update")})
     await secrets("update", "auth/unix/users/other", {**holder, "policies": "wide"})
     revision = secrets.store.revision
@@ -161,8 +162,9 @@ async def test_allowing_a_read_that_would_hide_a_right_to_write_changes_nothing(
 
 
 @in_trio
-async def test_a_grant_to_a_group_hides_no_right_of_its_users():
+async def test_a_ranked_grant_to_a_group_hides_no_right_of_its_users():
     secrets = await Secrets(node=NodeDescription(uids_with_gid=lambda gid: [7])).init()
+    with_older_member(secrets.store)
     await change(secrets, allow="a/*", write=True)
     with pytest.raises(errors.InvalidArgument, match="uid 7 would lose"):
         await secrets("update", "auth/unix/users/group-9", {"gid": 9, "allow": "a/b"})

@@ -1,0 +1,147 @@
+"""A share only adds, and a `deny` yields only to an announced exception, for each kind of holder."""
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.logins.grant_texts import READS, WRITES
+from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.core.system.status import NodeDescription
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.people import ACCOUNT, Place, believing, rule, with_older_member  # noqa: F401
+
+# The route and the fields by which each kind of holder gets a grant. All of them serve the account `daemon`.
+HOLDERS = {
+    "person": ("identity/grants", {"name": "daemon"}),
+    "account": ("auth/unix/users/user-daemon", {"uid": ACCOUNT.uid}),
+    "group": ("identity/grants", {"name": "@everybody"}),
+    "primary group": ("auth/unix/users/group-77", {"gid": 77}),
+    "all members": ("identity/grants", {"name": "@unix-staff"}),
+}
+SINGLE = ["person", "account"]
+GROUPS = ["group", "primary group", "all members"]
+CALLER = CallerCredentials(uid=ACCOUNT.uid, gid=77)
+DB = ["secret/data/db", "secret/metadata/db"]
+
+
+class Team(Place):
+    @classmethod
+    async def with_policy(cls, text, **node):
+        members = {"uids_with_gid": lambda _: [ACCOUNT.uid], "group_members": lambda _: [(ACCOUNT.uid, 77)]}
+        team = await cls(node=NodeDescription(**members, **node)).start()
+        await team.write("sys/policies/acl/written", policy=text)
+        person = await team.entity("daemon", (UNIX, "daemon"), policies=["written"])
+        await team.group("everybody", member_group_ids=[await team.group("ops", member_entity_ids=[person])])
+        await team.group("unix-staff", alias=(UNIX, "staff"))
+        return team
+
+    async def change(self, holder, **data):
+        path, named = HOLDERS[holder]
+        return await self("update", path, named | data)
+
+    async def rights(self, path):
+        return set(
+            (await self("update", "sys/capabilities-self", {"paths": [path]}, caller=CALLER)).data[path]
+        )
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@in_trio
+async def test_a_share_for_reading_hides_no_right_and_yields_to_a_later_deny(holder):
+    team = await Team.with_policy(rule("x/*", "update") + rule("y/*", "deny"))
+    answer = await team.change(holder, allow=["x/db"])
+    assert (answer.data["kept_out"], list(answer.warnings)) == ([], [])
+    assert await team.rights("x/db") == {"update", *READS}
+    await team.write("sys/policies/acl/written", policy=rule("x/*", "deny"))
+    assert await team.rights("x/db") == {"deny"}
+
+
+@pytest.mark.parametrize("holder", GROUPS)
+@in_trio
+async def test_a_share_with_a_group_lifts_no_deny_and_names_whom_it_keeps_out(holder):
+    team = await Team.with_policy(rule("x/prod/*", "deny"))
+    for path in ("x/prod/db", "x/*"):
+        answer = await team.change(holder, allow=[path])
+        assert answer.data["kept_out"] == ["daemon"]
+        assert answer.warnings[0].endswith(": daemon")
+    assert await team.readable(CALLER, ["x/prod/db", "x/test"]) == ["x/test"]
+
+
+@pytest.mark.parametrize("holder", SINGLE)
+@in_trio
+async def test_a_single_holder_gets_an_announced_exception_only_where_it_needs_one(holder):
+    team = await Team.with_policy(rule("x/*", "deny") + rule("y/*", "sudo"))
+    (warning,) = (await team.change(holder, allow=["x/db", "y/db"], write=True)).warnings
+    assert "exception to a deny" in warning
+    assert 'x/db (policy written: path "x/*" denies)' in warning
+    assert await team.rights("y/db") == {"sudo", *WRITES}
+    revision = team.store.revision
+    await team.change(holder, allow=["x/db", "y/db"], write=True)
+    assert team.store.revision == revision
+    await team.change(holder, disallow=["x/db", "y/db"], write=True)
+    assert (await team.rights("x/db"), await team.rights("y/db")) == ({*READS}, {"sudo", *READS})
+    await team.change(holder, disallow=["x/db"])
+    assert await team.rights("x/db") == {"deny"}
+
+
+@in_trio
+async def test_a_page_makes_no_exception_and_the_command_can_afterwards():
+    team = await Team.with_policy(rule("x/*", "deny"))
+    assert (await team.change("person", allow=["x/db"], only_add=True)).data["kept_out"] == ["daemon"]
+    assert await team.rights("x/db") == {"deny"}
+    await team.change("person", allow=["x/db"])
+    assert await team.rights("x/db") == {*READS}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@in_trio
+async def test_beside_an_older_member_a_grant_has_the_released_form_and_keeps_it(holder):
+    team = await Team.with_policy(rule("secret/*", "deny"))
+    upgrade = team.store.require_level
+    with_older_member(team.store)
+    with pytest.raises(errors.UpgradeNeeded):
+        await team.write("sys/policies/acl/new", policy='path "a" { additive = true }')
+    with pytest.raises(errors.InvalidArgument, match="would override what a policy denies"):
+        await team.change("group", allow=DB, only_add=True)
+    answer = await team.change(holder, allow=DB, write=True)
+    assert "exception to a deny" in answer.warnings[0]
+    await upgrade(8)
+    await team.change(holder, allow=DB, write=True)
+    stored = await team.read(f"sys/policies/acl/{answer.data['rules'][0]['name']}")
+    assert stored["policy"] == "".join(rule(path, *WRITES) for path in (*DB, "secret/undelete/db"))
+
+
+@in_trio
+async def test_the_check_of_the_released_form_yields_for_each_rule_of_a_member():
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+
+    team = await Team.with_policy("".join(rule(f"x/{number}") for number in range(100)), sleep=sleep)
+    with_older_member(team.store)
+    await team.change("group", allow=["y"])
+    assert len(pauses) > 100
+
+
+@pytest.mark.parametrize("written", [rule("other"), rule("secret/*", "deny")], ids=["additive", "exception"])
+@pytest.mark.parametrize("holder", SINGLE)
+@in_trio
+async def test_a_share_for_writing_changes_custom_metadata_but_erases_no_history(holder, written):
+    team = await Team.with_policy(written)
+    await team.change(holder, allow=DB, write=True)
+    data, metadata = DB
+    await team("update", data, {"data": {"a": "b"}}, caller=CALLER)
+    as_hvac_sends = {"custom_metadata": {"owner": "ops"}, "delete_version_after": "0s"}
+    await team("update", metadata, as_hvac_sends, caller=CALLER)
+    await team("delete", data, caller=CALLER)
+    await team("update", "secret/undelete/db", {"versions": [1]}, caller=CALLER)
+    for operation, fields in (
+        ("delete", {}),
+        ("update", {"max_versions": 1}),
+        ("patch", {"max_versions": 0}),
+        ("patch", {"delete_version_after": "1s"}),
+    ):
+        with pytest.raises(errors.AccessDenied):
+            await team(operation, metadata, fields, caller=CALLER)
+    assert (await team.read(metadata))["custom_metadata"] == {"owner": "ops"}
