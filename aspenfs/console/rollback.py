@@ -1,16 +1,20 @@
 """The options and the output that `aspen kv rollback` and `aspen secrets rollback` share."""
 
 import re
+import shlex
 import time
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from aspenfs.console.output import Failure, escape_bytes, flush, local_time, print_bytes, print_json, utc
 from aspenfs.host.times import parse_time_ns
 from aspenfs.text import json_bytes
+
+_DRY_VERBS = {"restored": "would restore", "deleted": "would delete"}
 
 
 def _time_ns(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
@@ -33,6 +37,36 @@ to_option = click.option(
     help="Go back to a time: 14:30, 10m, 'yesterday 9:00'.",
 )
 dry_run_option = click.option("--dry-run", "-n", is_flag=True, help="Show the effect, and change nothing.")
+deleted_option = click.option(
+    "--deleted", is_flag=True, help="Restore all that was deleted in a folder, and leave the rest as it is."
+)
+
+
+def parse_span(text: str, option: str) -> tuple[int, int]:
+    """Returns both ends of FIRST or FIRST-LAST."""
+    if found := re.fullmatch(r"(\d{1,19})(?:-(\d{1,19}))?", text, re.ASCII):
+        first = int(found[1])
+        last = int(found[2] or first)
+        if 0 < first <= last < 2**63:
+            return first, last
+    raise click.BadParameter(
+        f"{text!r} is neither a number like 12 nor a range like 12-15", param_hint=option
+    )
+
+
+def require_one_target(options: Mapping[str, object]) -> None:
+    """Raises UsageError if several of these options, by name, have a value other than None."""
+    given = [name for name, value in options.items() if value is not None]
+    if len(given) > 1:
+        raise click.UsageError(f"give only one of {' and '.join(given)}")
+
+
+def _for_this_node(command: str) -> str:
+    """Adds the user's --state-dir to an `aspen` command."""
+    root = click.get_current_context().find_root()
+    if root.get_parameter_source("state_dir") is not ParameterSource.COMMANDLINE:
+        return command
+    return command.replace("aspen ", f"aspen --state-dir {shlex.quote(root.params['state_dir'])} ", 1)
 
 
 class RollbackReport:
@@ -41,10 +75,21 @@ class RollbackReport:
     def __init__(self, unit: str, *, as_json: bool, is_dry_run: bool) -> None:
         self._unit, self._as_json, self._is_dry_run = unit, as_json, is_dry_run
         self._counts = Counter[str]()
+        self._reopen: list[str] = []
+        self._finish: list[str] = []
+
+    @property
+    def has_restored(self) -> bool:
+        return self._counts["restored"] > 0 and not self._is_dry_run
 
     def add(self, outcome: Mapping[str, Any]) -> None:
         action, source, time_ns = outcome["action"], outcome["source"], outcome["source_ns"]
         self._counts[action] += 1
+        # A daemon of release 0.6.0 sends neither field.
+        reopen = list(outcome.get("reopen", ()))
+        finish = [_for_this_node(outcome["finish"])] if outcome.get("finish") else []
+        self._reopen += reopen
+        self._finish += finish
         if self._as_json:
             print_json(
                 json_bytes("name", outcome["name"])
@@ -55,10 +100,11 @@ class RollbackReport:
                     "from_time": utc(time_ns) if time_ns else None,
                     self._unit: outcome["written"] or None,
                     "dry_run": self._is_dry_run,
+                    "next_commands": finish + reopen,
                 }
             )
         else:
-            verb = "would restore" if self._is_dry_run and action == "restored" else action
+            verb = _DRY_VERBS.get(action, action) if self._is_dry_run else action
             line = f"{verb} {escape_bytes(outcome['name'])}"
             line += f" from {self._unit} {source}" if source else ""
             line += f" of {local_time(time_ns)}" if time_ns else ""
@@ -67,9 +113,23 @@ class RollbackReport:
         flush()
 
     def finish(self, advice: str) -> None:
-        """Raises Failure unless all that was asked for is back."""
+        """Says what is left to do. Raises Failure unless all that was asked for is back."""
         counts = self._counts
+        left = [] if self._as_json else self._left_to_do()
+        advice = "\n".join([advice, *left])
         if missing := counts["not kept"] + counts["failed"]:
             raise Failure(f"{missing} of {counts.total()} cannot be rolled back", advice=advice)
-        if not (counts["restored"] or counts["unchanged"]):
+        if not (counts["restored"] or counts["unchanged"] or counts["deleted"]):
             raise Failure("there is nothing to roll back", advice=advice, name="NotFound")
+        for line in left:
+            click.echo(line, err=True)
+
+    def _left_to_do(self) -> list[str]:
+        lines = []
+        if self._finish:
+            lines.append(f"aspen: this restores only a part. For the other {len(self._finish)}, run:")
+            lines += [f"  {command}" for command in dict.fromkeys(self._finish)]
+        if self._reopen:
+            lines.append("aspen: this may lock readers out. If they may read these values, run:")
+            lines += [f"  {command}" for command in dict.fromkeys(self._reopen)]
+        return lines

@@ -194,8 +194,10 @@ class Store(Protocol):
     def last_values(self, key: bytes) -> list[KeyValue]:
         """Returns the current value of a user's key and up to ten earlier ones, the newest first."""
 
-    def past_values(self, key: bytes) -> list[PastValue]:
-        """Like `last_values`, with the times and the ending of each value."""
+    def past_values(self, key: bytes, *, whole: bool = False) -> list[PastValue]:
+        """Like `last_values`, with the times and the ending of each value. `whole` adds all further values
+        that are not compacted yet.
+        """
 
     def departure(self, key: bytes, revision: int) -> tuple[Record, Ending] | None:
         """Returns the last version of the key that existed at a readable revision, and its deletion or

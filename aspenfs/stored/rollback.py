@@ -12,12 +12,17 @@ NO_FORMER: Final = "it has no earlier value"
 TOO_OLD: Final = "its oldest known value is newer than that time"
 CREATED_LATER: Final = "it did not exist at that time, and stays"
 CHANGED_MEANWHILE: Final = "it was changed meanwhile"
+CHANGED_LATER: Final = "it was changed again later, so nothing was undone"
+NO_SUCH_CHANGE: Final = "its history has no such change"
 _PAUSE_NS_MAX: Final = 2 * 10**9  # between two deletions of one removal
 
 
 class Outcome(NamedTuple):
     """What a rollback has done with one name, or would do. `source` is the revision or version whose value it
     has taken, which dates from `source_ns`. `written` is the new one. Each is 0 if there is none.
+
+    `reopen` has the commands that admit readers who may be locked out now. `finish` is the command that
+    restores a name which a folder's rollback has left out.
     """
 
     name: bytes
@@ -26,6 +31,18 @@ class Outcome(NamedTuple):
     source: int = 0
     source_ns: int = 0
     written: int = 0
+    reopen: Sequence[str] = ()
+    finish: str = ""
+
+
+class Span(NamedTuple):
+    """The revisions, versions or times of one change. Both ends belong to it."""
+
+    first: int
+    last: int
+
+    def covers(self, number: int) -> bool:
+        return self.first <= number <= self.last
 
 
 class Deleted(NamedTuple):
@@ -58,10 +75,15 @@ def is_scratch(name: bytes) -> bool:
     return is_backup or has_swap_name(last)
 
 
-def deleted_earlier(name: bytes) -> Outcome | None:
+def deleted_earlier(name: bytes, finish: str = "") -> Outcome | None:
     """Returns the outcome for a name outside the last removal, or None for Vim's test of a directory."""
     note = "it was deleted before the others; name it to restore it"
-    return None if name.endswith(b"/4913") else Outcome(name, SKIPPED, note)
+    return None if is_probe(name) else Outcome(name, SKIPPED, note, finish=finish)
+
+
+def is_probe(name: bytes) -> bool:
+    """Whether a name is that of the file with which Vim tests a directory."""
+    return name.endswith(b"/4913")
 
 
 def not_removed(folder: str) -> errors.InvalidArgument:

@@ -364,9 +364,9 @@ class NodeStore:
         self.health.check_sound()
         return self.engine.last_values(key)
 
-    def past_values(self, key: bytes) -> list[PastValue]:
+    def past_values(self, key: bytes, *, whole: bool = False) -> list[PastValue]:
         self.health.check_sound()
-        return self.engine.past_values(key)
+        return self.engine.past_values(key, whole=whole)
 
     def departure(self, key: bytes, revision: int) -> tuple[Record, Ending] | None:
         self.health.check_sound()

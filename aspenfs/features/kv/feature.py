@@ -49,7 +49,8 @@ def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:
     commands["kv.guard"] = Command(partial(guard, tree.space))
     if tree.rights is not None:
         commands = with_users(commands, tree.rights)
-    return commands | history_commands(resources.store, tree.rights) | {"kv.rollback": rollback_command(tree)}
+    commands |= dict.fromkeys(("kv.rollback", "kv.undo"), rollback_command(tree, resources.status))
+    return commands | history_commands(resources.store, tree.rights)
 
 
 def _events(resources: Resources, tree: KVTree) -> EventDecoder:

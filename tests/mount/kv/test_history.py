@@ -255,33 +255,39 @@ def test_a_removed_folder_returns_as_it_was_on_another_host(pair):
     assert writer.sh("stat -c %a kv/tree kv/tree/k") == "700\n644\n"
 
 
-def check_going_back(node, event):
+def check_going_back(node, *, is_compacted):
     node.sh("mkdir kv/at; cd kv/at; echo 1 | tee same edited copied busy removed early; rm early")
     then = node.sh("date -Ins").strip()
     node.sh(
         "cd kv/at; chmod 664 same; sed -i s/1/2/ edited; echo 3 >> edited; cp -a /etc/passwd copied;"
         "rm removed; echo 2 > new; for n in $(seq 2 14); do echo $n > busy; done"
     )
-    event(node)
+    if is_compacted:
+        spare_all(node)
     lines = node.aspen("kv", "rollback", "at/", "--json", "--to", then, check=False).splitlines()
     assert {one["name"][3:]: one["action"] for one in map(json.loads, lines)} == {
         **dict.fromkeys(("edited", "copied", "removed"), "restored"),
         "same": "unchanged",
-        "busy": "not kept",
+        "busy": "not kept" if is_compacted else "restored",
         "new": "skipped",
     }
-    assert node.sh("cd kv/at; cat edited copied removed busy").split() == ["1", "1", "1", "14"]
-    assert "1 of 6 cannot be rolled back" in node.refused("kv", "rollback", "at/", "--to", then)
+    assert node.sh("cd kv/at; cat edited copied removed busy").split() == [
+        "1",
+        "1",
+        "1",
+        "14" if is_compacted else "1",
+    ]
+    if is_compacted:
+        assert "1 of 6 cannot be rolled back" in node.refused("kv", "rollback", "at/", "--to", then)
 
 
 def test_a_folder_goes_back_to_a_time_after_compaction(pair):
-    check_going_back(pair[1], spare_all)
+    check_going_back(pair[1], is_compacted=True)
 
 
 def test_a_folder_goes_back_to_a_time_on_a_new_single_node():
     with Cluster(1, network=Loopback(1)) as cluster:
-        check_going_back(cluster.start()[1], lambda node: None)
-        assert cluster[1].call("status")["feature_level"] < 7
+        check_going_back(cluster.start()[1], is_compacted=False)
 
 
 def test_a_second_rollback_stops_at_an_undone_removal(pair):
@@ -297,7 +303,7 @@ def test_a_second_rollback_stops_at_an_undone_removal(pair):
         for uid, name in (OWNER, "k"), (0, "aside"):
             assert rolled_back(reader, uid, f"twice/{name}") == {name: "failed"}
     assert writer.sh("cd kv/twice; cat k aside saved").split() == ["2", "2", "1"]
-    revision = re.search(rb"copy revision (\d+)", reader.aspen("kv", "rollback", "twice/k", check=False))[1]
+    revision = re.search(rb"--revision (\d+)", reader.aspen("kv", "rollback", "twice/k", check=False))[1]
     assert writer.sh(f"cp .kv-history/twice/k/{int(revision)} kv/twice/k; cat kv/twice/k") == "1\n"
     assert rolled_back(reader, OWNER, "twice/k") == {"k": "restored"}
 

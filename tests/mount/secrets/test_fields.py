@@ -227,7 +227,7 @@ def test_users_change_fields_within_their_rights(aspen, file, edit_by):
 def test_a_rollback_stops_at_a_repeated_version_and_names_the_way_back(aspen, file, steps):
     for step in ("put {} a=2", *steps):
         aspen(f"secrets {step.format('secret/db')}")
-    advised = re.search(r"--to \S+", aspen("secrets rollback secret/db", REFUSED))[0]
+    advised = re.search(r"--version \d+", aspen("secrets rollback secret/db", REFUSED))[0]
     assert stored(file) == {"a": "2"}
     aspen(f"secrets rollback secret/db {advised}")
     assert stored(file) == STORED

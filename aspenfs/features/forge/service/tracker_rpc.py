@@ -21,8 +21,9 @@ from aspenfs.features.forge.core.git_runner import GitRunner
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.names import HEADS, TAGS, printable_ref
 from aspenfs.features.forge.core.policy import GIT
-from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.refs.undo import undo_change
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.issue_store import PAGE_ITEMS_MAX
 from aspenfs.features.forge.core.tracker.items import (
@@ -336,6 +337,15 @@ async def _reflog(request: _Request) -> None:
         await request.send_item(found | dict(zip(("ref", "old", "new"), values, strict=True)))
 
 
+async def _rollback(request: _Request) -> dict[str, str | None]:
+    ref = request.get("ref", "")
+    old = request.get("old", "")
+    new = request.get("new", "")
+    change = RefChange(ref.encode(), old.encode() or None, new.encode() or None)
+    await undo_change(request.repository, change, request.author, request.forge.clock.time_ns())
+    return {"ref": ref, "commit": old or None}
+
+
 async def _waiting(request: _Request) -> None:
     found = await request.forge.waiting.of(request.requester.who, request.requester.may_read)
     for reason, some in found.items():
@@ -394,6 +404,7 @@ METHODS: Final[Mapping[str, TrackerMethod]] = {
     "tracker.request_review": TrackerMethod(partial(_triage, Tracker.request_review), f"{_ITEM} add remove"),
     "tracker.dismiss": TrackerMethod(_dismiss, f"{_ITEM} reviewer"),
     "tracker.merge": TrackerMethod(_merge, f"{_ITEM} how head message target delete_branch"),
+    "tracker.rollback": TrackerMethod(_rollback, "name kind ref old new"),
     "tracker.open_thread": TrackerMethod(_open_thread, f"{_ITEM} position revision text"),
     "tracker.reply": TrackerMethod(_reply, f"{_ITEM} thread text"),
     "tracker.thread_state": TrackerMethod(_thread_state, f"{_ITEM} thread state text"),

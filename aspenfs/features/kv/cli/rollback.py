@@ -1,13 +1,23 @@
 """`aspen kv rollback`: brings back the former value of a key, or the keys of a folder."""
 
+from typing import Any
+
 import click
 
 from aspenfs import errors
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, failures
-from aspenfs.console.rollback import RollbackReport, dry_run_option, to_option
+from aspenfs.console.rollback import (
+    RollbackReport,
+    deleted_option,
+    dry_run_option,
+    parse_span,
+    require_one_target,
+    to_option,
+)
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import base64_option, key_bytes
+from aspenfs.stored.undo_commands import key_command
 
 _HISTORY = "`aspen kv history KEY` and `aspen kv history --prefix FOLDER/` list the values that are kept"
 
@@ -18,33 +28,68 @@ Examples:
   aspen kv rollback app/conf                    undo the last write or deletion
   aspen kv rollback app/                        undo `rm -r`
   aspen kv rollback app/ --to 14:30 --dry-run
+  aspen kv rollback app/conf --revision 1207
+  aspen kv rollback app/conf --undo 1215        unless it has changed again
 """
 )
 @click.argument("key", type=KeyParam())
 @to_option
+@click.option("--revision", type=click.IntRange(1, 2**63 - 1), metavar="N", help="Go back to this revision.")
+@click.option(
+    "--undo",
+    metavar="FIRST[-LAST]",
+    help="Undo the change of these revisions, unless there was a later one. In a folder: their deletions.",
+)
+@deleted_option
 @dry_run_option
 @json_option
 @base64_option
 @click.pass_obj
 def rollback(
-    settings: GlobalOptions, key: str, to_ns: int | None, dry_run: bool, as_json: bool, key_base64: bool
+    settings: GlobalOptions,
+    key: str,
+    to_ns: int | None,
+    dry_run: bool,
+    as_json: bool,
+    key_base64: bool,
+    revision: int | None = None,
+    undo: str | None = None,
+    deleted: bool = False,
 ) -> None:
     """Write the former value of KEY as a new revision. KEY may be deleted, or a folder.
 
     A second rollback of a key undoes the first, or is refused if that undid a deletion.
-    A folder that still has keys needs --to. No key is deleted.
+    A folder that still has keys needs an option. Only --undo deletes a key, if the change has created it.
     The exit code is 1 if a value is no longer kept or cannot be written; the others are still restored.
     """
-    params = {"key": key_bytes(key, key_base64), "dry_run": dry_run} | (
-        {} if to_ns is None else {"to_ns": to_ns}
-    )
+    require_one_target({"--to": to_ns, "--revision": revision, "--undo": undo, "--deleted": deleted or None})
+    name = key_bytes(key, key_base64)
+    target: dict[str, int] = {}
+    if undo is not None:
+        target["first"], target["last"] = parse_span(undo, "--undo")
+    elif revision is not None:
+        target["revision"] = revision
+    elif deleted:
+        target["deleted"] = True
+    # An older daemon would ignore these parameters of `kv.rollback`, and restore another value.
+    method = "kv.undo" if target else "kv.rollback"
+    if to_ns is not None:
+        target["to_ns"] = to_ns
+    params: dict[str, Any] = {"key": name, "dry_run": dry_run, **target}
+    is_folder = name.endswith(b"/")
     report = RollbackReport("revision", as_json=as_json, is_dry_run=dry_run)
     with failures(), settings.client() as client:
         try:
-            for outcome in filter(None, client.stream("kv.rollback", **params)):
+            for outcome in filter(None, client.stream(method, **params)):
+                is_folder |= outcome["name"] != name
                 report.add(outcome)
         except errors.Unreachable as error:
             advice = "see `aspen status`, and then `aspen kv history`: a second rollback would undo the first"
+            if target:
+                advice = "it may have done a part: see `aspen status`, and then repeat this command"
+            elif is_folder:
+                finish = key_command("--deleted", name)
+                advice = f"it may have done a part: see `aspen status`, and then run {finish}"
             cause = str(error).removesuffix(": ask again")
             raise Failure(cause, advice=advice, exit_code=EXIT_UNREACHABLE, name="Unreachable") from error
     report.finish(_HISTORY)

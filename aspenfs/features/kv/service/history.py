@@ -1,6 +1,12 @@
-"""The methods `kv.history`, `kv.rollback` and `kv.erase`, which list, restore and erase earlier values."""
+"""The methods that list, restore and erase earlier values.
 
-from functools import partial
+They are `kv.history`, `kv.rollback` and `kv.erase`. `kv.undo` is `kv.rollback` under a name that older
+daemons refuse, for the parameters that they would ignore.
+"""
+
+import os
+from collections.abc import Callable, Mapping
+from functools import cache, partial
 from typing import Any, Final
 
 import trio
@@ -9,14 +15,17 @@ from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.features.kv.service import rpc
+from aspenfs.features.kv.service.rewrite import SOME_MOUNT
 from aspenfs.features.kv.service.rollback import KeyRollback
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.limits import CONTROL_PAGE_BYTES, KEY_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import REVISION, Store
+from aspenfs.stored.rollback import Outcome, Span
 
 _ITEM_BYTES: Final = 256  # beside its key and its value, about
+Status = Callable[[], Mapping[str, Any]]
 
 
 def history_commands(store: Store, rights: KeyRights | None) -> dict[str, Command]:
@@ -28,8 +37,10 @@ def history_commands(store: Store, rights: KeyRights | None) -> dict[str, Comman
     }
 
 
-def rollback_command(tree: KVTree) -> Command:
-    for_root, for_users = (with_keepalive(partial(_rollback, tree, is_of_user=one)) for one in (False, True))
+def rollback_command(tree: KVTree, status: Status = dict) -> Command:
+    for_root, for_users = (
+        with_keepalive(partial(_rollback, tree, status, is_of_user=one)) for one in (False, True)
+    )
     return Command(for_root, for_users=for_users if tree.rights else None)
 
 
@@ -69,17 +80,37 @@ async def _history(store: Store, rights: KeyRights | None, call: Call) -> Any:
     return {"next": b""}
 
 
-async def _rollback(tree: KVTree, call: Call, *, is_of_user: bool) -> Any:
+def _mountpoint(status: Status) -> bytes:
+    """Returns where this host shows the whole tree, or a placeholder."""
+    found = status()
+    shows_all = found.get("mountpoint") and not found["subtree"].strip("/")
+    return os.fsencode(found["mountpoint"]) if shows_all else SOME_MOUNT
+
+
+async def _rollback(tree: KVTree, status: Status, call: Call, *, is_of_user: bool) -> Any:
     """Sends the fields of each `Outcome` as an item."""
     params = call.params
+    if len(params.keys() & {"to_ns", "revision", "first", "deleted"}) > 1:
+        raise errors.InvalidArgument("give only one of to_ns, revision, first and deleted")
     rollback = KeyRollback(
         tree,
         rpc.param(params, "key", bytes),
         call.user if is_of_user else None,
         to_ns=rpc.int_param(params, "to_ns") if "to_ns" in params else None,
         is_dry_run=rpc.param(params, "dry_run", bool, False),
+        revision=rpc.int_param(params, "revision") if "revision" in params else None,
+        mountpoint=cache(partial(_mountpoint, status)),
     )
-    await rollback.run(lambda outcome: call.item(outcome._asdict()))
+
+    async def report(outcome: Outcome) -> None:
+        await call.item(outcome._asdict())
+
+    if "first" in params:
+        await rollback.undo(Span(rpc.int_param(params, "first"), rpc.int_param(params, "last")), report)
+    elif rpc.param(params, "deleted", bool, False):
+        await rollback.undelete_all(report)
+    else:
+        await rollback.run(report)
     return {}
 
 

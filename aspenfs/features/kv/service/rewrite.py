@@ -1,11 +1,13 @@
 """Writes an earlier value of a key as a new revision, so that it gets no reader that it did not have.
 
-A key that exists keeps its owner and mode, less the read bits that the value lacked. A deleted key and its
-removed directories return with their modes, and for root with their owners. What is unknown is closed.
+A key that exists keeps its owner and mode, less the read bits that the value lacked. A key that was deleted
+or replaced by another file returns with its mode, and for root with its owner; so do its removed directories.
+What is unknown is closed, and the caller gets the commands that open it.
 """
 
 import stat
-from typing import Final
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.kv.service.user_txn import UserTransaction
@@ -43,24 +45,39 @@ from aspenfs.state_machine.types import (
     update,
 )
 from aspenfs.stored.rollback import CHANGED_MEANWHILE
-from aspenfs.vfs.values.paths import place_of
+from aspenfs.stored.undo_commands import command_line
+from aspenfs.vfs.values.paths import levels, path_of, place_of
 
 _SEARCHABLE: Final = 0o111
 _PRIVATE: Final = Ownership(0o600, -1, -1)
+SOME_MOUNT: Final = b"MOUNTPOINT"  # in commands, if this host does not mount the whole tree
+
+
+class Rewritten(NamedTuple):
+    """`revision` is 0 in a dry run. `notes` name modes that may surprise, and `reopen` is as in `Outcome`."""
+
+    revision: int
+    notes: list[str]
+    reopen: list[str]
 
 
 class Rewriter:
     """Writes the values of one rollback, with the rights of `user`, or root's for None."""
 
-    def __init__(self, rights: KeyRights, user: LocalUser | None, *, is_dry_run: bool) -> None:
+    def __init__(
+        self,
+        rights: KeyRights,
+        user: LocalUser | None,
+        *,
+        is_dry_run: bool,
+        mountpoint: Callable[[], bytes] = lambda: SOME_MOUNT,
+    ) -> None:
+        self._mountpoint = mountpoint
         self._rights, self._space, self._user, self._is_dry_run = rights, rights.space, user, is_dry_run
         self._made: set[bytes] = set()  # the directories that it has brought back
 
-    async def write(self, key: bytes, value: PastValue, now: Record | None) -> tuple[int, list[str]]:
-        """Replaces `now`. Returns the revision, or 0 in a dry run, and notes on modes that may surprise.
-
-        Raises Conflict, AccessDenied, NotADirectory, or an error of the store.
-        """
+    async def write(self, key: bytes, value: PastValue, now: Record | None) -> Rewritten:
+        """Replaces `now`. Raises Conflict, AccessDenied, NotADirectory, or an error of the store."""
         space, then = self._space, value.record
         kept = None if now is None or is_symlink(now) or is_symlink(then) else now
         directories = self._directories(key, value.ended - 1) if now is None else {}
@@ -72,31 +89,104 @@ class Rewriter:
             attributes |= {
                 name: one for name, one in then.attributes.items() if name in names or name.startswith(XATTR)
             }
+        elif replaced := self._replaced_rights(key, value, kept):
+            attributes |= {MODE: stat.S_IMODE(replaced.mode), UID: replaced.uid, GID: replaced.gid}
+            notes.append("it gets back the mode and owner that it had before another file replaced it")
         change = [delete(KEYS + key)] if now is not kept else []
         change.append(update(KEYS + key, then.value, 0, attributes))
         compares, change = (
             self._as_user(self._user, change, missing) if self._user else self._as_root(change, missing)
         )
         attributes = next(one[4] for one in change if one[0] == UPDATE)  # with the owner that it gets
-        owner = self._owner(kept.attributes if kept else attributes)
-        mode = owner.mode
-        for limit in self._limits(key, value, directories):
-            mode &= _narrowed(owner, limit, 0o044)
-        if mode != owner.mode and not is_symlink(then):
-            if self._user is not None and self._user.uid != owner.uid:
-                raise errors.AccessDenied("that value had fewer readers, and only the owner can set the mode")
-            attributes[MODE] = stat.S_IMODE(mode)
-            notes.append(f"its mode becomes {stat.S_IMODE(mode):04o}, so that the value gets no new readers")
+        owner = self._owner({**kept.attributes, **attributes} if kept else attributes)
+        reopen = self._reopen_directories(missing, change)
+        if not is_symlink(then):
+            narrowed = self._within(owner, self._limits(key, value, directories))
+            if narrowed != owner:
+                attributes[MODE] = stat.S_IMODE(narrowed.mode)
+                notes.append(
+                    f"its mode becomes {attributes[MODE]:04o}, so that the value gets no new readers"
+                )
+            path = path_of(key, is_directory=space.is_stored(key + b"/"))
+            for_former_readers = self._reopen(path, narrowed, self._owner(then.attributes))
+            reopen += for_former_readers or self._reopen(path, narrowed, owner)
+        revision = await self._commit(key, now, compares, change)
         self._made.update(missing)
+        return Rewritten(revision, notes, reopen)
+
+    async def delete(self, key: bytes, now: Record) -> int:
+        """Deletes a key that is still `now`. Returns the revision, and raises like `write`."""
+        change = [delete(KEYS + key)]
+        compares, change = self._as_user(self._user, change, {}) if self._user else ([], change)
+        return await self._commit(key, now, compares, change)
+
+    async def _commit(
+        self, key: bytes, now: Record | None, compares: list[Compare], change: list[Operation]
+    ) -> int:
         if self._is_dry_run:
-            return 0, notes
+            return 0
+        store = self._space.store
         unchanged = compare_mod_revision(KEYS + key, EQUAL, now.mod_revision if now else 0)
-        result = await space.store.txn([unchanged, *compares], change)
+        result = await store.txn([unchanged, *compares], change)
         if not result.succeeded:
-            self._made.difference_update(missing)
             raise errors.Conflict(CHANGED_MEANWHILE)
-        await space.store.committed(result.revision)
-        return result.revision, notes
+        await store.committed(result.revision)
+        return result.revision
+
+    def _within(self, owner: Ownership, limits: list[Ownership]) -> Ownership:
+        """Returns `owner` without the read bits that a limit lacks. Raises AccessDenied."""
+        mode = owner.mode
+        for limit in limits:
+            mode &= _narrowed(owner, limit, 0o044)
+        if mode != owner.mode and self._user is not None and self._user.uid != owner.uid:
+            raise errors.AccessDenied("that value had fewer readers, and only the owner can set the mode")
+        return owner._replace(mode=mode)
+
+    def _replaced_rights(self, key: bytes, value: PastValue, now: Record) -> Ownership | None:
+        """Returns the mode and owner of a value, if the present ones came with the file that replaced it.
+
+        A file of mktemp(1) brings mode 0600 along, for example. A later chmod(2) is a decision, and stays.
+        """
+        former = self._owner(value.record.attributes)
+        present = self._owner(now.attributes)
+        has_same_owner = (former.uid, former.gid) == (present.uid, present.gid)
+        may_set = self._user is None or (has_same_owner and self._user.uid == present.uid)
+        if former == present or not may_set or value.ending is None:
+            return None
+        store = self._space.store
+        arrived = value.ended
+        if value.ending.is_deletion:
+            values = store.past_values(KEYS + key, whole=True)
+            arrived = min(one.record.create_revision for one in values if one.record.mod_revision > arrived)
+        try:
+            successor = now if now.mod_revision == arrived else store.get(KEYS + key, revision=arrived)
+        except errors.Compacted:
+            return None
+        return former if successor and self._owner(successor.attributes) == present else None
+
+    def _reopen_directories(
+        self, missing: dict[bytes, Ownership | None], change: list[Operation]
+    ) -> list[str]:
+        commands = []
+        for _, marker, _, _, attributes in sorted(one for one in change if one[0] == PUT):
+            prefix = marker[len(MARKERS) :]
+            made = directory_ownership(attributes, self._space.uid, self._space.gid)
+            wanted = missing.get(prefix) or made._replace(mode=stat.S_IFDIR | 0o755)
+            commands += self._reopen([level.name for level in levels(prefix)], made, wanted)
+        return commands
+
+    def _reopen(self, names: list[bytes], got: Ownership, wanted: Ownership) -> list[str]:
+        """Returns the commands that give a path below kv/ the `wanted` rights, if it may lack a reader."""
+        reading = 0o555 if stat.S_ISDIR(got.mode) else 0o444
+        commands = []
+        has_other_owner = (got.uid, got.gid) != (wanted.uid, wanted.gid)
+        if has_other_owner and got.mode & reading != reading:
+            commands.append(f"chown {wanted.uid}:{wanted.gid}")
+        if wanted.mode & ~got.mode & reading:
+            commands.append(f"chmod {stat.S_IMODE(wanted.mode):04o}")
+        needs_root = self._user is not None and (has_other_owner or self._user.uid != got.uid)
+        sudo = "sudo " if needs_root else ""
+        return [command_line(sudo + one, b"/".join([self._mountpoint(), b"kv", *names])) for one in commands]
 
     def _owner(self, attributes: Attributes) -> Ownership:
         return file_ownership(attributes, self._space.uid, self._space.gid)
@@ -129,11 +219,29 @@ class Rewriter:
             if is_other and (then is None or then.mode & _SEARCHABLE != _SEARCHABLE):
                 limits.append(_PRIVATE)
         if value.has_left:
-            later = [one.ending for one in space.store.past_values(KEYS + key) if one.ended >= value.ended]
-            targets = [one.moved_to for one in reversed(later) if one and one.moved_to]
-            if target := min(targets, key=lambda one: is_backup(KEYS + key, one), default=None):
-                limits.append(self._readers_at(target, key))
+            values = space.store.past_values(KEYS + key, whole=True)
+            later = [one.ending for one in reversed(values) if one.ended >= value.ended]
+            moves = [(one.moved_to, one.revision) for one in later if one and one.moved_to]
+            if moves:
+                target, moved = min(moves, key=lambda move: is_backup(KEYS + key, move[0]))
+                exists = space.head(target) is not None
+                limits.append(
+                    self._readers_at(target, key) if exists else self._last_readers(target, key, moved)
+                )
         return limits
+
+    def _last_readers(self, target: bytes, key: bytes, moved: int) -> Ownership:
+        """Like `_readers_at` for a target that is gone: the mode with which the renamed file was deleted."""
+        for value in self._space.store.past_values(target, whole=True):
+            is_that_file = value.record.create_revision <= moved < value.ended
+            if is_that_file and value.ending and value.ending.is_deletion and value.ending.moved_to == b"":
+                directories = self._rights.directories_at(target[len(KEYS) :], value.ended - 1)
+                was_open = directories is not None and all(
+                    key.startswith(prefix) or then.mode & _SEARCHABLE == _SEARCHABLE
+                    for prefix, then in directories.items()
+                )
+                return self._owner(value.record.attributes) if was_open else _PRIVATE
+        return _PRIVATE
 
     def _readers_at(self, target: bytes, key: bytes) -> Ownership:
         """Returns the mode of the key to which `key` was renamed, if no other directory closes that."""

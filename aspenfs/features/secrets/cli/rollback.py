@@ -1,5 +1,6 @@
 """`aspen secrets rollback`: brings back the former value of a secret, or the secrets of a folder."""
 
+import os
 from typing import Any, Final
 
 import click
@@ -10,11 +11,19 @@ from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures
-from aspenfs.console.rollback import RollbackReport, dry_run_option, to_option
+from aspenfs.console.rollback import (
+    RollbackReport,
+    deleted_option,
+    dry_run_option,
+    parse_span,
+    require_one_target,
+    to_option,
+)
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.features.secrets.core.kv.rollback import SecretRollback
-from aspenfs.stored.rollback import Outcome
+from aspenfs.stored.rollback import Outcome, Span
+from aspenfs.stored.undo_commands import command_line
 
 _OF_ONE_SECRET: Final = {
     one.__name__: one for one in (errors.NotFound, errors.AccessDenied, errors.InvalidArgument)
@@ -27,39 +36,99 @@ Examples:
   aspen secrets rollback secret/app/db                    undo the last write or removal
   aspen secrets rollback secret/app/                      undo `rm -r`
   aspen secrets rollback secret/app/ --to 14:30 --dry-run
+  aspen secrets rollback secret/app/db --version 3
+  aspen secrets rollback secret/app/db --undo 4           unless it has changed again
 """
 )
 @click.argument("path", type=SecretPath())
 @to_option
+@click.option("--version", type=click.IntRange(1), metavar="N", help="Go back to this version of one secret.")
+@click.option(
+    "--undo",
+    metavar="FIRST[-LAST][@NS]",
+    help="Undo these versions, unless there was a later change. NS is the last one's time in nanoseconds.",
+)
+@click.option(
+    "--undo-removal",
+    metavar="NS[-NS]",
+    help="Undo the deletions of that time, unless there was a later change. `aspen changes` can print it.",
+)
+@deleted_option
 @dry_run_option
 @json_option
 @click.pass_obj
-def rollback(settings: GlobalOptions, path: str, to_ns: int | None, dry_run: bool, as_json: bool) -> None:
+def rollback(
+    settings: GlobalOptions,
+    path: str,
+    to_ns: int | None,
+    dry_run: bool,
+    as_json: bool,
+    version: int | None = None,
+    undo: str | None = None,
+    undo_removal: str | None = None,
+    deleted: bool = False,
+) -> None:
     """Write the former value of the secret at PATH as a new version. PATH may be removed, or a folder.
 
     A second rollback of a secret undoes the first, or is refused if that undid a removal.
-    For a certain version, give --to its time from `aspen secrets history`.
 
-    A folder that still has secrets needs --to. No secret is deleted.
+    A folder that still has secrets needs an option. Only --undo deletes a secret, if the change created it.
     After a removal you need the right to undelete; --dry-run checks only the right to read.
     The exit code is 1 if a value is no longer kept or cannot be written; the others are still restored.
     """
+    require_one_target(
+        {
+            "--to": to_ns,
+            "--version": version,
+            "--undo": undo,
+            "--undo-removal": undo_removal,
+            "--deleted": deleted or None,
+        }
+    )
+    if path.endswith("/") and (version or undo):
+        raise click.UsageError("a folder has no versions: name one secret, or give --to")
     secret = Secret.at(settings, path)
     secret.require_versions()
     report = RollbackReport("version", as_json=as_json, is_dry_run=dry_run)
 
     async def request(operation: SecretsOperation, api_path: str, data: JSON) -> Any:
         try:
-            return ask(settings, operation.value, api_path, data)["data"]
+            return ask(
+                settings, operation.value, api_path, data, missing=f"{path}: no such secret or folder is kept"
+            )["data"]
         except Failure as failure:
             if failure.name in _OF_ONE_SECRET:
                 raise _OF_ONE_SECRET[failure.name](failure.message) from None
+            if report.has_restored:
+                finish = command_line("aspen secrets rollback --deleted", os.fsencode(path))
+                rest = "repeat this command" if to_ns is not None else f"run {finish}"
+                failure.advice += f"\naspen: only a part is restored. For the rest, {rest}"
             raise
 
     async def show(outcome: Outcome) -> None:
         report.add(outcome._asdict())
 
     name = secret.name + "/" * path.endswith("/")
+    job = SecretRollback(request, secret.mount, name, to_ns=to_ns, is_dry_run=dry_run)
+
+    async def run() -> None:
+        if version is not None:
+            await show(await job.to(version))
+        elif undo is not None:
+            await show(await job.undo_write(*_parse_undo(undo)))
+        elif undo_removal is not None:
+            await job.undo_removal(Span(*parse_span(undo_removal, "--undo-removal")), show)
+        elif deleted:
+            await job.undelete_all(show)
+        else:
+            await job.run(show)
+
     with failures():
-        trio.run(SecretRollback(request, secret.mount, name, to_ns=to_ns, is_dry_run=dry_run).run, show)
+        trio.run(run)
     report.finish("`aspen secrets history PATH` lists the versions of a secret")
+
+
+def _parse_undo(text: str) -> tuple[Span, int | None]:
+    versions, has_time, time_ns = text.partition("@")
+    created_ns = parse_span(time_ns, "--undo")[0] if has_time else None
+    return Span(*parse_span(versions, "--undo")), created_ns

@@ -115,7 +115,7 @@ class KeyPage:
             decide(self._who.subject, operation, self._path, data=data).require()
             outcome = await KeyRollback(self._tree, as_bytes(self._name), None).to(revision, seen)
             done = result_of(outcome)
-        return "narrowed" if outcome.note else done
+        return "narrowed" if outcome.note and outcome.reopen else done
 
 
 def _shown(record: Record, time_ns: int) -> dict[str, Any]:

@@ -79,8 +79,9 @@ async def test_each_method_needs_the_rights_of_the_token_and_of_the_repository(t
     await team.forge.change("r", ADMIN, readers=["ann"], writers=["ann"], admins=["admin", "ann"])
     reader, elsewhere = await at.personal("r", read=["*"]), await at.personal("e", write=["other"])
     missing, answers = (404, {"errors": ["there is no repository 'r' that you may read"]}), {}
-    assert {f"tracker.{method}" for method in (*STEPS, "waiting")} == tracker_rpc.METHODS.keys()
-    for method, fields in STEPS.items():
+    steps = STEPS | {"rollback": {"ref": "refs/heads/topic", "new": head}}
+    assert {f"tracker.{method}" for method in (*steps, "waiting")} == tracker_rpc.METHODS.keys()
+    for method, fields in steps.items():
         revision, fields = team.store.revision, {"name": "r", **fields}
         assert [await post(at, token, method, **fields) for token in (at.bob, elsewhere)] == [missing] * 2
         assert (await post(at, reader, method, **fields))[0] == (200 if method in READS else 403), method

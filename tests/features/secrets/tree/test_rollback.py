@@ -6,6 +6,7 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.secrets.core.kv.rollback import SecretRollback
+from aspenfs.stored.rollback import Span
 from tests.features.secrets.tree.user import User, as_root
 
 
@@ -93,5 +94,49 @@ def test_a_concurrent_change_stays_and_like_version_copies_no_other_fields() -> 
         theirs = {"data": {"value": "3"}, "options": {"like_version": 1}}
         actions = await rolled_back(root, "db", lambda: root.api("update", "secret/data/db", theirs))
         assert (actions, await root.read("secret/db")) == ({"db": "failed"}, b"3")
+
+    as_root(main)
+
+
+def undoing(root: User, name: str, before_deletion=None) -> SecretRollback:
+    async def request(operation, path, data):
+        if before_deletion and operation.value == "delete":
+            await before_deletion()
+        caller = CallerCredentials(None, root.uid, root.gid, root.pid)
+        return (await root.api.core.request(caller, operation, path, data)).data
+
+    return SecretRollback(request, "secret", name)
+
+
+def test_an_undo_spares_a_namesake_a_concurrent_write_and_a_withdrawn_version() -> None:
+    async def main(root: User) -> None:
+        created_ns = await put(root, "db", "erased")
+        await root.api("delete", "secret/metadata/db")
+        await put(root, "db", "1")
+        assert (await undoing(root, "db").undo_write(Span(1, 1), created_ns)).action == "failed"
+        with pytest.raises(errors.InvalidArgument, match="check-and-set"):
+            await undoing(root, "db", lambda: put(root, "db", "2")).undo_write(Span(1, 1))
+        root.api.clock.advance_ms(1000)
+        await root.api("update", "secret/delete/db", {"versions": [1]})
+        assert "undelete it first" in (await undoing(root, "db").undo_write(Span(2, 2))).note
+        assert await root.read("secret/db") == b"2"
+
+    as_root(main)
+
+
+def test_a_removal_is_not_undone_after_one_of_its_secrets_was_written() -> None:
+    async def main(root: User) -> None:
+        outcomes = []
+
+        async def report(outcome):
+            outcomes.append((outcome.name, outcome.action))
+
+        await put(root, "app/a", "1")
+        first_ns = await put(root, "app/b", "1")
+        for name in "ab":
+            await root.unlink(f"secret/app/{name}")
+        written_ns = await put(root, "app/b", "2")
+        await undoing(root, "app/").undo_removal(Span(first_ns, written_ns - 1), report)
+        assert outcomes == [(b"secret/app/b", "failed")]
 
     as_root(main)
