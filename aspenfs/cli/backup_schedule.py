@@ -140,6 +140,8 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
             if directory.is_relative_to(place):
                 cause = f"{directory} is inside {place}, and would be lost with the cluster"
                 raise Failure(cause, advice="name a directory on another disk")
+        if str(directory) == old.directory:  # a playbook repeats the command, also while a share is away
+            _require_mounted(old)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         new = new._replace(directory=str(directory), disk=_disk_of(directory))
     is_proven = (new.directory, new.recipients) == (old.directory, old.recipients)
@@ -178,8 +180,11 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
     state, directory = settings.directory.path, Path(plan.directory)
     for leftover in _own_files(state, plan, r"\.+{}\.unverified.*"):  # of a run that was killed
         leftover.unlink()
+    _require_mounted(plan)
     if _disk_of(directory) != plan.disk:
-        advice = f"mount it, or accept the change with `aspen backup schedule {directory}`"
+        advice = (
+            f"another disk covers it; unmount that, or accept it with `aspen backup schedule {directory}`"
+        )
         raise Failure(f"{directory} is no longer on the disk that was mounted at {plan.disk}", advice=advice)
     files = [] if plan.recipients else [str(state / RECIPIENTS_FILE)]
     if not all(map(os.path.exists, files)):
@@ -215,6 +220,15 @@ def _prefix(state: Path) -> str:
 
 def _own_files(state: Path, plan: BackupSchedule, form: str = "{}") -> list[Path]:
     return schedule_file.files(_prefix(state), plan, form)
+
+
+def _require_mounted(plan: BackupSchedule) -> None:
+    """Raises Failure if the directory has fallen back to the disk that holds its former mountpoint."""
+    if not Path(_disk_of(Path(plan.directory))).is_relative_to(plan.disk):
+        raise Failure(
+            f"{plan.directory} is no longer on the disk that was mounted at {plan.disk}",
+            advice="mount it; to do without that disk, run `aspen backup schedule --off`, and schedule anew",
+        )
 
 
 def _disk_of(directory: Path) -> str:

@@ -109,6 +109,19 @@ def test_what_cannot_work_is_refused_and_the_schedule_stays(host):
     assert "no longer on the disk" in host("--run", 1)
 
 
+def test_a_repetition_accepts_a_newly_mounted_disk_but_not_a_missing_one(host):
+    with patch("aspenfs.cli.backup_schedule._disk_of", str):  # a share is mounted at the folder
+        host(str(host.folder))
+    on_share = schedule.read(host.state)
+    assert on_share.disk == str(host.folder)
+    shutil.rmtree(host.folder)
+    assert "--off" in host(str(host.folder), 1)
+    assert schedule.read(host.state) == on_share
+    assert not host.folder.exists()
+    host("--off")
+    host(f"{host.folder} --no-timer")
+
+
 def test_backups_from_a_clock_that_was_ahead_displace_no_others_and_hide_no_delay(host):
     future = OLD.format(1).replace("2020", "2220")
     (host.folder / future).touch()
