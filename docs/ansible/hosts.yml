@@ -1,0 +1,29 @@
+# The inventory and the settings for aspenfs.yml. Replace a, b and c with your hosts.
+aspen:
+  hosts:
+    a:
+    b:
+    c:
+  vars:
+    aspen_cluster: demo
+    aspen_mountpoint: /mnt/aspen
+
+    # On the machine that runs Ansible: the package from tools/package, and a new file for the cluster's keys.
+    aspen_package: "{{ playbook_dir }}/aspenfs.deb"
+    aspen_keys_file: "{{ lookup('env', 'HOME') }}/{{ aspen_cluster }}-keys.txt"
+
+    # Where the first host has mounted a network share or another disk. With "", no backups are scheduled.
+    aspen_backup_disk: /srv/backups
+
+    aspen_repositories:
+      - team/app
+
+    # The fields of each secret. Encrypt real values with `ansible-vault encrypt_string`.
+    aspen_secrets:
+      secret/example:
+        user: app
+        password: hunter2
+
+all:
+  vars:
+    ansible_pipelining: true  # so that tickets and secrets pass through no temporary file
