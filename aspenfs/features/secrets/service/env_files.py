@@ -182,7 +182,9 @@ def _compose_differences(assignment: _Assignment) -> Iterator[EnvDifference]:
 
 
 def _has_carriage_return(assignment: _Assignment, line_ends: Sequence[str]) -> bool:
-    """Whether one lies inside the quotes, or alone ends the assignment. Only a last CRLF is safe."""
+    """Whether one lies inside the quotes, or alone separates the assignment from a neighbouring line."""
     first = assignment.line - 1
     last = first + assignment.quoted.count("\n")
-    return "\r" in "".join(line_ends[first:last]) or "\r" in line_ends[last : last + 1]
+    is_inside = "\r\n" in line_ends[first:last]
+    is_alone = "\r" in line_ends[max(first - 1, 0) : last + 1]
+    return is_inside or is_alone

@@ -1,0 +1,88 @@
+"""References and warnings of .env files. `tools/stress env-files` compares them with Compose too."""
+
+import io
+
+import pytest
+from dotenv import dotenv_values
+from hypothesis import given
+from hypothesis import strategies as st
+
+from aspenfs import errors
+from aspenfs.features.secrets.service.env_files import EnvDifference, read_env
+
+EARLIER = "A=one\nE=\n"
+
+
+@pytest.mark.parametrize(
+    ("typed", "expanded", "difference"),
+    [
+        ("x${A}${E}}", "xone}", None),
+        ('"${A}\\n${U:-a b}" # $A', "one\na b", None),
+        ("'$A $$'", "$A $$", None),
+        ("5$ $1", "5$ $1", None),
+        ("'${A}'", "${A}", "QUOTED_REFERENCE"),
+        ("${E:-x}", "x", "OPERATOR"),
+        ("${E-x}${U-y}${A:+z}${E:+w}${A:?why}", "yzone", "OPERATOR"),
+        ("${U:-${A:-${U}}}", "one", "OPERATOR"),
+        ("${OUTER:-x}", "x", "INHERITED"),
+        ("pa$$word$A", "pa$$word$A", "DOLLAR"),
+        (r'"5\$"', r"5\$", "ESCAPE"),
+        (r"'\'\\'", "'\\", "BACKSLASHES"),
+        (" # note", "", "COMMENT"),
+        ("x\t# note", "x", "COMMENT"),
+        ('"x\r\ny"', "x\ny", "CARRIAGE_RETURN"),
+    ],
+)
+def test_a_line_is_expanded_and_gets_a_warning_if_others_read_it_differently(typed, expanded, difference):
+    file = read_env(f"{EARLIER}\nV={typed}\r\n", expands=True, inherited={"OUTER", "A"})
+    assert file.fields["V"] == expanded
+    assert file.differences == ({EnvDifference[difference]: [4]} if difference else {})
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "${hush}\nhush=later",
+        "${V}",
+        "${PATH}",
+        "${E:?hush}",
+        "${hush",
+        "${A:-hush",
+        "${A/hush}",
+        "${U:-" * 999,
+    ],
+    ids=lambda typed: typed[:12],
+)
+def test_a_bad_reference_is_an_error_only_when_expanding_and_is_not_shown(typed):
+    read_env(text := f"{EARLIER}V={typed}")
+    with pytest.raises(errors.InvalidArgument, match=r"^line 3: (?!.*hush)"):
+        read_env(text, expands=True)
+
+
+def test_a_line_that_compose_takes_for_a_comment_or_for_another_name_gets_a_warning():
+    differences = read_env("# note\rA=1\nB:c=2").differences
+    assert differences == {EnvDifference.CARRIAGE_RETURN: [2], EnvDifference.COLON: [3]}
+
+
+def test_an_expanded_value_is_not_expanded_again():
+    assert read_env("A='${U}'\nB=${A}", expands=True).fields["B"] == "${U}"
+
+
+def test_lines_that_double_each_other_fill_no_memory():
+    lines = [f"V{number + 1}=${{V{number}}}${{V{number}}}" for number in range(24)]
+    with pytest.raises(errors.InvalidArgument, match="expand to more than"):
+        read_env("\n".join(["V0=x", *lines]), expands=True)
+
+
+@given(
+    st.sampled_from(["", "'", '"']),
+    st.lists(st.sampled_from([*"A$\\{} #", "${A}", "${E:-x}", "${U:-", "${A-x}"]), max_size=4).map("".join),
+    st.booleans(),
+)
+def test_python_dotenv_agrees_with_each_file_that_gets_no_warning(quote, value, expands):
+    text = f"{EARLIER}V={quote}{value}{quote}"
+    try:
+        file = read_env(text, expands=expands)
+    except errors.InvalidArgument:
+        return
+    assert file.differences or file.fields == dotenv_values(stream=io.StringIO(text))
