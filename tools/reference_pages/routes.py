@@ -43,6 +43,7 @@ _SITE = {
     "/account": "your sessions, SSH keys and tokens",
     "/people /people/{id} /audit": "identities with their credentials, and the audit trail",
     "/secrets /secrets/{path*} /keys /keys/{key*}": "[secrets and keys](secrets.md#web-pages)",
+    "/invitation /invitation/accept": "where the holder of a link chooses a password",
     "/second-factor": "your second factor",
     "/topics /topics/{topic} /topics/{topic}/{group}": "topics and consumer groups",
     "/cluster": "members, conditions, plots, certificates and clients",
@@ -113,6 +114,9 @@ def _own_api() -> Iterator[str]:
         "access/show": "name",
         "access/check": "name action path",
         "audit/search": "name count since until",
+        "identity/invite": "name groups ttl",
+        "identity/invite-again": "name ttl",
+        "identity/withdraw": "name",
         "identity/resolve": "name to_grant with_tokens",
         **{f"identity/{one}": "name" for one in ("preview", "preview-own", "revoke", "revoke-own")},
     }

@@ -13,6 +13,7 @@ identity.preview, identity.preview-own
     the same, and nothing ends
 
 Each form is a method of its own, since an older daemon would ignore a parameter and end everything.
+`METHODS` also has those of `invitations.py`.
 """
 
 import shlex
@@ -22,13 +23,14 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import ADMIN, by_process, recorded
+from aspenfs.access.core.audit.acts import ADMIN, recorded
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import OWN
-from aspenfs.access.service import inventory
+from aspenfs.access.service import inventory, invitations
+from aspenfs.access.service.acting import acting_subject
 from aspenfs.access.service.holders import Holder, Resolved, known_as, resolve, unknown_name
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
@@ -60,6 +62,31 @@ async def collected(
         items.append(item)
 
     return await METHODS[method](core, by, params, keep), items
+
+
+async def by_page(
+    core: AccessCore, by: CallerCredentials, entity: str, *, offboards: bool, is_preview: bool
+) -> JSON:
+    """Revokes for the page of people, which gives its own advice. The result has the items as `ended`.
+
+    To offboard is to suspend, and then to revoke while sparing machines.
+    """
+    ended: list[str] = []
+
+    async def keep(item: str) -> None:
+        ended.append(item)
+
+    result = await _revoke(
+        core,
+        by,
+        {"name": entity},
+        keep,
+        spares=offboards,
+        is_preview=is_preview,
+        suspends=offboards,
+        is_for_page=True,
+    )
+    return {**result, "ended": ended}
 
 
 def may_revoke(who: Authorizer) -> bool:
@@ -113,7 +140,15 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
 
 
 async def _revoke(
-    core: AccessCore, by: CallerCredentials, params: JSON, item: _Item, *, spares: bool, is_preview: bool
+    core: AccessCore,
+    by: CallerCredentials,
+    params: JSON,
+    item: _Item,
+    *,
+    spares: bool,
+    is_preview: bool,
+    suspends: bool = False,
+    is_for_page: bool = False,
 ) -> JSON:
     def allows(who: Authorizer) -> bool:
         if not may_revoke(who):
@@ -128,12 +163,9 @@ async def _revoke(
     holder, notes, _ = await _resolved(core, params)
     if holder.uid in (0, core.owner) or holder.names & _UNNAMED:
         raise errors.InvalidArgument("root's tokens and those without a name are revoked by their accessors")
-    subject = who.subject
-    if by.token is None and by.uid is not None and by.gid is not None:
-        subject = by_process(core.local.subject(by.uid, by.gid), by.pid)
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
     act = act._replace(params={**act.params, "spare_machines": True}) if spares else act
-    with recorded(subject, "cluster", act):
+    with recorded(acting_subject(core, by, who), "cluster", act):
         if not may_disable(who, holder.ids[0] if holder.ids else ""):
             raise errors.AccessDenied(f"permission denied: no policy allows you to disable {holder}")
         if not is_preview and not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers]):
@@ -141,7 +173,9 @@ async def _revoke(
                 "nothing has ended, since your own login would end halfway: ask another administrator, or "
                 "end your sessions on the page /account"
             )
-        revocation = _Revocation(core, by, item, holder, spares=spares)
+        if suspends and not is_preview:  # first, or single sign-on could give a new token meanwhile
+            await core.request(by, _UPDATE, f"identity/entity/id/{holder.ids[0]}", {"disabled": True})
+        revocation = _Revocation(core, by, item, holder, spares=spares, is_for_page=is_for_page)
         return {"name": holder.name, **await revocation.run(is_preview=is_preview), "notes": notes}
 
 
@@ -151,6 +185,9 @@ METHODS: Final[Mapping[str, Callable[[AccessCore, CallerCredentials, JSON, _Item
     "identity.revoke-own": partial(_revoke, spares=True, is_preview=False),
     "identity.preview": partial(_revoke, spares=False, is_preview=True),
     "identity.preview-own": partial(_revoke, spares=True, is_preview=True),
+    "identity.invite": lambda core, by, params, item: invitations.invite(core, by, params),
+    "identity.invite-again": lambda core, by, params, item: invitations.invite_again(core, by, params),
+    "identity.withdraw": lambda core, by, params, item: invitations.withdraw(core, by, params),
 }
 
 
@@ -158,10 +195,18 @@ class _Revocation:
     """One run of `identity.revoke`. Each step can be repeated, so an interrupted run can be too."""
 
     def __init__(
-        self, core: AccessCore, by: CallerCredentials, item: _Item, holder: Holder, *, spares: bool
+        self,
+        core: AccessCore,
+        by: CallerCredentials,
+        item: _Item,
+        holder: Holder,
+        *,
+        spares: bool,
+        is_for_page: bool,
     ) -> None:
         self._core, self._by, self._item, self._holder, self._opened = core, by, item, holder, core.opened()
         self._spares, self._ending = spares, ("own", "void") if spares else ("own", "void", "made")
+        self._is_for_page = is_for_page
         self.left: list[str] = []
         self._failed: dict[str, str] = {}  # the errors, by credential
         self._ended = 0
@@ -209,7 +254,10 @@ class _Revocation:
                 self._failed[one.label] = str(error)
             else:
                 if one.relation != "void":
-                    await self._report(f"{one.label}: {one.advice}" if one.advice else one.label)
+                    has_button = self._is_for_page and one.kind == "password"
+                    await self._report(
+                        f"{one.label}: {one.advice}" if one.advice and not has_button else one.label
+                    )
 
     async def _name_the_rest_of_a_token(self) -> None:
         """Lists what does not record the accessor by which the holder is given.
@@ -254,11 +302,11 @@ class _Revocation:
             await self._report(text)
             if not store.is_only_member and store.level < level:
                 self.left.append(f"{text}, at members with release {release} or older")
-        self.left.append(
-            "its unlisted orphan tokens, the secret IDs that it has created at release 0.4.0 or older, the "
-            "tokens that those releases have given for its secret IDs and certificates, and the secrets "
-            "that it has read: `aspen audit search` shows these requests"
-        )
+        if not self._is_for_page:
+            self.left.append(
+                "its unlisted orphan tokens, other credentials that do not record their maker, and the "
+                "secrets that it has read: `aspen audit search` shows these requests"
+            )
 
     async def _report(self, credential: str) -> None:
         self._ended += 1

@@ -62,6 +62,7 @@ def _make(resources: Resources) -> ForgeTree:
         is_known=people.is_known,
     )
     store.observe(forge.apply, (KEYSPACE,))
+    resources.part(AccessCore).is_folder_of_others = forge.is_folder_of_others
     permit = partial(permit_caller, resources.part(AccessCore))
     return ForgeTree(forge, host, people, resources.usage, resources.mount, permit)
 

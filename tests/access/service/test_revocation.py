@@ -403,3 +403,23 @@ def test_a_login_whose_password_ends_before_its_token_is_stored_gets_none(monkey
         assert rows.accessors() == before
 
     run(main)
+
+
+@pytest.mark.parametrize("method", ["preview", "revoke-own", "revoke"])
+def test_the_intermediate_cas_that_somebody_has_had_signed_are_named_and_stay_valid(method):
+    async def main():
+        secrets = await Chains().start()
+        wanted = {"common_name": "Sub", "key_type": "ec"}
+        csr = (await secrets("update", "pki/intermediate/generate/exported", wanted)).data["csr"]
+        serials = {}
+        for name in ("ann", "bob"):
+            token = await secrets.token(f"auth/userpass/login/{name}", password="p")
+            wanted = {"csr": csr, "common_name": f"of-{name}", "ttl": "1h"}
+            signed = await secrets("update", "pki/root/sign-intermediate", wanted, token=token)
+            serials[name] = signed.data["serial_number"]
+        [named] = [one for one in (await revoke(secrets, "ann", method))["left"] if "intermediate CA" in one]
+        assert f"{serials['ann']} of pki/ (CN=of-ann)" in named
+        await secrets("update", "pki/revoke", {"serial_number": serials["ann"]})
+        assert "intermediate CA" not in str(await revoke(secrets, "ann", method))
+
+    run(main)

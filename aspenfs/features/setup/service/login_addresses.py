@@ -26,12 +26,12 @@ class LoginAddresses:
     def __init__(self, resources: Resources, advertised: Callable[[], Sequence[str]]) -> None:
         self._resources, self._advertised = resources, advertised
         if resources.peers is not None:
-            resources.peers.handle(_KIND, lambda sender, body: self._own())
+            resources.peers.handle(_KIND, lambda sender, body: self.own())
 
     async def of_members(self) -> JSON:
         """Returns `cluster_id`, and in `members` the URLs by node id: None if a member does not answer."""
         peers, own = self._resources.peers, self._resources.store.node_id
-        found: dict[int, Sequence[str] | None] = {own: await self._own()}
+        found: dict[int, Sequence[str] | None] = {own: await self.own()}
 
         async def ask(node: int) -> None:
             found[node] = None
@@ -43,7 +43,7 @@ class LoginAddresses:
                 nursery.start_soon(ask, node)
         return {"cluster_id": self._resources.cluster.rpartition("/")[2], "members": found}
 
-    async def _own(self) -> list[str]:
+    async def own(self) -> list[str]:
         """Returns a URL for each name that this member may have. Only a caller can find out which works."""
         ports, urls = self._resources.ports, list[str]()
         for scheme in ("http", "https"):

@@ -32,7 +32,7 @@ from aspenfs.features.secrets.core.pki import (
     schemas,
     tidy,
 )
-from aspenfs.features.secrets.core.pki.mount import PkiMount, requested_by, requester
+from aspenfs.features.secrets.core.pki.mount import PkiMount, authority_marks, requested_by, requester
 from aspenfs.features.secrets.core.pki.schemas import DEFAULT_ISSUER, ROLES_ISSUER
 from aspenfs.seams import Clock, Entropy
 
@@ -250,6 +250,9 @@ class PkiEngine(SpecialPaths):
 
     async def requested_by(self, marks: Set[str]) -> list[str]:
         return await requested_by(self.mount, marks)
+
+    async def authorities_requested_by(self, marks: Set[str]) -> list[str]:
+        return await requested_by(self.mount, set(authority_marks(marks)))
 
     async def requester(self, certificate: x509.Certificate) -> str:
         return await requester(self.mount, certificate)

@@ -29,7 +29,7 @@ from aspenfs.features.secrets.core.pki import (
 from aspenfs.features.secrets.core.pki.authority import DEFAULT, PkiAuthority, expiry_s
 from aspenfs.features.secrets.core.pki.certificates import CertificateSigner
 from aspenfs.features.secrets.core.pki.lifetime import LifetimeLimits, Validity, validity
-from aspenfs.features.secrets.core.pki.mount import PkiMount, serial_text
+from aspenfs.features.secrets.core.pki.mount import PkiMount, authority_marks, serial_text
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import CertificateNames
 from aspenfs.features.secrets.core.pki.state import Issuer
@@ -75,6 +75,7 @@ async def sign_intermediate(
     certificate = await mount.signed(
         signer.key,
         lambda serial: certificates.sign(signer, subject, csr.public_key(), serial, lasting, own, key_id),
+        holder=_requester(request),
     )
     chain = [one.der for one in authority.chain(issuer)]
     der = certificate.public_bytes(Encoding.DER)
@@ -85,6 +86,10 @@ async def sign_intermediate(
         "expiration": lasting.not_after_s,
     }
     return SecretsResponse(data=answer, warnings=lasting.warnings + warnings)
+
+
+def _requester(request: SecretsRequest) -> str:
+    return "\n".join(authority_marks(request.caller.lineage.splitlines()))
 
 
 def _subject_key_id(data: Mapping[str, Any]) -> bytes:
@@ -179,6 +184,7 @@ async def sign_self_issued(
     certificate = await mount.signed(
         signer.key,
         lambda serial: certificates.sign(signer, given.subject, given.public_key(), serial, lasting, kept),
+        holder=_requester(request),
     )
     texts: Sequence[str] = [
         pem.certificate_pem(der) for der in (certificate.public_bytes(Encoding.DER), issuer.der)

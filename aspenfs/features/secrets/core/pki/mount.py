@@ -6,7 +6,8 @@ Rows that the parts of the engine keep:
     role/NAME                   `roles.py`
     cert/SERIAL                 a certificate, in DER
     expiry/TIME.SERIAL          finds what has expired without reading the rest (`tidy.py`). Its value is who
-                                has requested the certificate: `CallerIdentity.lineage`
+                                has requested the certificate: `CallerIdentity.lineage`, or for a CA the
+                                lines of `authority_marks`
     revoked/SERIAL, crl/...     `revocation.py`
     tidy                        `tidy.py`
     files/...                   `owned.py`
@@ -15,7 +16,7 @@ Parsed rows are cached by revision. Each request checks the revision, since anot
 row.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
@@ -190,6 +191,14 @@ async def requested_by(mount: PkiMount, marks: Set[str]) -> list[str]:
             if entry and not marks.isdisjoint(entry.value.decode().splitlines())
         )
     return [serial_text(serial) for serial in found if not mount.storage.stat(f"revoked/{serial}")]
+
+
+def authority_marks(marks: Iterable[str]) -> list[str]:
+    """Returns how a CA's certificate records its requester.
+
+    Plain marks would make the requester's revocation revoke the CA, also at a member of an earlier release.
+    """
+    return [f"ca-of:{mark}" for mark in marks]
 
 
 async def requester(mount: PkiMount, certificate: x509.Certificate) -> str:

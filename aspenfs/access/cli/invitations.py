@@ -1,0 +1,127 @@
+"""`aspen account invite`: prints a link by which a person chooses a password and enrols a second factor."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from aspenfs.access.cli import administrators
+from aspenfs.access.cli.requests import follow, login_in_use
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.console.amounts import Duration
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_json
+
+
+@click.command(
+    epilog=f"""\b
+Examples:
+  aspen account invite ann --group developers
+  aspen account invite ann --reset        she has forgotten her password, or her link has expired
+  aspen account invite ann --withdraw
+
+\b
+With --json: {{"name", "link", "expires_ns"}}, or for --withdraw {{"name", "withdrawn"}}.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("name")
+@click.option("--group", "groups", multiple=True, metavar="NAME", help="A further group, created if missing.")
+@click.option("--admin", is_flag=True, help="Make them an administrator, as `aspen account admin` does.")
+@click.option("--reset", is_flag=True, help="Make a link for an existing user, who may be METHOD:NAME.")
+@click.option("--withdraw", is_flag=True, help="Make the person's link invalid.")
+@click.option(
+    "--ttl",
+    "ttl_s",
+    type=Duration(needs_unit=True, allows_zero=False, unit_ms=1000),
+    help="How long the link works.  [default: 3d]",
+)
+@click.option("--url", metavar="URL", help="Where the person reaches the pages, as behind a proxy.")
+@json_option
+@click.pass_obj
+def invite(
+    settings: GlobalOptions,
+    name: str,
+    groups: tuple[str, ...],
+    admin: bool,
+    reset: bool,
+    withdraw: bool,
+    ttl_s: int | None,
+    url: str | None,
+    as_json: bool,
+) -> None:
+    """Add a person, and print a link at which they choose their password. For administrators.
+
+    The link works once, and offers to set up a second factor. The person joins the group `people`, as with
+    `aspen account add`.
+    """
+    if withdraw:
+        if groups or admin or reset or ttl_s or url:
+            raise click.UsageError("--withdraw takes no other option but --json")
+        _withdraw(settings, name, as_json)
+        return
+    if reset and (groups or admin):
+        raise click.UsageError(
+            "--reset changes no groups: use `aspen identity group` or `aspen account admin`"
+        )
+    pages = _pages_url(settings, url)
+    if reset:
+        made = _send(settings, "identity.invite-again", name=name, ttl=ttl_s)
+    else:
+        if admin:
+            administrators.create_group(settings)
+            groups = (*groups, ADMINISTRATORS)
+        made = _send(settings, "identity.invite", name=name, groups=list(groups), ttl=ttl_s)
+    _print_link(made, pages + made["link"], as_json)
+
+
+def _print_link(made: Mapping[str, Any], link: str, as_json: bool) -> None:
+    name = made["name"]
+    for note in made["notes"]:
+        click.echo(f"aspen: {note}", err=True)
+    if as_json:
+        print_json({"name": name, "link": link, "expires_ns": made["expires_ns"]})
+        return
+    if "groups" in made:
+        click.echo(f"{name} is added to {', '.join(made['groups'])}.")
+    click.echo(f"Send this link to {name} by a channel that you both trust:\n  {link}")
+    click.echo(f"It is shown only now, and works once, until {local_time(made['expires_ns'], zone=True)}.")
+
+
+def _withdraw(settings: GlobalOptions, name: str, as_json: bool) -> None:
+    result = _send(settings, "identity.withdraw", name=name)
+    if as_json:
+        print_json(result)
+    elif result["withdrawn"]:
+        click.echo(f"the link of {name} is withdrawn")
+    else:
+        click.echo(
+            f"{name} has no valid link. If a stranger may have used it, run `aspen identity revoke {name}`."
+        )
+
+
+def _send(settings: GlobalOptions, method: str, **params: Any) -> Mapping[str, Any]:
+    """Sends a request only once, since a repetition would find the user that it has just added."""
+    try:
+        return dict(follow(settings, method, lambda keepalive: None, **params))
+    except Failure as failure:
+        if failure.message.startswith("there is a user "):
+            failure.advice = f"`aspen account invite {params['name']} --reset` makes that link"
+        raise
+
+
+def _pages_url(settings: GlobalOptions, given: str | None) -> str:
+    """Returns the scheme, host and port for a link. Raises Failure if none is known."""
+    if given is not None:
+        if not re.fullmatch(r"https?://[^\s/?#]+/?", given):
+            raise click.UsageError("--url: give a scheme and a host, such as https://aspen.example.net:8200")
+        return given.rstrip("/")
+    login = login_in_use(settings)
+    url = login.address if login else follow(settings, "setup.url", None)
+    if not url.startswith(("http://", "https://")):
+        raise Failure(
+            "no address of the web pages is known here, so nobody could open the link",
+            advice="name it with --url, or serve the pages by `aspen setup` or the mount option http=",
+        )
+    return url.rstrip("/")

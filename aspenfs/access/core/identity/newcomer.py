@@ -1,0 +1,98 @@
+"""The requests that add a person, for `aspen account add` and for an invitation.
+
+They are ordinary requests of the administrator, so each is checked and audited, and a daemon of an earlier
+release serves them too. The user is written last, so an interrupted run has given no access and can be
+repeated.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.identity.built_in import EVERYBODY, EVERYBODY_POLICY
+from aspenfs.access.core.request import JSON
+
+NAME_RULE: Final = (
+    "a name begins with a letter, has lower-case letters, digits, '.', '_' and '-', "
+    "and is not root or anonymous"
+)
+
+
+def is_name(name: str) -> bool:
+    return bool(re.fullmatch(r"[a-z][a-z0-9._-]{0,63}", name)) and name not in ("root", "anonymous")
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why a name cannot be given to a new person. `error` is its name in a command's JSON."""
+
+    cause: str
+    advice: str
+    error: str = "AlreadyExists"
+
+
+@dataclass(frozen=True, slots=True)
+class Newcomer:
+    """A person to add. `ask` sends an operation, a path and fields, and waits for the answer's data. It
+    raises NotFound if a path to read does not exist. `note` passes a remark on to the administrator.
+    """
+
+    name: str
+    ask: Callable[[str, str, JSON], JSON]
+    note: Callable[[str], None]
+
+    def obstacle(self, is_folder_of_others: Callable[[], bool]) -> Obstacle | None:
+        """Returns why the name is not free. The callback tells whether others have repositories below it."""
+        name = self.name
+        alias = self._alias()
+        if self._exists(self._user):
+            advice = f"`aspen secrets write {self._user}/password password` sets a new password"
+            return Obstacle(f"there is a user {name} already", advice)
+        entity = self.ask("update", "identity/lookup/entity", {"name": name})
+        link = f"run `aspen identity link {name} userpass:{name}` first"
+        if entity and alias not in [f"{one['mount_accessor']}:{one['name']}" for one in entity["aliases"]]:
+            return Obstacle(f"there is an identity {name} already", f"if it is the same person, {link}")
+        if not entity and is_folder_of_others():
+            cause = f"forge/{name}/ has repositories of others, and {name} could create more there"
+            return Obstacle(cause, f"if that is intended, {link}")
+        if entity and entity["disabled"]:
+            return Obstacle(f"{name} is disabled", f"run `aspen identity enable {name}` first", "Refused")
+        return None
+
+    def add(self, groups: Sequence[str], password: str) -> None:
+        """Creates the entity, its memberships and the user, and any of the groups that is missing."""
+        self._create_everybody()
+        entity = self.ask("update", "identity/entity/edit", {"name": self.name, "aliases": [self._alias()]})
+        for group in groups:
+            self.ask("update", "identity/group/edit", {"name": group, "add_ids": [entity["id"]]})
+        self.ask("update", self._user, {"password": password})
+
+    @property
+    def _user(self) -> str:
+        return f"auth/userpass/users/{self.name}"
+
+    def _alias(self) -> str:
+        """Returns the person's alias as ACCESSOR:NAME. It enables logins by password if necessary."""
+        methods = self.ask("read", "sys/auth", {})
+        if "userpass/" not in methods:
+            self.ask("update", "sys/auth/userpass", {"type": "userpass"})
+            methods = self.ask("read", "sys/auth", {})
+        return f"{methods['userpass/']['accessor']}:{self.name}"
+
+    def _create_everybody(self) -> None:
+        if self.ask("update", "identity/lookup/group", {"name": EVERYBODY}):
+            return
+        if self._exists(f"sys/policies/acl/{EVERYBODY}"):
+            self.note(f"the new group {EVERYBODY} gets your existing policy of that name")
+        else:
+            self.ask("update", f"sys/policies/acl/{EVERYBODY}", {"policy": EVERYBODY_POLICY})
+        self.ask("update", "identity/group/edit", {"name": EVERYBODY, "policies": EVERYBODY})
+
+    def _exists(self, path: str) -> bool:
+        try:
+            self.ask("read", path, {})
+        except errors.NotFound:
+            return False
+        return True

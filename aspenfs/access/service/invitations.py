@@ -1,0 +1,200 @@
+"""The methods that issue and withdraw invitations (`core/logins/invitations.py`), for commands and pages.
+
+identity.invite
+    params  name; groups; ttl
+    result  {name, id, groups, link, expires_ns, notes}. `link` follows the URL of any member's pages
+identity.invite-again
+    params  name, which is USER or METHOD:USER; ttl
+    result  the same without groups
+identity.withdraw
+    params  name, as for invite-again
+    result  {name, withdrawn}
+
+A new person and an existing one have a method each. Otherwise inviting a second Ann would hand her the
+account of the first.
+"""
+
+from functools import partial
+from typing import Final, NamedTuple, Self
+from urllib.parse import quote, unquote
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.audit.acts import ADMIN, recorded
+from aspenfs.access.core.decision import Act
+from aspenfs.access.core.identity import newcomer
+from aspenfs.access.core.identity.built_in import EVERYBODY
+from aspenfs.access.core.identity.rows import ENTITY, Invitation
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins.invitations import NOT_VALID, SECRET_PREFIX, digest_of
+from aspenfs.access.core.logins.userpass import PasswordUsers
+from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.access.service.acting import acting_subject
+from aspenfs.state_machine.levels import INVITATIONS
+
+PAGE: Final = "invitation"
+TTL_S: Final = 3 * 86_400  # outlasts a weekend
+TTL_S_MAX: Final = 30 * 86_400  # a link stays readable in a chat or mailbox
+_SECRET_BYTES: Final = 24
+_ANY_PASSWORD: Final = {"password": "\0"}  # so that a rule which forbids the field, or lists values, refuses
+_UPDATE: Final = SecretsOperation.UPDATE
+
+
+class PasswordLogin(NamedTuple):
+    """A user of a userpass method. `method` is that method's path below auth/."""
+
+    method: str
+    user: str
+
+    @classmethod
+    def parse(cls, given: str) -> Self:
+        """Takes USER or METHOD:USER. Raises InvalidArgument."""
+        method, _, user = given.rpartition(":")
+        return cls(method or "userpass", names.checked(user.lower(), "name"))
+
+    @property
+    def path(self) -> str:
+        return f"auth/{self.method}/users/{self.user}"
+
+    def __str__(self) -> str:
+        return f"{self.method}:{self.user}"
+
+
+def may_invite(who: Authorizer, login: PasswordLogin) -> bool:
+    """Whether a caller may set that user's password, by either of the two paths that do so."""
+    return any(who.may(_UPDATE, path, _ANY_PASSWORD) for path in (f"{login.path}/password", login.path))
+
+
+def read_link(link: str) -> tuple[PasswordLogin, str]:
+    """Returns the login and the secret in a link, or in its fragment. Raises InvalidArgument."""
+    login, _, secret = unquote(link.strip().rpartition("#")[2]).rpartition("/")
+    method, _, user = login.rpartition("/")
+    if not (method and user and secret):
+        raise errors.InvalidArgument(NOT_VALID)
+    return PasswordLogin(method, user), secret
+
+
+async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
+    """Adds a person without a password, and issues their link."""
+    _check_fields(params, "name", "groups", "ttl")
+    name = fields.text(params, "name")
+    if not newcomer.is_name(name):
+        raise errors.InvalidArgument(newcomer.NAME_RULE)
+    groups = list(dict.fromkeys([EVERYBODY, *fields.texts(params, "groups")]))
+    ttl_s = _ttl_s(params)
+    login = PasswordLogin("userpass", name)
+    await _permit(core, by, login)
+    await core.store.require_level(INVITATIONS)
+    if await _find(core, login):
+        raise errors.AlreadyExists(
+            f"there is a user {name} already: choose another name, "
+            "or give that person a link for a new password"
+        )
+    notes = await _add(core, by, name, groups)
+    _, users = await _existing(core, login)
+    await users.revoke_password(name)
+    return {**await _issue(core, by, login, ttl_s), "groups": groups, "notes": notes}
+
+
+async def invite_again(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
+    """Issues a link for an existing user, whose password works until the link is used."""
+    _check_fields(params, "name", "ttl")
+    login = PasswordLogin.parse(fields.text(params, "name"))
+    return {**await _issue(core, by, login, _ttl_s(params)), "notes": []}
+
+
+async def withdraw(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
+    _check_fields(params, "name")
+    login = PasswordLogin.parse(fields.text(params, "name"))
+    who = await _permit(core, by, login)
+    mount, _ = await _existing(core, login)
+    invitations = core.opened().logins.invitations
+    entity = await core.opened().identities.by_alias(ENTITY, mount.accessor, login.user)
+    pending = await invitations.pending(entity) if entity else None
+    if entity is None or pending is None or pending.accessor != mount.accessor:
+        return {"name": login.user, "withdrawn": False}
+    with recorded(
+        acting_subject(core, by, who), "cluster", Act(ADMIN, "identity.withdraw", {"name": str(login)})
+    ):
+        await invitations.withdraw(entity)
+    return {"name": login.user, "withdrawn": True}
+
+
+async def _add(core: AccessCore, by: CallerCredentials, name: str, groups: list[str]) -> list[str]:
+    """Adds a person with a password that nobody knows, and returns the remarks on that.
+
+    `Newcomer` blocks, as a command does. So it runs in a thread, which hands each request back to this task.
+    """
+    notes: list[str] = []
+
+    def ask(operation: str, path: str, data: JSON) -> JSON:
+        response = trio.from_thread.run(core.request, by, SecretsOperation(operation), path, data)
+        notes.extend(response.warnings)
+        return response.data or {}
+
+    person = newcomer.Newcomer(name, ask, notes.append)
+    is_folder_of_others = partial(trio.from_thread.run, core.is_folder_of_others, name)
+    if obstacle := await trio.to_thread.run_sync(person.obstacle, is_folder_of_others):
+        raise errors.AlreadyExists(f"{obstacle.cause}: choose another name, or {obstacle.advice}")
+    await trio.to_thread.run_sync(person.add, groups, core.entropy.random_bytes(_SECRET_BYTES).hex())
+    return notes
+
+
+async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, ttl_s: int) -> JSON:
+    # The time is taken before the check, so that the caller's revocation meanwhile covers the link.
+    now_ns = core.clock.time_ns()
+    who = await _permit(core, by, login)
+    mount, users = await _existing(core, login)
+    await core.store.require_level(INVITATIONS)
+    secret = SECRET_PREFIX + core.entropy.random_bytes(_SECRET_BYTES).hex()
+    invitation = Invitation(
+        accessor=mount.accessor,
+        user=login.user,
+        digest=digest_of(secret),
+        salt=await users.salt_of(login.user),
+        created_ns=now_ns,
+        expires_ns=now_ns + ttl_s * 10**9,
+        issuer=who.identity.marks[0],
+        makers=who.identity.lineage,
+    )
+    act = Act(ADMIN, "identity.invite", {"name": str(login), "ttl": ttl_s})
+    with recorded(acting_subject(core, by, who), "cluster", act):
+        entity_id = await core.opened().logins.invitations.store(invitation)
+    # Browsers do not send a fragment, so the secret reaches no log of a proxy.
+    link = f"/{PAGE}#{quote(login.method)}/{quote(login.user)}/{secret}"
+    return {"name": login.user, "id": entity_id, "link": link, "expires_ns": invitation.expires_ns}
+
+
+async def _permit(core: AccessCore, by: CallerCredentials, login: PasswordLogin) -> Authorizer:
+    return await core.permit(by, _UPDATE, f"{login.path}/password", lambda who: may_invite(who, login))
+
+
+async def _find(core: AccessCore, login: PasswordLogin) -> tuple[EngineMount, PasswordUsers] | None:
+    mounts = core.opened().mounts
+    if mount := (await mounts.table()).get(f"auth/{login.method}"):
+        users = mounts.engine(mount)
+        if isinstance(users, PasswordUsers) and await users.exists(login.user):
+            return mount, users
+    return None
+
+
+async def _existing(core: AccessCore, login: PasswordLogin) -> tuple[EngineMount, PasswordUsers]:
+    if found := await _find(core, login):
+        return found
+    raise errors.NotFound(f"there is no login {str(login)[:200]!r} with a password")
+
+
+def _ttl_s(params: JSON) -> int:
+    ttl_s = fields.duration_s(params, "ttl") or TTL_S
+    if not 0 < ttl_s <= TTL_S_MAX:
+        raise errors.InvalidArgument(f"a link can last for {TTL_S_MAX // 86_400} days at most")
+    return ttl_s
+
+
+def _check_fields(params: JSON, *known: str) -> None:
+    if unknown := params.keys() - known:
+        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are {', '.join(known)}")
