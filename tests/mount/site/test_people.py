@@ -1,13 +1,18 @@
 """People end their own sessions, and administrators end anybody's, on the pages and by command."""
 
 import json
+import re
+import time
 
 import pytest
+import requests
 
 from aspenfs import errors
 from tests.mount.site.team import Person
 from tests.support.mount.visitors import Visitor
+from tests.support.secrets import totp
 from tests.support.secrets.people import rule
+from tests.support.waiting import wait_for
 from tests.support.web.browser import ENTER, chromium
 
 SMALL_LOG = True
@@ -67,20 +72,111 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
     for button, expected in (
         ("Suspend", [False, True]),
         ("Enable", [True, True]),
-        ("Revoke own", [True, True]),
-        ("Revoke for good", [False, True]),
+        ("Offboard", [True, True]),
+        ("Suspend and revoke", [False, True]),
         ("Back", [False, True]),
         ("Revoke all", [False, True]),
         ("Revoke for good", [False, False]),
     ):
         browser.follow(button)
         assert valid(ann, server) == expected, button
-        assert button != "Revoke own" or auth["accessor"] in browser.text("#spared")
+        assert button != "Back" or "suspended" in browser.text("main .badge")
+        assert button != "Offboard" or auth["accessor"] in browser.text("#spared")
         assert button != "Revoke all" or auth["accessor"] in browser.text("#ended")
     browser.follow("Audit")
     with browser.next_page():
         browser.type("[name=q]", "admin" + ENTER)
     assert 'identity.revoke cluster\n{"name": "ann"}' in browser.text(".records")
+
+
+def test_a_colleague_is_invited_joins_a_group_and_is_offboarded_in_the_browser(team, browser):
+    def assert_plain_words():
+        assert not re.findall(r"`|--\w+|grant-|release \d|aspen \w+", browser.text("main"))
+
+    team.write("identity/group", name="ops")
+    team.write("identity/grants", name="@ops", allow=["secret/data/ops/*", "secret/metadata/ops/*"])
+    browser.sign_in(team.url, team.admin.token)
+    browser.follow("People")
+    browser.click("#invite summary")
+    browser.type("#invite [name=name]", "kim")
+    browser.follow("Invite")
+    link = browser.text("#link")
+    browser.follow("Go to kim")
+    page = browser.evaluate("location.href")
+    assert "link that sets the password of kim" in browser.text("#credentials")
+    with browser.next_page():
+        browser.type("[list=other-groups]", "ops" + ENTER)
+    assert browser.text("#shares li").split("\n") == ["secret/ops/", "for reading, through @ops"]
+    assert_plain_words()
+    browser.follow("Sign out")
+
+    browser.open(link)
+    assert wait_for(lambda: "Welcome, kim" in browser.evaluate("document.title"), 90)
+    assert "aspeninvite" not in browser.evaluate("location.href")
+    key = browser.text("#key")
+    for code in ("1", totp.code(key, int(time.time()))):  # a wrong code must not change the scanned key
+        browser.type("[name=new_password]", PASSWORD)
+        browser.type("[name=repeated_password]", PASSWORD)
+        browser.type("[name=one_time_password]", code)
+        browser.follow("Save")
+    proof = {"password": PASSWORD, "code": browser.text("#codes").split()[0]}
+    browser.follow("Sign in as kim")
+    assert "Sign out" not in browser.text()
+    kim = Person(team.url, "kim", team.write("auth/userpass/login/kim", **proof)["auth"]["client_token"])
+    assert kim.api("GET", "/v1/secret/data/ops/db").status_code == 404
+
+    browser.sign_in(team.url, team.admin.token)
+    browser.open(page)
+    with browser.next_page():
+        browser.click("[aria-label='Remove from ops']")
+    assert kim.api("GET", "/v1/secret/data/ops/db").status_code == 403
+    for button in ("Offboard", "Suspend and revoke"):
+        browser.follow(button)
+        assert_plain_words()
+    assert valid(kim) == [False]
+    assert team.read("identity/entity/name/kim")["disabled"]
+    trails = b"".join(one.read_bytes() for one in (team.mount.state / "audit").rglob("*") if one.is_file())
+    assert b"identity.invite" in trails
+    assert link[-20:].encode() not in trails
+
+
+def test_links_by_command_and_by_page_replace_and_withdraw_each_other(team):
+    def works(link):
+        options = {"headers": {"origin": team.url}, "timeout": 90, "proxies": {"no_proxy": "127.0.0.1"}}
+        return requests.post(f"{team.url}/invitation/accept", {"password_link": f" {link}\r\n"}, **options).ok
+
+    def invite(*options):
+        return json.loads(team.mount.aspen("account", "invite", "lee", "--json", *options))
+
+    first = invite("--group", "testers", "--ttl", "1h")["link"]
+    assert first.startswith(f"{team.url}/invitation#")
+    assert works(first)
+    page = team.admin.get(f"/people/{team.read('identity/entity/name/lee')['id']}")
+    assert "@testers" in page.text("#groups")
+    second = team.admin.submit(page, "invite-again").text("#link")
+    assert (works(first), works(second)) == (False, True)
+    assert invite("--withdraw")["withdrawn"]
+    assert not works(second)
+    third = invite("--reset")["link"]
+    team.admin.submit(page, "withdraw")
+    assert not works(third)
+
+
+def test_the_forms_for_people_need_their_rights_and_change_nothing_when_refused(team):
+    add(team, "max")
+    team.mount.aspen("forge", "create", "taken/app")
+    refused = team.admin.post("/people", {"name": "taken"})
+    assert (refused.status, "repositories of others" in refused.text()) == (409, True)
+    suspender = team.person({"identity/entity/id/*": "read list update"})
+    before = team.read("identity/entity/name/max")
+    for action in ("join", "invite-again", "withdraw", "reset-factor", "revoke-own"):
+        form = {"action": action, "group": "ops", "login": "userpass:max"}
+        assert suspender.post(f"/people/{before['id']}", form).status == 403
+    assert suspender.post("/people", {"name": "nat"}).status == 403
+    assert team.read("identity/entity/name/max") == before
+    own = f"/people/{team.read('identity/entity/name/admin')['id']}"
+    assert team.admin.post(own, {"action": "revoke-own"}).status == 403
+    assert valid(team.admin) == [True]
 
 
 def test_somebody_who_may_only_look_gets_no_credentials_buttons_or_trail(team, browser):

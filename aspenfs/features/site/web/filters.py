@@ -1,5 +1,6 @@
 """The Jinja filters that the templates of all web pages may use: counts, times, names and URLs."""
 
+import re
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -42,7 +43,7 @@ def breakable(path: bytes) -> Markup:
 
 def ticked(message: str) -> Markup:
     """Formats a command's message: what stands between backticks becomes code."""
-    parts = enumerate(message.split("`"))
+    parts = enumerate(re.split("`([^`]+)`", message))  # a single one may belong to a user's text
     return Markup().join(Markup("<code>{}</code>").format(one) if at % 2 else one for at, one in parts)
 
 

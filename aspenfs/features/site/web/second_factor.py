@@ -99,9 +99,15 @@ async def _code_page(visit: Visit, id_: str) -> WebPage:
     begun, conceal = Challenge.parse(id_), visit.concealed.add
     values: dict[str, Any] = {"proof": conceal(id_), "after": _after(visit), "key": ""}
     if begun.key:
-        size, path = await trio.to_thread.run_sync(_qr_code, begun.url)
-        values |= {"key": conceal(begun.key), "url": conceal(begun.url), "path": conceal(path), "size": size}
+        values |= await enrolment_values(visit, begun)
     return WebPage("code.html", values)
+
+
+async def enrolment_values(visit: Visit, begun: Challenge) -> dict[str, Any]:
+    """Returns the arguments of the macro `enrolment`, which shows a new key."""
+    conceal = visit.concealed.add
+    size, path = await trio.to_thread.run_sync(_qr_code, begun.url)
+    return {"key": conceal(begun.key), "url": conceal(begun.url), "path": conceal(path), "size": size}
 
 
 def _qr_code(url: str) -> tuple[int, str]:

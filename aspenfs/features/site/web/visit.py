@@ -7,7 +7,7 @@ import html
 import re
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -36,18 +36,19 @@ _STATUS: Final = (
 @dataclass(frozen=True, slots=True)
 class WebPage:
     """A template with its values and an HTTP status. The values go to another process, so they must be plain
-    data.
+    data. `script` is the text of the one inline script that the page may run, and must be a constant.
     """
 
     template: str
     values: Mapping[str, Any]
     status: int = 200
+    script: str = ""
 
     def refused(self, error: errors.AspenError) -> "WebPage":
         """Returns the same page with an error message and status. Its template refills the form with the
         input.
         """
-        return WebPage(self.template, {**self.values, "refusal": str(error)}, status_of(error))
+        return replace(self, values={**self.values, "refusal": str(error)}, status=status_of(error))
 
 
 class ConcealedTexts:
