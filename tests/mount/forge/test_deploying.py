@@ -1,5 +1,6 @@
 """Deploys from the forge, on changing hosts, equal a fresh clone, or the same commands on a disk."""
 
+import fcntl
 import random
 import re
 from functools import partial
@@ -162,6 +163,23 @@ def test_a_pruned_checkout_stops_no_command_and_moves_no_branch(hosts):
     site.deploy(second, "clean -fd")
     assert files_in(first.mountpoint / "files/pruned") == version(0)
     assert site.bare(first, "describe main") == "v2"
+
+
+def test_a_build_gets_shared_locks_on_files_that_cannot_change(hosts):
+    node = hosts[2]
+    Deployment(node, "locked")
+    (node.mountpoint / "kv/locked").write_text("value")
+    node.aspen("snapshot", "create", "locked")
+    former_value = next(path for path in (node.mountpoint / ".kv-history").rglob("*") if path.is_file())
+    source = "forge/locked/branches/main/f"
+    for path in (source, f".snapshots/locked/{source}", ".snapshots/locked/kv/locked", former_value):
+        with (node.mountpoint / path).open() as file:
+            for lock in (fcntl.flock, fcntl.lockf):
+                lock(file, fcntl.LOCK_SH)
+                lock(file, fcntl.LOCK_UN)
+    for path, kind in ((source, fcntl.LOCK_EX), ("forge/locked/policy.toml", fcntl.LOCK_SH)):
+        with (node.mountpoint / path).open() as file, pytest.raises(OSError, match="No locks"):
+            fcntl.flock(file, kind)
 
 
 def install_recipe(hosts):

@@ -110,6 +110,7 @@ class _Changes(_Directory):
 
 
 class _ChangeFile(BrowseNode):
+    is_immutable = True
     mode = stat.S_IFREG | 0o444
 
     def __init__(self, view: BrowseContext, change: Change) -> None:

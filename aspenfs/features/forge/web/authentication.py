@@ -192,7 +192,14 @@ async def visitor(service: ForgeService, request: "HTTPConnection", token: str |
     headers. A name and a password that is no token are tried as a login by userpass.
     """
     peer: HttpPeer = request.scope["state"]["client"].peer
-    name, secret = ("", token) if token else _credentials(request.headers)
+    if token:
+        return await identify(service, peer, token)
+    return await identify_by_headers(service, peer, request.headers)
+
+
+async def identify_by_headers(service: ForgeService, peer: HttpPeer, headers: "Headers") -> Visitor:
+    """Identifies a client by a token or a password of userpass. Raises like `identify`."""
+    name, secret = _credentials(headers)
     if name and secret and not secret.startswith(_TOKEN_PREFIXES) and service.secrets.seal.is_open:
         place, _, name = name.rpartition("/")
         mounts = service.secrets.opened().mounts

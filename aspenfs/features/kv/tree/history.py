@@ -182,6 +182,9 @@ class HistoryTree(Tree):
         directory = DirectoryInode(0, node.path, name_bytes_min(node.path))
         return list_names(self._space, directory, behind, limit)
 
+    async def is_immutable(self, ino: int) -> bool:
+        return True
+
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             raise errors.ReadOnly("a value of the history never changes")

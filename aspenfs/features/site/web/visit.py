@@ -116,6 +116,14 @@ class Visit:
         return self.request.method == "POST"
 
     @property
+    def is_from_browser(self) -> bool:
+        """Whether a browser has sent it. Java also asks for HTML, and PowerShell also poses as Mozilla."""
+        headers = self.request.headers
+        wants_html = "text/html" in headers.get("accept", "")
+        is_mozilla = headers.get("user-agent", "").startswith("Mozilla/")
+        return "sec-fetch-dest" in headers or (wants_html and is_mozilla)
+
+    @property
     def is_secure(self) -> bool:
         """Whether the browser uses HTTPS, to this node or to a proxy. A forged header harms only
         its sender.

@@ -158,6 +158,7 @@ class BrowseNode(ForgeNode):
 class StaticTextFile(BrowseNode):
     """A small read-only file whose content never changes for its key."""
 
+    is_immutable = True
     mode = stat.S_IFREG | 0o444
 
     def __init__(

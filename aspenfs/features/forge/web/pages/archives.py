@@ -1,7 +1,7 @@
 """Streams the files of a commit as tar.gz or zip, at the client's pace and in constant memory.
 
-`git archive` makes the archive. If the repository has LFS objects, `archive_process.py` puts them in place of
-their pointers.
+`git archive` makes the archive. If the commit has LFS pointers, `archive_process.py` packs it again with
+their objects. The two give different bytes, and lock files pin those, so only the commit decides.
 """
 
 import re
@@ -15,7 +15,8 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.features.forge.core.history import Commit
+from aspenfs.features.forge.core.history import Commit, GitTreeEntry
+from aspenfs.features.forge.core.lfs.pointers import PLAIN_POINTER_BYTES
 from aspenfs.features.forge.service.git_process import LONG_S, Sink, plain_environment, stream_git
 from aspenfs.features.forge.service.page_git import NICENESS
 from aspenfs.features.forge.web.downloads import send_range
@@ -25,6 +26,8 @@ from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
 from aspenfs.host import children, python_child
 
 _TYPES: Final = {"tar.gz": "application/gzip", "zip": "application/zip"}
+_LIST_FILES: Final = ("ls-tree", "-r", "--format=%(objectmode) %(objectsize) %(objectname)")
+_SMALL_FILE: Final = re.compile(rb"^(\d+) (\d{3}) (\w+)$", re.MULTILINE)  # in that listing
 
 
 async def archive(place: RepositoryVisit) -> Response:
@@ -43,7 +46,7 @@ async def archive(place: RepositoryVisit) -> Response:
 async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str, sink: Sink) -> None:
     arguments = ["archive", f"--prefix={prefix}", commit.id.decode()]
     async with place.git.copy_for_archive(place.repository) as path:
-        if place.repository.lfs.oids(limit=1):
+        if await _has_pointers(place, commit, path):
             code, cause = await _write_with_lfs(place, commit, path, [form, *arguments], sink), ""
         else:
             level = [] if form == "zip" else [f"-{archive_process.GZIP_LEVEL}"]
@@ -52,6 +55,28 @@ async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str,
             )
     if code:
         raise errors.Unavailable(f"git archive failed: {cause.strip()[:200] or code}")
+
+
+async def _has_pointers(place: RepositoryVisit, commit: Commit, path: Path) -> bool:
+    """Whether a file of the commit is an LFS pointer, with or without its object in this repository."""
+    candidates: set[GitTreeEntry] = set()
+    unfinished = b""
+
+    async def note_candidates(data: bytes) -> None:
+        nonlocal unfinished
+        lines, _, unfinished = (unfinished + data).rpartition(b"\n")
+        for mode, size, identity in _SMALL_FILE.findall(lines):
+            if int(size) in PLAIN_POINTER_BYTES:
+                candidates.add(GitTreeEntry(b"", int(mode, 8), identity))
+
+    code, cause = await stream_git(path, [*_LIST_FILES, commit.id], note_candidates, niceness=NICENESS)
+    if code:
+        raise errors.Unavailable(f"git ls-tree failed: {cause.strip()[:200] or code}")
+    for entry in candidates:
+        if await place.history.lfs_pointer(entry):
+            return True
+        await place.repository.chunks.yield_to_loop()
+    return False
 
 
 async def _write_with_lfs(

@@ -96,10 +96,14 @@ async def _identify(service: ForgeService, visit: Visit) -> authentication.Visit
 
 
 async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
-    visitor = await _identify(service, visit)
+    given, _, below = visit.path.partition(b"/")[2].partition(b"/-/")
+    is_download = below.startswith((b"raw/", b"archive/"))
+    if is_download and not visit.token:  # without a session, it takes the same credentials as a clone
+        visitor = await authentication.identify_by_headers(service, visit.peer, visit.request.headers)
+    else:
+        visitor = await _identify(service, visit)
     if visit.path == b"forge/-/new":
         return await settings.new_repository(visit, visitor)
-    given, _, below = visit.path.partition(b"/")[2].partition(b"/-/")
     if not given:
         return await _repositories(visit, visitor, "")
     if visit.query.get("go-get") == "1" and not below:
