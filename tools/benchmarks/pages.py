@@ -5,6 +5,7 @@ another thread calls statfs(2) on the mount, which the daemon's loop must answer
 folder, and no call slower than that during any page. Needs root.
 
 The secrets are written in batches, so the audit trail, which the page of readers searches, stays short.
+With --tokens, a job has logged in so often. The pages that list credentials or readers then scan its tokens.
 """
 
 import argparse
@@ -24,7 +25,7 @@ from tests.support.mount.networks import free_port
 from tools.harness.figures import report
 from tools.harness.fixtures import connect, new_mount
 
-QUICK = "--secrets 20 --rounds 1"
+QUICK = "--secrets 20 --tokens 8 --rounds 1"
 BATCH: Final = 60  # secrets in one transaction, with two rows each
 CLIENTS: Final = 4  # that fill the node at the same time, and so share its syncs
 
@@ -39,6 +40,12 @@ def fill(mount: Mount, size: int, first: int) -> None:
             numbers = range(start, min(start + BATCH, size))
             name, *copies = (f"app{one // 200}/{one:07}" if one % 2 else f"flat/{one:07}" for one in numbers)
             write(client, f"secret/data/{name}", data={"user": "app", "password": "x" * 32, "copies": copies})
+
+
+def add_tokens(mount: Mount, count: int) -> None:
+    with connect(mount) as client:
+        for _ in range(count):
+            write(client, "auth/token/create", policies=["default"], display_name="job")
 
 
 def sign_in(mount: Mount, url: str, name: str, path: str) -> requests.Session:
@@ -75,6 +82,7 @@ def measure(mount: Mount, work: Callable[[], object], rounds: int) -> dict[str, 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--secrets", type=int, default=100_000, help="how many the node holds")
+    parser.add_argument("--tokens", type=int, default=0, help="how many a job has left behind")
     parser.add_argument("--rounds", type=int, default=7, help="requests for each page, after the first")
 
 
@@ -87,9 +95,11 @@ def run(options: argparse.Namespace) -> None:
     mount.start().aspen("secrets", "init")
     with ThreadPoolExecutor(CLIENTS) as pool:
         list(pool.map(partial(fill, mount, options.secrets), range(CLIENTS)))
+        list(pool.map(partial(add_tokens, mount), [options.tokens // CLIENTS] * CLIENTS))
     with connect(mount) as client:  # it fails unless the copies were made
         last = f"secret/data/flat/{(options.secrets - 1) // 2 * 2:07}"
         client.call("secrets.request", operation="read", path=last, data={})
+        person = write(client, "identity/entity", name="ann")["data"]["id"]
     admin, narrow = sign_in(mount, url, "admin", "*"), sign_in(mount, url, "narrow", "secret/metadata/z/*")
 
     def page(below: str, session: requests.Session = admin) -> Callable[[], object]:
@@ -105,6 +115,7 @@ def run(options: argparse.Namespace) -> None:
         "a secret's fields": page("flat/0000000"),
         "its versions": page("flat/0000000?tab=versions"),
         "its readers": page("flat/0000000?tab=access"),
+        "a person's credentials": lambda: admin.get(f"{url}/people/{person}").raise_for_status(),
     }
     rows = {title: measure(mount, work, options.rounds) for title, work in cases.items()}
-    report(options, f"{options.secrets:,} secrets", rows)
+    report(options, f"{options.secrets:,} secrets, {options.tokens:,} tokens", rows)

@@ -154,7 +154,9 @@ class Directories:
             yield absent.name
             if self._yield_to_loop is not None and not number % HELD_NAMES_A_STEP:
                 await self._yield_to_loop()
-        for inode in [ROOT_INODE, *self.inodes.known]:
+        for number, inode in enumerate([ROOT_INODE, *self.inodes.known], 1):
+            if self._yield_to_loop is not None and not number % HELD_NAMES_A_STEP:
+                await self._yield_to_loop()  # most inodes are files, which never reach the yield below
             tree, ino = self.inodes.locate(inode)
             if not tree.shows_store:
                 continue
@@ -179,6 +181,6 @@ class Directories:
                 if await self.lookup_all(parent, [name]) == [None]:
                     yield parent, name
             except errors.AspenError:
-                continue  # its directory is gone
+                pass  # its directory is gone
             if self._yield_to_loop is not None:
                 await self._yield_to_loop()

@@ -16,7 +16,7 @@ from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.tokens.token_rows import SPENT, Token
-from aspenfs.access.service.holders import SHARED_ROLES, stored_tokens
+from aspenfs.access.service.holders import SHARED_ROLES, ScannedTokens, stored_tokens
 from aspenfs.access.service.rights.ports import Credential
 from aspenfs.host.accounts import find_account, getpwall
 from aspenfs.host.local_user import LocalUser
@@ -34,7 +34,9 @@ async def known_users(core: AccessCore) -> set[str]:
     return found
 
 
-async def all_credentials(core: AccessCore, hosts: Sequence[str], users: Iterable[str]) -> list[Credential]:
+async def all_credentials(
+    core: AccessCore, hosts: Sequence[str], users: Iterable[str], scanned: ScannedTokens | None = None
+) -> list[Credential]:
     """Returns the credentials; on a sealed node only its local users. `hosts` are the members' names, and
     `users` are the names, uids or @gids of the local users to include.
     """
@@ -55,9 +57,9 @@ async def all_credentials(core: AccessCore, hosts: Sequence[str], users: Iterabl
     for mount in list((await opened.mounts.table()).values()):
         if mount.type in _ROLES:
             found += await _of_logins(core, mount, entities)
-    async for stored, _ in stored_tokens(core):
+    async for stored, known in stored_tokens(core, scanned):
         if names.INTERNAL_POLICY not in (token := stored.token).policies and token.uses != SPENT:
-            found.append(await _of_token(core, token, token_label(token), token.display_name))
+            found.append(await _of_token(core, token, known, token_label(token), token.display_name))
     return found
 
 
@@ -87,8 +89,9 @@ async def group_member(core: AccessCore, id_: str, name: str, label: str) -> Cre
     return Credential(name, "login", label, subject)
 
 
-async def _of_token(core: AccessCore, token: Token, label: str, unnamed: str) -> Credential:
-    known = await core.opened().tokens.identity_of(token)
+async def _of_token(
+    core: AccessCore, token: Token, known: CallerIdentity, label: str, unnamed: str
+) -> Credential:
     own = "" if known.entity == "root" and "root" not in known.policies else known.entity  # it is inherited
     label += f" from {', '.join(token.cidrs)}" if token.cidrs else ""
     holder, subject = known.person.name or own or unnamed, await core.subject_of(known)
@@ -126,7 +129,8 @@ async def _of_logins(
             identity=entity,
             cidrs=role.get("token_bound_cidrs") or (),
         )
-        found.append(await _of_token(core, token, f"login {mount.path}/{path}", unnamed))
+        known = await core.opened().tokens.identity_of(token)
+        found.append(await _of_token(core, token, known, f"login {mount.path}/{path}", unnamed))
 
     for name in (await ask(SecretsOperation.LIST, folder)).get("keys", ()):
         path, alias_name, own = f"{folder}/{name}", name, ""
