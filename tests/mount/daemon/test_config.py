@@ -22,6 +22,8 @@ SECRET = "hunter2"
 CHANGES = [
     ("lock-timeout 90s", "locks.timeout_ms", 90_000),
     ("trash keep 1h", "trash.keep_ms", 3_600_000),
+    ("trash expire-early", "trash.expire_early", True),
+    ("trash exempt 'files/a b'", "trash.exempt", ["files/a b"]),
     ("quota set 'files/a b' --inodes 7", "quota.files/a b.inodes", 7),
     ("snapshot schedule daily=3", "snapshots.schedule", "daily=3"),
     ("topic create jobs --max-messages 9", "topic.jobs.max_messages", 9),

@@ -33,7 +33,13 @@ _READING: Final = re.compile(
     r".+\.(check|dead|diff|dry_run|fsck|get|history|line|list|mountpoint|show|status)"
     r"|forge\.import_(entries|item|refs|stored)"  # the steps after `import_begin`
 )
-_READING_WITHOUT: Final = {"policy": "text", "keep": "retention_ms", "schedule": "schedule"}
+_READING_WITHOUT: Final = {
+    "policy": "text",
+    "keep": "retention_ms",
+    "expire_early": "on",
+    "exempt": "path",
+    "schedule": "schedule",
+}
 _FOLDERS: Final = {"forge": "forge", "tracker": "forge", "topic": "topics", "export": "exports"}
 _ACCESS_CONTROL: Final = re.compile(
     r"(identity|auth/unix|sys/(auth|policy|policies/acl|seal|(leases/)?revoke[^/]*))(/.*)?"

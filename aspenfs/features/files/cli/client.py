@@ -58,7 +58,11 @@ def _in_cluster(client: ControlClient, method: str, given: str) -> bytes:
         return any(found)
 
     path = path_in_cluster(
-        client, given, _IN_CLUSTER, is_in_trash=is_in_trash, destroys=method == "trash.empty"
+        client,
+        given,
+        _IN_CLUSTER,
+        is_in_trash=is_in_trash,
+        destroys=method in ("trash.empty", "trash.exempt"),
     )
     if not _IN_CLUSTER.match(path):
         raise Failure(f"{given!r} is not in files/", advice=PATHS_HELP, name="InvalidArgument")

@@ -19,6 +19,7 @@
     f/u                 usage     number of inodes, i64
     f/q, f/v, f/p <id>  quota     a directory's limits, its usage, a pending walk (`quotas/rows.py`)
     f/c, f/t <id> ...   trash     the retention, and the removed names of an inode (`trash/rows.py`)
+    f/E, f/X            trash     replaced versions may expire early; exempt paths (`trash/exemptions.py`)
     f/z                 paused    the cluster was restored, and prunes no trash and no snapshots; empty
 
 <x> is u64 big-endian, so that byte order is numeric order; numbers inside values are little-endian.
@@ -58,6 +59,8 @@ QUOTA_PREFIX: Final = b"f/q"
 QUOTA_USAGE_PREFIX: Final = b"f/v"
 PENDING_PREFIX: Final = b"f/p"
 RETENTION_KEY: Final = b"f/c"
+EXPIRE_EARLY_KEY: Final = b"f/E"
+EXEMPT_KEY: Final = b"f/X"
 TRASH_PREFIX: Final = b"f/t"
 COUNTER_PREFIXES: Final = (CHUNK_PREFIX, USAGE_KEY, QUOTA_USAGE_PREFIX)  # all nodes add to these rows
 

@@ -388,7 +388,7 @@ class Namespace:
             compare_mod_revision(key, EQUAL, record.mod_revision),
         )
         change.then.append(delete(name_key))
-        if retention_ns := trash_rows.retention_ns(self.store):
+        if retention_ns := trash_rows.retention_for(self.store, parent, ino):
             row = record.value if kind == DIRECTORY else b""
             remover = UNKNOWN_REMOVER if identify is None else identify(ino)
             item = trash_rows.TrashItem(

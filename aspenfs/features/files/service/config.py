@@ -2,9 +2,10 @@
 
 import shlex
 
-from aspenfs.features.files.core.directory_paths import DirectoryPaths
+from aspenfs.features.files.core.directory_paths import DirectoryPaths, path_text
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.features.files.core.trash.exemptions import exempt_paths
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.file_locks.timeout import lock_timeout_ms
 from aspenfs.host.setting import CLUSTER, DEFAULT, Setting
@@ -14,9 +15,13 @@ from aspenfs.limits import SESSION_TTL_MS
 async def cluster_settings(tree: FilesTree) -> list[Setting]:
     timeout_ms, keep_ms = lock_timeout_ms(tree.store), trash_rows.retention_ns(tree.store) // 10**6
     source = DEFAULT if timeout_ms == SESSION_TTL_MS else CLUSTER
+    is_early = trash_rows.expires_early(tree.store)
+    exempt = [path_text(path) for path in exempt_paths(tree.store)]
     found = [
         Setting("locks.timeout_ms", timeout_ms, source, "aspen lock-timeout TIME"),
         Setting("trash.keep_ms", keep_ms, CLUSTER if keep_ms else DEFAULT, "aspen trash keep TIME"),
+        Setting("trash.expire_early", is_early, CLUSTER, "aspen trash expire-early on|off"),
+        Setting("trash.exempt", exempt, CLUSTER if exempt else DEFAULT, "aspen trash exempt PATH"),
     ]
     paths = DirectoryPaths(tree.names)
     for directory in tree.quotas.directories():

@@ -83,6 +83,7 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         nursery.start_soon(recurring.FILES.repeat, REAP_S, partial(_reap, tree))
         nursery.start_soon(recurring.FILES.repeat, ATIMES_S, tree.stats.flush_atimes)
         nursery.start_soon(recurring.FILES.repeat, TIDY_S, tree.locks.tidy)
+        nursery.start_soon(recurring.FILES.repeat, CARE_S, tree.trash_space.relieve)
         for work in (tree.trash.expire, tree.quotas.maintain):
             nursery.start_soon(recurring.FILES.repeat, CARE_S, partial(_on_maintenance_node, tree, work))
         period_s = PUBLISH_S if resources.has_network else ROUND_S

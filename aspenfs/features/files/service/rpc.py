@@ -16,6 +16,13 @@ client does not time out.
     trash.keep
         params  retention_ms: 0 = off, nil = unchanged
         result  {retention_ms}
+    trash.expire_early
+        params  on: nil = unchanged
+        result  {expire_early}
+    trash.exempt
+        params  path: nil = unchanged; remove
+        items   {path} of each exempt directory
+        result  nil
     trash.list
         params  path, since_ms: both optional
         items   {path, id, removed_ns, expires_ns, replaced, mode, uid, gid, size}
@@ -23,7 +30,7 @@ client does not time out.
     trash.restore
         params  path; optional: to, id, since_ms, dry_run, names
         items   {path, reason}: skipped; with `names`, {path}: restored
-        result  {restored, left}
+        result  {restored, left}, and a `note` if the path's own removal could not be undone
     trash.empty
         params  path, older_ms: both optional
         result  {deleted}
@@ -43,6 +50,7 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.directory_paths import DirectoryPaths, find_directory
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.features.files.core.trash.exemptions import exempt_paths
 from aspenfs.features.files.core.trash.manager import TrashListing
 from aspenfs.features.files.core.trash.restore import Restoration
 from aspenfs.features.files.tree.tree import FilesTree
@@ -97,6 +105,19 @@ class _Request:
             await self._tree.trash.keep(retention_ms * _NS_PER_MS)
         return self._retention()
 
+    async def expire_early(self) -> Any:
+        if self._call.params.get("on") is not None:
+            await self._tree.trash.set_early_expiry(self._bool_param("on"))
+        return {"expire_early": trash_rows.expires_early(self._store)}
+
+    async def exempt(self) -> None:
+        if self._bool_param("remove"):
+            await self._tree.trash.end_exemption(self._path("path"))
+        elif path := self._path("path", is_optional=True):
+            await self._tree.trash.exempt(path)
+        for path in exempt_paths(self._store):
+            await self._call.item({"path": path})
+
     async def list_items(self) -> Any:
         since_ns = self._ago_ns("since_ms") or 0
 
@@ -138,7 +159,8 @@ class _Request:
         path, to = self._path("path"), self._path("to", is_optional=True)
         await restoration.run(path, to=to, id=chosen, since_ns=self._ago_ns("since_ms"))
         await mount.wait_invalidated(layout.ROOT)
-        return {"restored": restoration.restored, "left": restoration.left}
+        note = {"note": restoration.note} if restoration.note else {}
+        return {"restored": restoration.restored, "left": restoration.left, **note}
 
     async def empty(self) -> Any:
         top = self._path("path", is_optional=True)
@@ -206,6 +228,8 @@ def files_commands(tree: FilesTree) -> dict[str, Command]:
         "quota.remove": command(_Request.remove_quota, "path"),
         "quota.list": command(_Request.list_quotas),
         "trash.keep": command(_Request.keep, "retention_ms"),
+        "trash.expire_early": command(_Request.expire_early, "on"),
+        "trash.exempt": command(_Request.exempt, "path", "remove"),
         "trash.list": command(_Request.list_items, "path", "since_ms"),
         "trash.restore": command(_Request.restore, "path", "to", "id", "since_ms", "names", "dry_run"),
         "trash.empty": command(_Request.empty, "path", "older_ms"),

@@ -1,4 +1,4 @@
-"""Sets the trash's retention, and lists, empties and expires its items.
+"""Changes the trash's settings, and lists, empties and expires its items.
 
 A file whose last item is deleted becomes an orphan again, and `features/files/core/orphans.py` deletes it.
 `Namespace.drop_name` creates items; `restore.py` restores them.
@@ -8,9 +8,16 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import ids
-from aspenfs.features.files.core.directory_paths import DirectoryPaths, is_within
+from aspenfs.features.files.core.directory_paths import (
+    TOP,
+    DirectoryPaths,
+    find_directory,
+    is_within,
+    path_text,
+)
 from aspenfs.features.files.core.layout import (
     IN_TRASH,
     RETENTION_KEY,
@@ -22,14 +29,15 @@ from aspenfs.features.files.core.layout import (
 from aspenfs.features.files.core.namespace import Namespace
 from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.transaction import Transaction
+from aspenfs.features.files.core.trash import exemptions
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import TrashItem
 from aspenfs.limits import TRASH_LATE_MS, TRASH_LATE_SHARE, TXN_OPS_MAX
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.retry import Retry
-from aspenfs.state_machine.types import delete, delete_range, prefix_end, put
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, delete_range, prefix_end, put
 
-_ITEMS_A_STEP: Final = TXN_OPS_MAX // 4  # each takes three operations at most
+ITEMS_A_STEP: Final = TXN_OPS_MAX // 4  # each takes three operations at most
 _LATE_NS: Final = TRASH_LATE_MS * 1_000_000
 
 TrashListing = list[tuple[bytes, TrashItem]]  # with their paths
@@ -50,10 +58,42 @@ class Trash:
         setting = put(RETENTION_KEY, layout.I64(retention_ns)) if retention_ns else delete(RETENTION_KEY)
         await self._volume.txn([], [setting])
 
+    async def set_early_expiry(self, is_on: bool) -> None:
+        if is_on:
+            await self._store.require_level(levels.TRASH_RULES)
+        key = layout.EXPIRE_EARLY_KEY
+        await self._volume.txn([], [put(key, b"") if is_on else delete(key)])
+
+    async def exempt(self, path: bytes) -> None:
+        """Lets what is removed below a directory skip the trash. Raises NotFound or InvalidArgument."""
+        if path == TOP:
+            raise errors.InvalidArgument("to exempt all of files/, run `aspen trash keep 0`")
+        if path not in exemptions.exempt_paths(self._store):
+            find_directory(self.names, path)
+            await self._store.require_level(levels.TRASH_RULES)
+            await self._change_exemptions(lambda paths: paths | {path})
+
+    async def end_exemption(self, path: bytes) -> None:
+        """Raises NotFound unless exactly this path is exempt."""
+        if path not in exemptions.exempt_paths(self._store):
+            raise errors.NotFound(f"{path_text(path)} has no exemption: `aspen trash exempt` lists them")
+        await self._change_exemptions(lambda paths: paths - {path})
+
+    async def _change_exemptions(self, changed: Callable[[set[bytes]], set[bytes]]) -> None:
+        retry = Retry()
+        while retry.attempt():
+            paths = changed(set(exemptions.exempt_paths(self._store)))
+            if len(paths) > exemptions.PATHS_MAX:
+                raise errors.InvalidArgument(f"at most {exemptions.PATHS_MAX} directories can be exempt")
+            row = self._store.get(layout.EXEMPT_KEY)
+            unchanged = compare_mod_revision(layout.EXEMPT_KEY, EQUAL, row.mod_revision if row else 0)
+            if (await self._volume.txn([unchanged], [exemptions.written(paths)])).succeeded:
+                return
+
     async def search(self, top: bytes, visit: Callable[[TrashListing], Awaitable[None]]) -> None:
         """Passes the items at and below the path `top` to `visit`, in batches, some of which may be empty."""
         paths, items = DirectoryPaths(self.names), list[TrashItem]()
-        while items := await self._after(items):
+        while items := await self.items_after(items):
             found = [(await paths.path(item.parent) + b"/" + item.name, item) for item in items]
             await visit([(path, item) for path, item in found if is_within(path, top)])
 
@@ -68,11 +108,11 @@ class Trash:
         async def visit(found: TrashListing) -> None:
             items = [item for _, item in found if before_ns is None or item.removed_ns < before_ns]
             directories.extend(item for item in items if item.directory_row)
-            await progress(await self._end([item for item in items if not item.directory_row]))
+            await progress(await self.delete_items([item for item in items if not item.directory_row]))
 
         await self.search(top, visit)
-        for at in range(0, len(directories), _ITEMS_A_STEP):
-            await progress(await self._end(directories[at : at + _ITEMS_A_STEP]))
+        for at in range(0, len(directories), ITEMS_A_STEP):
+            await progress(await self.delete_items(directories[at : at + ITEMS_A_STEP]))
             await self._volume.yield_to_loop()
 
     async def expire(self) -> None:
@@ -85,23 +125,23 @@ class Trash:
         if now < self._due_ns and retention_ns == self._retention_ns:
             return
         due_ns, items = now + min(retention_ns or _LATE_NS, _LATE_NS), list[TrashItem]()
-        while items := await self._after(items):
-            await self._end([item for item in items if item.expires_ns <= now])
+        while items := await self.items_after(items):
+            await self.delete_items([item for item in items if item.expires_ns <= now])
             due_ns = min([due_ns, *(_overdue_ns(item) for item in items if item.expires_ns > now)])
         self._due_ns, self._retention_ns = due_ns, retention_ns
 
-    async def _after(self, items: Sequence[TrashItem]) -> list[TrashItem]:
+    async def items_after(self, items: Sequence[TrashItem]) -> list[TrashItem]:
         """Returns the batch of items that follows `items`, or the first batch if `items` is empty."""
         await self._volume.yield_to_loop()
         start = items[-1].key + b"\0" if items else TRASH_PREFIX
-        rows = self._store.range(start, prefix_end(TRASH_PREFIX), limit=_ITEMS_A_STEP)
+        rows = self._store.range(start, prefix_end(TRASH_PREFIX), limit=ITEMS_A_STEP)
         return [trash_rows.unpack(*row) for row in rows]
 
-    async def _end(self, items: Sequence[TrashItem]) -> int:
+    async def delete_items(self, items: Sequence[TrashItem]) -> int:
         """Deletes these items from the trash. Returns how many of them were still restorable."""
         if len(items) > 1 and sum(map(_has_attribute_rows, items)) > 1:
             # Together they may have more attributes than one transaction can delete.
-            return sum([await self._end([item]) for item in items])
+            return sum([await self.delete_items([item]) for item in items])
         retry = Retry("emptying the trash: changed by others all the time")
         while retry.attempt():
             items = [trash_rows.unpack(item.key, row) for item in items if (row := self._store.get(item.key))]

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import IN_TRASH, TRASH_PREFIX, Inode
+from aspenfs.features.files.core.trash.exemptions import is_exempt
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, Record, RowLookup, merge, patch, put
@@ -90,6 +91,21 @@ def retention_ns(rows: RowLookup) -> int:
     """Returns how long removed names are kept; 0 while the trash is off."""
     row = rows.get(layout.RETENTION_KEY)
     return 0 if row is None else int.from_bytes(row.value[:8], "little")
+
+
+def retention_for(store: Store, parent: int, ino: int) -> int:
+    """Returns how long a name of this inode is kept if it is removed from `parent` now; 0 if it is not."""
+    kept_ns = retention_ns(store)
+    if not kept_ns or not is_exempt(store, parent):
+        return kept_ns
+    # Package caches have hard links to files elsewhere. The last one must not take a file from the trash.
+    has_other_item = bool(store.range(*span(ino), limit=1, keys_only=True))
+    return kept_ns if has_other_item else 0
+
+
+def expires_early(rows: RowLookup) -> bool:
+    """Whether replaced versions may go before their time (`tree/trash_space.py`)."""
+    return rows.get(layout.EXPIRE_EARLY_KEY) is not None
 
 
 def set_flags(ino: int, flags: int) -> Operation:

@@ -103,7 +103,7 @@ async def test_files_that_renames_replaced_are_restored_by_id(a: Admin) -> None:
 
 
 @alone_and_in_a_cluster
-async def test_file_never_returns_into_another_directory_of_the_same_name(a: Admin) -> None:
+async def test_file_never_returns_into_a_wider_directory_of_the_same_name(a: Admin) -> None:
     await _project(a)
     ino = (await a.stat(b"p/b")).ino
     await a.remove_tree(b"p")
@@ -255,3 +255,33 @@ async def test_an_item_stays_when_restoring_or_emptying_loses_every_race(a: Admi
             await call()
     assert await a.restore(b"f") == (1, 0)
     assert await a.read(b"f") == b"data"
+
+
+@alone_and_in_a_cluster
+async def test_an_exemption_holds_below_its_path_whatever_directory_has_that(a: Admin) -> None:
+    await a.call("trash.keep", retention_ms=HOUR_MS)
+    await a.mkdir(b"cache")
+    await a.call("trash.exempt", path=b"files/cache")
+    await a.rename(b"cache", b"moved")
+    for path in (b"cache", b"cache/sub", b"moved/cache"):
+        await a.mkdir(path)
+        await a.create(path + b"/a", b"a")
+        await a.unlink(path + b"/a")
+    assert await a.trashed() == [b"moved/cache/a"]
+    for params in ({"path": b"files/typo"}, {"path": b"files/cache/sub", "remove": True}):
+        with pytest.raises(errors.NotFound):
+            await a.call("trash.exempt", **params)
+    await a.call("trash.exempt", path=b"files/cache", remove=True)
+    await a.rmdir(b"cache/sub")
+    assert await a.trashed() == [b"cache/sub", b"moved/cache/a"]
+
+
+@alone_and_in_a_cluster
+async def test_a_last_link_in_an_exempt_directory_takes_no_file_from_the_trash(a: Admin) -> None:
+    await _project(a)
+    await a.call("trash.exempt", path=b"files/p/sub")
+    await a.unlink(b"p/b")
+    await a.unlink(b"p/sub/a")
+    await trio.sleep(5)
+    await a.restore(b"p/b")
+    assert await a.read(b"p/b") == b"a" * 20_000

@@ -11,7 +11,9 @@ from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.fuse.extra_requests import RawCaller
+from aspenfs.host.local_user import GROUP_OBJ, OTHER, USER_OBJ
 from aspenfs.state_machine.types import put
+from aspenfs.vfs import acl
 from tests.support.coherence.hosts import Hosts, run
 from tests.support.files.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
 
@@ -282,3 +284,60 @@ async def test_a_database_of_an_unknown_remover_returns_with_its_log_but_no_spen
         await trio.sleep(0.01)
         await a.unlink(path)
     assert await _restored(a, b"p/db") == [b"p/db", b"p/db-wal"]
+
+
+async def _made_anew(a: Admin, old: tuple[bytes, ...], new: tuple[bytes, ...]) -> Program:
+    """p/ is removed. The returned program makes it again, and removes a temporary file there."""
+    site, *_ = await _programs(a, *old)
+    await Command(a, 9).remove(*reversed(old), b"p/")
+    await site.make(b"p/", *new)
+    await trio.sleep(60)
+    await site.use(b"p/part")
+    return site
+
+
+@alone_and_in_a_cluster
+async def test_a_directory_that_was_made_anew_gets_the_old_contents_before_later_deletions(a: Admin) -> None:
+    await _made_anew(a, (b"p/1/", b"p/1/a", b"p/2/", b"p/2/b", b"p/2/c"), (b"p/2/", b"p/2/c"))
+    await a.write(b"p/2/c", b"newer")
+    assert await a.restore(b"p", since_ms=30_000, dry_run=True) == (1, 6)
+    assert await a.restore(b"p", since_ms=HOUR_MS, dry_run=True) == (4, 1)
+    assert await _restored(a) == [b"p/1", b"p/1/a", b"p/2/b"]
+    assert await a.read(b"p/2/c") == b"newer"
+
+
+@alone_and_in_a_cluster
+async def test_one_file_returns_into_directories_that_were_made_anew(a: Admin) -> None:
+    await _made_anew(a, (b"p/1/", b"p/1/a", b"p/1/b"), (b"p/1/",))
+    assert await _restored(a, b"p/1/a") == [b"p/1/a"]
+    assert await _restored(a) == [b"p/1/b"]
+
+
+@alone_and_in_a_cluster
+async def test_a_new_directory_with_another_acl_gets_nothing_of_the_old_one(a: Admin) -> None:
+    await _made_anew(a, (b"p/a",), ())
+    wide = acl.pack([(tag, 7, 0xFFFFFFFF) for tag in (USER_OBJ, GROUP_OBJ, OTHER)])
+    await a.files.setxattr((await a.stat(b"p")).ino, acl.DEFAULT, wide)
+    assert "another ACL" in (await a.call("trash.restore", path=b"files/p"))["note"]
+    with pytest.raises(errors.AlreadyExists, match="another ACL"):
+        await a.restore(b"p")
+    assert await a.names(b"p") == [b"part"]
+
+
+@alone_and_in_a_cluster
+async def test_a_directory_that_was_moved_into_place_gets_nothing_of_the_old_one(a: Admin) -> None:
+    _, rm, *_ = await _programs(a, b"p/a", b"next/")
+    await trio.sleep(10)
+    await rm.remove(b"p/a", b"p/")
+    await a.rename(b"next", b"p")
+    with pytest.raises(errors.AlreadyExists, match="moved there"):
+        await a.restore(b"p")
+
+
+@alone_and_in_a_cluster
+async def test_no_repository_or_database_is_mixed_in_a_directory_that_was_made_anew(a: Admin) -> None:
+    site = await _made_anew(a, (*_GIT, b"p/db", b"p/db-wal", b"p/a"), (*_GIT[:2], b"p/db"))
+    assert await _restored(a) == [b"p/a"]
+    await site.make(*_GIT[2:-1])
+    with pytest.raises(errors.AlreadyExists, match="newer repository"):
+        await a.restore(b"p/g/packed-refs")

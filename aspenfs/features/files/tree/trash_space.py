@@ -1,0 +1,168 @@
+"""Keeps the trash from filling this member's disk, and warns where it cannot.
+
+A program that saves by rename, as Redis does, leaves a version in the trash each time. So while less than a
+fifth of the disk is free, such versions expire early: first those of the name that holds the most bytes, from
+the oldest on. Each name keeps its newest version, and deleted files always stay for their time.
+
+Each member looks after its own disk, so none needs the figures of another. Members that act at once choose
+the same versions.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.features.files.core.trash.manager import ITEMS_A_STEP, Trash
+from aspenfs.features.files.core.trash.rows import TrashItem
+from aspenfs.host import conditions
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.limits import CHUNK_SEGMENT_BYTES, MIB
+from aspenfs.vfs.tree import Usage
+
+log = logging.getLogger(__name__)
+
+FREE_PARTS: Final = 5  # a fifth of the disk is to stay free
+SPARE_BYTES: Final = CHUNK_SEGMENT_BYTES  # expire beyond that, since space returns in whole segments
+RETURN_NS: Final = 30 * 10**9  # garbage collection normally frees expired bytes within this time
+_WARNING_SHARE: Final = 0.01  # of the disk; a smaller trash is not what fills it
+_REST_FACTOR: Final = 20  # a scan is followed by a pause so many times as long, since a disk may stay full
+
+
+class Version(NamedTuple):
+    item: TrashItem
+    size: int  # the bytes that only the trash keeps
+
+
+class TrashSpace:
+    """The `Monitor` of files/. Call `relieve` every few seconds, on each member."""
+
+    def __init__(self, trash: Trash, usage: Callable[[], Usage]) -> None:
+        self._trash = trash
+        self._usage = usage
+        self._store = trash.names.store
+        self._volume = trash.names.volume
+        self._held_bytes = 0  # by the whole trash, if the last scan could not free enough
+        self._next_scan_ns = 0
+        # Expired bytes that the disk has not got back yet. Without them each round would expire as much
+        # again, and reach the versions of people's documents.
+        self._awaited_bytes = 0
+        self._awaited_until_ns = 0
+        self._last_lacking_bytes = 0
+
+    async def relieve(self) -> None:
+        """Expires as many versions as the disk needs, if the settings allow it."""
+        lacking = self._lacking_bytes()
+        self._note_returned(lacking)
+        if lacking <= self._awaited_bytes:
+            self._held_bytes = 0
+            return
+        began_ns = self._volume.monotonic_ns()
+        if began_ns < self._next_scan_ns:
+            return
+        held, names = await self._scan()
+        self._next_scan_ns = began_ns + _REST_FACTOR * (self._volume.monotonic_ns() - began_ns)
+        expired = await self._expire(_choose(names, lacking + SPARE_BYTES - self._awaited_bytes))
+        if not self._awaited_bytes:
+            self._awaited_until_ns = self._volume.monotonic_ns() + RETURN_NS
+        self._awaited_bytes += expired
+        self._held_bytes = held - expired if self._awaited_bytes < lacking else 0
+
+    def _lacking_bytes(self) -> int:
+        usage = self._usage()
+        return max(0, usage.blocks // FREE_PARTS - usage.blocks_free) * usage.block_bytes
+
+    def _note_returned(self, lacking: int) -> None:
+        """Stops waiting for the bytes that are back, and for those that a snapshot or a reader keeps."""
+        returned = max(0, self._last_lacking_bytes - lacking)
+        self._last_lacking_bytes = lacking
+        self._awaited_bytes = max(0, self._awaited_bytes - returned)
+        if not lacking or self._volume.monotonic_ns() >= self._awaited_until_ns:
+            self._awaited_bytes = 0
+
+    async def _scan(self) -> tuple[int, Iterable[list[Version]]]:
+        """Returns the bytes of the whole trash, and the replaced versions of each name."""
+        held = 0
+        last_ino = 0
+        versions: dict[tuple[int, bytes], list[Version]] = {}  # by directory and name
+        items: list[TrashItem] = []
+        while items := await self._trash.items_after(items):
+            for item in items:
+                inode = None if item.directory_row else trash_rows.inode_of(self._store, item)
+                if inode is None:
+                    continue
+                is_counted = item.ino == last_ino  # the items of a file's hard links follow each other
+                size = 0 if inode.nlink or is_counted else inode.allocated
+                last_ino = item.ino
+                held += size
+                if item.is_replaced:
+                    versions.setdefault((item.parent, item.name), []).append(Version(item, size))
+        return held, versions.values()
+
+    async def _expire(self, versions: Sequence[Version]) -> int:
+        """Returns the bytes that it has expired."""
+        count = 0
+        expired = 0
+        for start in range(0, len(versions), ITEMS_A_STEP):
+            if self._is_paused() or not trash_rows.expires_early(self._store):
+                break
+            step = versions[start : start + ITEMS_A_STEP]
+            count += await self._trash.delete_items([version.item for version in step])
+            expired += _bytes_of(step)
+            await self._volume.yield_to_loop()
+        if count:
+            log.info(
+                "the disk is short of space, so the trash expires early: items=%d bytes=%d", count, expired
+            )
+        return expired
+
+    def _is_paused(self) -> bool:
+        return self._store.get(layout.PRUNING_PAUSED_KEY) is not None
+
+    # --- Monitor ---
+
+    def warnings(self) -> Sequence[ClusterProblem]:
+        if not self._held_bytes or not self._lacking_bytes():
+            return ()
+        usage = self._usage()
+        share = min(1.0, self._held_bytes / (usage.blocks * usage.block_bytes))  # copies share their chunks
+        if share < _WARNING_SHARE:
+            return ()
+        cause = (
+            f"the trash holds {self._held_bytes // MIB:,} MiB, {share:.0%} of a disk with under a fifth free"
+        )
+        return [conditions.TRASH_HOLDS_SPACE(cause, self._advice())]
+
+    def _advice(self) -> str:
+        steps = []
+        with suppress(errors.Corrupt, errors.Diverged):  # the status must work without the state
+            if not trash_rows.expires_early(self._store):
+                steps.append("`aspen trash expire-early on` lets replaced versions go first")
+            if self._is_paused():
+                steps.append("nothing expires until `aspen pruning resume`")
+        steps.append("`aspen trash list` shows what it holds, and `aspen trash empty PATH` deletes that")
+        return "; ".join(steps)
+
+    def series(self) -> Mapping[str, float]:
+        return {}
+
+
+def _choose(names: Iterable[list[Version]], wanted_bytes: int) -> list[Version]:
+    """Returns the versions whose expiry frees so many bytes, or as many as possible."""
+    chosen: list[Version] = []
+    for versions in sorted(names, key=_bytes_of, reverse=True):
+        all_but_newest = sorted(versions, key=lambda version: version.item.removed_ns)[:-1]
+        for version in all_but_newest:
+            if wanted_bytes <= 0:
+                return chosen
+            if version.size:
+                chosen.append(version)
+                wanted_bytes -= version.size
+    return chosen
+
+
+def _bytes_of(versions: Iterable[Version]) -> int:
+    return sum(version.size for version in versions)

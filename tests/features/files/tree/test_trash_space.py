@@ -1,0 +1,77 @@
+"""What the trash does on a disk that is short of space."""
+
+import pytest
+import trio
+
+from aspenfs.features.files.tree import trash_space
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
+from aspenfs.state_machine.types import delete, put
+from aspenfs.vfs.tree import Usage
+from tests.support.files.administration import HOUR_MS, Admin, alone_and_in_a_cluster
+
+
+@pytest.fixture(autouse=True)
+def _no_spare_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trash_space, "SPARE_BYTES", 0)
+
+
+class Disk:
+    """It has 100,000 bytes, and gets no space back by itself."""
+
+    def __init__(self, a: Admin) -> None:
+        self._a = a
+        self._free = 100_000
+        self.space = trash_space.TrashSpace(a.files.trash, lambda: Usage(1, 100_000, self._free, 0, 0))
+
+    async def sizes_kept_at(self, free: int) -> list[int]:
+        self._free = free
+        await trio.sleep(5)
+        await self.space.relieve()
+        await self._a.trashed()
+        return sorted(item["size"] for item in self._a.items)
+
+
+ALL = [10, 11, 1000, 1001, 1002, 5000, 5001]
+
+
+async def _filled(a: Admin) -> Disk:
+    await a.call("trash.keep", retention_ms=HOUR_MS)
+    for size in (5000, 5001):
+        await a.create(b"deleted", b"x" * size)
+        await a.unlink(b"deleted")
+    for name, sizes in {b"notes": (10, 11, 12), b"dump": (1000, 1001, 1002, 1003)}.items():
+        for size in sizes:
+            await trio.sleep(1)
+            await a.create(b"new", b"x" * size)
+            await a.rename(b"new", name)
+    return Disk(a)
+
+
+@alone_and_in_a_cluster
+async def test_the_largest_name_loses_its_oldest_versions_and_each_keeps_its_newest(a: Admin) -> None:
+    disk = await _filled(a)
+    await a.call("trash.expire_early", on=True)
+    assert await disk.sizes_kept_at(20_000) == ALL
+    for _ in range(2):  # the second round waits for the space of the first
+        assert await disk.sizes_kept_at(19_500) == [10, 11, 1001, 1002, 5000, 5001]
+        assert not disk.space.warnings()
+    await trio.sleep(trash_space.RETURN_NS / 1e9)
+    assert await disk.sizes_kept_at(19_500) == [10, 11, 1002, 5000, 5001]
+    assert await disk.sizes_kept_at(0) == [11, 1002, 5000, 5001]
+    (warning,) = disk.space.warnings()
+    assert "11%" in warning.cause
+    assert "expire-early" not in warning.advice
+
+
+@alone_and_in_a_cluster
+async def test_the_warning_names_what_keeps_versions_and_ends_with_it(a: Admin) -> None:
+    disk = await _filled(a)
+    assert await disk.sizes_kept_at(19_500) == ALL
+    assert "aspen trash expire-early on" in disk.space.warnings()[0].advice
+    await a.store.txn([], [put(PRUNING_PAUSED_KEY, b"")])
+    await a.call("trash.expire_early", on=True)
+    assert await disk.sizes_kept_at(19_500) == ALL
+    assert "aspen pruning resume" in disk.space.warnings()[0].advice
+    await a.store.txn([], [delete(PRUNING_PAUSED_KEY)])
+    assert await disk.sizes_kept_at(19_500) != ALL
+    assert not disk.space.warnings()
