@@ -53,6 +53,7 @@ _RULES: Final[Mapping[bytes, _Rule]] = {
     b"g/i": _Rule(32),  # issue or patch
     b"g/e": _Rule(1024),  # its event
     b"g/c": _Rule(300),  # its comment
+    b"g/S": _Rule(8192),  # latest result of a check; no such row is written below the level CHECK_HOOKS
     NOTICE: _Rule(2048),
 }
 

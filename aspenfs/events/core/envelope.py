@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 
 GAP: Final = "gap"
+CHECK_REPORTED: Final = "forge.check.reported"
 _OF_ITEMS: Final = ("opened", "closed", "reopened", "edited", "retitled", "labeled", "assigned", "commented",
                     "comment_edited")  # fmt: skip
 TYPES: Final = (
@@ -24,6 +25,7 @@ TYPES: Final = (
     *(f"forge.patch.review_{name}" for name in ("requested", "unrequested", "dismissed")),
     *(f"forge.patch.thread_{name}" for name in ("opened", "resolved", "reopened")),
     *(f"forge.review.{name}" for name in ("approved", "changes_requested", "withdrawn")),
+    CHECK_REPORTED,
     *(f"cluster.{name}" for name in ("leader_change", "membership_change", "node_down", "node_up")),
     "raft.snapshot",
     *(f"condition.{name}" for name in ("raise", "clear")),

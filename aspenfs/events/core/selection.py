@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import GAP, TYPES, StreamEvent
+from aspenfs.events.core.envelope import CHECK_REPORTED, GAP, TYPES, StreamEvent
+from aspenfs.state_machine import levels
 
 
 class EventSelection:
@@ -12,12 +13,20 @@ class EventSelection:
 
     `types` are shell patterns, in which `*` matches dots too; without any, all types match. Raises
     InvalidArgument for a pattern that matches no type, because its follower would wait for ever.
+
+    Only a pattern that matches nothing else selects the results of checks. A CI server that follows
+    `forge.*` would otherwise start another build for each result that it reports.
     """
 
     def __init__(self, types: Sequence[str] = (), prefix: str = "") -> None:
         self.prefix = prefix
         self.types = frozenset(name for pattern in types or ("*",) for name in _matching(pattern))
         self._areas = {name.partition(".")[0] + "." for name in self.types}
+
+    @property
+    def level(self) -> int:
+        """The feature level that a follower must require, or it would miss events of its types."""
+        return levels.CHECK_HOOKS if CHECK_REPORTED in self.types else levels.FIRST
 
     def matches(self, event: StreamEvent) -> bool:
         if event.type == GAP:
@@ -47,4 +56,6 @@ def _matching(pattern: str) -> list[str]:
             name.partition(".")[0] + ".*" for name in TYPES if name != GAP
         )
         raise errors.InvalidArgument(f"no event type matches {pattern!r:.80}: use {', '.join(offers)}")
+    if len(found) > 1 and CHECK_REPORTED in found:
+        found.remove(CHECK_REPORTED)
     return found

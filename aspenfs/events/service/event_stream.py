@@ -42,6 +42,7 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
 
     async def watch(call: Call) -> ItemSubscription:
         selection, start = _selection(call.params), _position(call.params.get("position"))
+        await stream.store.require_level(selection.level)
         now = await stream.join()
         try:
             position = start or now

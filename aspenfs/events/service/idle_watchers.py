@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition
+from aspenfs.events.core.envelope import GAP, TYPES, StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
 
@@ -117,4 +117,4 @@ class IdleWatchers:
 
 @functools.cache
 def _all_of(areas: frozenset[str]) -> EventSelection:
-    return EventSelection([GAP, *(f"{area}*" for area in areas)])
+    return EventSelection([GAP, *(name for name in TYPES if name.startswith(tuple(areas)))])

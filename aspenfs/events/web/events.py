@@ -46,6 +46,7 @@ async def _answer(stream: EventStream, idle: IdleWatchers, exchange: ApiExchange
     if not stream.areas(selection):
         raise errors.InvalidArgument("no event can match this prefix and type: a prefix looks like kv/app/")
     async with exchange.lasting(permit):
+        await stream.store.require_level(selection.level)
         now = await stream.join()
         try:
             stream.check_start(start or now, now)

@@ -64,16 +64,27 @@ def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, 
         "author",
         *(["branch"] if asking.kind == "patch" else []),
         "labels",
+        *(["checks", "approvals"] if asking.kind == "patch" else []),
         "title",
     ]
-    shown = [
-        one | {"state": "draft"} if one.get("draft") and one["state"] == "open" else one for one in found
-    ]
+    shown = [_as_listed(one) for one in found]
     rows = [[safe(_cell(one[name])) for name in columns] for one in shown[:limit]]
     empty = f"no {asking.kind} found" if state == "all" else f"no {state} {asking.kind} found"
     print_table([name.upper() for name in columns], rows, empty=empty)
     if len(found) > limit:
         click.echo(f"there are more: --before {found[limit - 1]['number']}", err=True)
+
+
+def _as_listed(item: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns an item with the values of the list's columns."""
+    shown = {**item, "checks": "", "approvals": ""}
+    if item.get("draft") and item["state"] == "open":
+        shown["state"] = "draft"
+    if progress := item.get("progress"):  # issues have none, nor have the answers of release 0.6.0
+        required = progress["required_approvals"]
+        shown["checks"] = progress["checks"]
+        shown["approvals"] = f"{progress['approvals']}/{required}" if required else progress["approvals"]
+    return shown
 
 
 @click.command()

@@ -43,6 +43,7 @@ LISTED: Final = KEYSPACE + b"x"  # id, kind and state, number -> nothing
 MARK: Final = KEYSPACE + b"b"  # id, branch, mark, number of an open patch -> nothing
 THREAD: Final = KEYSPACE + b"T"  # id, number, number of a thread -> its line, and who has resolved it
 CHECKS: Final = KEYSPACE + b"k"  # id, commit -> results of checks
+LAST_CHECK: Final = KEYSPACE + b"S"  # id -> the latest report of a check, for the journal of events
 IMPORT: Final = KEYSPACE + b"I"  # id, ... -> what was last imported: `tracker/importer.py`
 _TRACKER: Final = (LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, IMPORT, THREAD, CHECKS)
 # The rows of a repository, many of each kind, that name no chunks.

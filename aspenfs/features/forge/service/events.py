@@ -1,4 +1,4 @@
-"""Turns changes of the forge's rows into events for repositories, refs, issues, patches and reviews.
+"""Turns changes of the forge's rows into events for repositories, refs, issues, patches, reviews and checks.
 
 Events never contain the text of a description or a comment.
 """
@@ -11,7 +11,7 @@ import msgpack
 import trio
 
 from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.events.core.envelope import StreamEvent, subject_of
+from aspenfs.events.core.envelope import CHECK_REPORTED, StreamEvent, subject_of
 from aspenfs.events.service.name_index import NameIndex
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.tracker import items
@@ -22,6 +22,7 @@ from aspenfs.text import json_bytes
 _ID_END: Final = len(rows.REF) + rows.ID_BYTES
 _NUMBER_END: Final = _ID_END + 4
 _FOLDERS: Final = {items.ISSUE: "issues", items.PATCH: "patches"}
+_CHECK_FIELDS: Final = ("commit", "patches", "name", "state", "url", "description", "user")  # of LAST_CHECK
 _VERDICTS: Final = {
     items.APPROVE: "approved",
     items.REQUEST_CHANGES: "changes_requested",
@@ -45,6 +46,8 @@ def decoder(store: Store) -> EventDecoder:
                     events.append(_of_ref(name.decode(), change, user))
                 elif kind in (rows.EVENT, rows.COMMENT) and change.old is None:
                     events.append(_of_item(store, name.decode(), _item_kind(store, entry, change), change))
+                elif kind == rows.LAST_CHECK and change.new:
+                    events.append(_of_check(name.decode(), change.new))
         return events
 
     return EventDecoder((rows.KEYSPACE,), ("forge.",), ("forge/",), decode, names.forget)
@@ -77,6 +80,12 @@ def _of_ref(repository: str, change: Change, user: str | None) -> StreamEvent:
     old, new = (value.decode(errors="replace") if value else None for value in (change.old, change.new))
     data = {"repository": repository, **json_bytes("ref", ref), "old": old, "new": new, "user": user}
     return StreamEvent("forge.ref_update", f"forge/{repository}/{subject_of(ref)}", data)
+
+
+def _of_check(repository: str, report: bytes) -> StreamEvent:
+    fields = dict(zip(_CHECK_FIELDS, _leading(report, len(_CHECK_FIELDS)), strict=True))
+    subject = f"forge/{repository}/checks/{fields['commit']}"
+    return StreamEvent(CHECK_REPORTED, subject, {"repository": repository, **fields})
 
 
 def _item_kind(store: Store, entry: JournalEntry, change: Change) -> str:

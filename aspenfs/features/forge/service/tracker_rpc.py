@@ -37,6 +37,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
+from aspenfs.features.forge.core.tracker.progress import progress_of
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
 from aspenfs.features.forge.core.tracker.stacks import stack_warnings
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
@@ -152,6 +153,13 @@ def _summary(item: TrackerItem) -> dict[str, Any]:
     return found
 
 
+def _listed(repository: Repository, item: TrackerItem) -> dict[str, Any]:
+    found = _summary(item)
+    if item.kind == PATCH:
+        found["progress"] = progress_of(repository, item)._asdict()
+    return found
+
+
 async def _details(request: _Request) -> dict[str, Any]:
     tracker, item = request.tracker, request.item()
     found = _summary(item) | {"body": tracker.body(item.number)}
@@ -178,7 +186,7 @@ async def _list(request: _Request) -> None:
     while left > 0 and (
         page := await request.tracker.items(kind, state, before=before, limit=left, **filters)
     ):
-        await request.send(map(_summary, page))
+        await request.send(_listed(request.repository, item) for item in page)
         before, left = page[-1].number, left - len(page)
 
 

@@ -166,6 +166,7 @@ def parse(text: str, *, editor_files: bool = False) -> HookDeclaration:
     if "text" in webhook:
         level = levels.CHAT_HOOKS
     selection = _selection(table)
+    level = max(level, selection.level)
     where = dict(_filters(table.table("where"), ""))
     if "editor_files" in table.values:
         editor_files = table.flag("editor_files")

@@ -6,7 +6,7 @@ Visitors are authenticated in `site.py` and in each section.
 import html
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_to_bytes
@@ -91,6 +91,8 @@ class Visit:
     is_outdated: bool = False
     audits_itself: bool = False
     concealed: ConcealedTexts = field(default_factory=ConcealedTexts)
+    # By section: what gives the number beside its title in the menu. `SiteSection.identify` adds them.
+    menu_counters: dict[str, Callable[[], Awaitable[int | None]]] = field(default_factory=dict)
 
     @property
     def section(self) -> str:

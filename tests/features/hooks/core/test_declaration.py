@@ -166,3 +166,11 @@ def test_a_sealed_node_drops_no_event_for_want_of_the_mounts_name(where: str) ->
 @pytest.mark.parametrize(("pattern", "level"), [("condition.*", 7), ("*.raise", 7), ("*", levels.FIRST)])
 def test_a_hook_on_conditions_waits_until_all_members_know_them(pattern, level):
     assert parse(f'events = ["kv.*", "{pattern}"]\ntopic.name = "t"').level == level
+
+
+@pytest.mark.parametrize("pattern", ["*", "forge.*", "forge.*ed", "forge.check.*", "forge.check.reported"])
+def test_only_a_hook_that_names_results_of_checks_gets_them(pattern):
+    hook = parse(f'events = ["kv.*", "{pattern}"]\ntopic.name = "t"')
+    is_named = "check" in pattern
+    assert hook.wants(StreamEvent("forge.check.reported", "forge/r/checks/1", {})) == is_named
+    assert hook.level == (levels.CHECK_HOOKS if is_named else levels.FIRST)

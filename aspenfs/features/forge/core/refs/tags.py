@@ -123,6 +123,14 @@ async def tags_of(repository: Repository, commit: bytes) -> list[bytes]:
     return [name for name in names if repository.refs.get(name) in values] if values else []
 
 
+async def peeled(repository: Repository, identity: str) -> str:
+    """Returns the id that an annotated tag leads to. Any other id, even an unknown one, is unchanged."""
+    try:
+        return (await _read_target(repository, identity.encode())).peeled.decode()
+    except errors.NotFound:
+        return identity
+
+
 def _padded(name: bytes) -> bytes:
     return re.sub(rb"\d+", lambda digits: digits[0].zfill(20), name)
 

@@ -27,6 +27,7 @@ from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_betw
 from aspenfs.features.forge.core.refs.connectivity import check_complete
 from aspenfs.features.forge.core.refs.mirrored import BY_MIRROR, check_not_mirrored
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.tags import peeled
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.closing import CLOSING_OPERATIONS, find_closed, plan_closed
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore, head_mark
@@ -302,7 +303,9 @@ class _Attempt:
         if rules:
             await self._check_history(change, rules)
         if new is not None and not new.startswith(SYMBOLIC):
-            self._admit(change, new.decode(), rules, merging)
+            is_protected_tag = rules and name.startswith(TAGS)  # its checks are those of its commit
+            commit = await peeled(repository, new.decode()) if is_protected_tag else new.decode()
+            self._admit(change, commit, rules, merging)
         if old != new:
             self._written.append(change)
 

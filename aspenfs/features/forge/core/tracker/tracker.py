@@ -28,18 +28,18 @@ from aspenfs.features.forge.core.branch_protection import (
     IS_DRAFT,
     CheckResult,
     checks_key,
-    counting,
     read_checks,
     rules_of,
     symbolic_ref_chain,
     unmet_requirements,
 )
-from aspenfs.features.forge.core.names import FOR, HEADS, REF_BYTES_MAX, printable_ref
+from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, REF_BYTES_MAX, printable_ref
 from aspenfs.features.forge.core.policy import CHECKS_MAX, ROLES, check_check_name
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
 from aspenfs.features.forge.core.refs.mirrored import check_not_mirrored
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.tags import peeled
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker import items
@@ -57,17 +57,19 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
+from aspenfs.features.forge.core.tracker.progress import counting_reviews
 from aspenfs.features.forge.core.tracker.stacks import stacked_on
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.retry import Retry
-from aspenfs.state_machine.types import put
+from aspenfs.state_machine.types import Operation, put
 
 LABELS_MAX: Final = 50  # of one item; as many assignees
 REVIEWS_MAX: Final = 100
 URL_CHARS_MAX: Final = 1_000
+_ANNOUNCED_PATCHES_MAX: Final = 20  # in the event of a check, of which the journal keeps 8 KiB
 MERGE_ATTEMPTS_MAX: Final = 20  # each runs git and stores a pack
 
 
@@ -523,14 +525,11 @@ class Tracker(IssueStore):
         ]
 
     def counting(self, patch: TrackerItem) -> list[Review]:
-        """Returns the reviews that count for an approval rule of the branch; without such a rule, those by
-        writers.
-        """
-        settings = self.repository.settings
-        groups = [rule.reviewers for rule in rules_of(self.repository, settings, patch.ref) if rule.approvals]
-        names = self.repository.former_names
-        found = {review for group in groups or [()] for review in counting(settings, patch, group, names)}
-        return [review for review in patch.reviews if review in found]
+        return counting_reviews(self.repository, patch)
+
+    async def checked_commit(self, identity: str) -> str:
+        """Returns the commit whose checks a full id means: itself, or the target of an annotated tag."""
+        return await peeled(self.repository, _commit_id(identity))
 
     def checks(self, commit: str) -> list[CheckResult]:
         """Returns the check results of a commit, sorted by name."""
@@ -539,7 +538,7 @@ class Tracker(IssueStore):
     async def report(
         self, commit: str, who: Principal, name: str, state: str, url: str = "", description: str = ""
     ) -> CheckResult:
-        """Replaces the result of the check `name` for a commit."""
+        """Replaces the result of the check `name` for a commit, or for that of an annotated tag."""
         check = CheckResult(
             check_check_name("name", name),
             check_choice("state", state, CHECK_STATES),
@@ -552,7 +551,8 @@ class Tracker(IssueStore):
             raise errors.InvalidArgument("url: must begin with http:// or https://, and have no spaces")
         await self.store.barrier()
         self._check_reader(who, named=False)
-        await check_commit(self.repository, _commit_id(commit).encode())
+        commit = await self.checked_commit(commit)
+        await check_commit(self.repository, commit.encode())
 
         def build(plan: TxnBuilder) -> None:
             self._require(
@@ -564,9 +564,23 @@ class Tracker(IssueStore):
             key = checks_key(self.repository, commit)
             plan.compares.append(unchanged(self.store, key))
             plan.operations.append(put(key, msgpack.packb(sorted([*others, check]))))
+            if self.store.level >= levels.CHECK_HOOKS:
+                plan.operations.append(self._announcement(commit, check))
 
         await self._commit(who, build, named=False)
         return check
+
+    def _announcement(self, commit: str, check: CheckResult) -> Operation:
+        """Returns the change from which `service/events.py` makes the event of a report."""
+        value = commit.encode()
+        patches = sorted(
+            int(ref.split(b"/")[2])
+            for ref, target in self.repository.refs.known.items()
+            if target == value and ref.startswith(PATCHES) and ref.endswith(b"/head")
+        )
+        newest = patches[-_ANNOUNCED_PATCHES_MAX:]
+        report = commit, newest, check.name, check.state, check.url, check.description, check.author
+        return put(rows.LAST_CHECK + self.repository.id, msgpack.packb(report))
 
     # --- merging ---
 

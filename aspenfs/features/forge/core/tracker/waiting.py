@@ -1,10 +1,10 @@
-"""What waits for a user in all repositories: patches to review, own patches to mend, and assigned items.
+"""What waits for a user in all repositories: patches to review, own ones to mend or merge, assigned items.
 
 Each node keeps a summary of the open items in memory. The first request builds it, and later ones read only
 the items that have changed since. Nothing is stored, so it also covers what older releases write.
 """
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple
@@ -17,13 +17,19 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore, listing_of, read_item, read_thread
 from aspenfs.features.forge.core.tracker.items import KINDS, OPEN, PATCH, REQUEST_CHANGES, TrackerItem
+from aspenfs.features.forge.core.tracker.progress import progress_of
+from aspenfs.lru import Lru
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
 
 REVIEW: Final = "review"
 MEND: Final = "mend"
+READY: Final = "ready"
 ASSIGNED: Final = "assigned"
-GROUPS: Final = (REVIEW, MEND, ASSIGNED)
+GROUPS: Final = (REVIEW, MEND, READY, ASSIGNED)
+COUNTED_MAX: Final = 200  # open items of the cluster; counting among more would slow the pages
+_COUNT_STEPS: Final = 100  # reads by which one count brings the summary up to date
+_COUNTS_KEPT: Final = 256
 CHANGED_MAX: Final = 100_000  # items noted between two requests; beyond that the summary is built again
 _STEP: Final = 200  # index rows or summaries between two yields to the loop
 _ITEM_ID: Final = slice(len(rows.ITEM), len(rows.ITEM) + rows.ID_BYTES + 4)  # the repository's id, a number
@@ -40,6 +46,7 @@ class WaitingItem(NamedTuple):
     since_ns: int
     changes_requested_by: tuple[str, ...]
     open_threads: int
+    failed_checks: tuple[str, ...] = ()  # of the user's own patch
 
 
 class _Summary(NamedTuple):
@@ -65,8 +72,11 @@ class WaitingIndex:
         self._summaries: dict[bytes, dict[int, _Summary]] = {}  # by repository and number
         self._unlisted: list[tuple[bytes, bytes]] = []  # ranges of the index of open items
         self._changed: set[bytes] = set()
+        # The results of `count` by the user's token and names, until anything in the forge changes.
+        self._counts: Lru[Hashable, int] | None = None
 
     def note(self, key: bytes) -> None:
+        self._counts = None
         if self._is_used and key.startswith((rows.ITEM, rows.THREAD)):
             self._changed.add(key[_ITEM_ID])
             if len(self._changed) > CHANGED_MAX:
@@ -81,12 +91,31 @@ class WaitingIndex:
             return found
         await self._update()
         for identity, summaries in list(self._summaries.items()):
-            with suppress(errors.Stale):  # it was deleted
+            with suppress(errors.Stale, errors.NotFound):  # it was deleted
                 repository = self._by_id(identity)
                 if not repository.settings.deleted and may_read(repository):
                     await self._collect(repository, list(summaries.values()), who, found)
             await self._pause()
         return {group: sorted(some, key=lambda one: -one.since_ns) for group, some in found.items()}
+
+    async def count(self, who: Principal, may_read: Callable[[Repository], bool]) -> int | None:
+        """Returns how many items wait for a user, or None if that is too much work for each page."""
+        key = who.token, who.names
+        if self._counts is None:
+            self._counts = Lru(_COUNTS_KEPT)
+        counts = self._counts  # a change during the awaits below discards it
+        if (known := counts.get(key)) is not None:
+            return known
+        for _ in range(_COUNT_STEPS):
+            if not self._is_outdated:
+                break
+            self._read_next()
+        if self._is_outdated or sum(map(len, self._summaries.values())) > COUNTED_MAX:
+            return None
+        groups = await self.of(who, may_read)
+        total = len({(one.repository, one.number) for some in groups.values() for one in some})
+        counts.keep(key, total)
+        return total
 
     async def _collect(
         self,
@@ -112,33 +141,49 @@ class WaitingIndex:
             is_asked = not who.names.isdisjoint(issues.present_names(item, item.requested_reviewers))
             groups = [ASSIGNED] if name in issues.assignees(item) else []
             reviewed = {one.commit for one in item.reviews if was(one.author, one.created_ns)}
+            failed_checks: tuple[str, ...] = ()
             if any(was(*author) for author in authors):
-                groups += [MEND] if open_threads or any(one.commit == item.head for one in objections) else []
+                progress = progress_of(repository, issues.item(item.number))  # with all its revisions
+                failed_checks = progress.failed_checks
+                if failed_checks or open_threads or any(one.commit == item.head for one in objections):
+                    groups.append(MEND)
+                elif progress.is_ready:
+                    groups.append(READY)
             elif item.kind == PATCH and item.head not in reviewed and not item.is_draft:
                 is_asked = is_asked or bool(reviewed) or is_reviewer(item.ref)
             groups += [REVIEW] if is_asked else []
             for group in groups:
                 since_ns = item.revisions[-1].created_ns if item.revisions else item.created_ns
                 facts = item.number, item.kind, item.title, item.author, since_ns
-                found[group].append(WaitingItem(settings.name, *facts, objectors, open_threads))
+                found[group].append(
+                    WaitingItem(settings.name, *facts, objectors, open_threads, failed_checks)
+                )
             if not count % _STEP:
                 await self._pause()
 
     async def _update(self) -> None:
         """Reads what has changed. Each step is atomic, so concurrent requests share the work."""
-        while not self._is_used or self._changed or self._unlisted:
-            if not self._is_used:
-                self._unlisted, self._is_used = list(self._listings()), True
-            elif self._changed:
-                item_id = next(iter(self._changed))
-                self._read(item_id)
-                self._changed.remove(item_id)  # only now: a read may fail
-            else:
-                start, end = self._unlisted[-1]
-                keys = [key for key, _ in self._store.range(start, end, limit=_STEP, keys_only=True)]
-                self._changed |= {key[len(rows.LISTED) :][: rows.ID_BYTES] + key[-4:] for key in keys}
-                self._unlisted[-1:] = [(keys[-1] + b"\0", end)] if len(keys) == _STEP else []
+        while self._is_outdated:
+            self._read_next()
             await self._pause()
+
+    @property
+    def _is_outdated(self) -> bool:
+        return not self._is_used or bool(self._changed or self._unlisted)
+
+    def _read_next(self) -> None:
+        if not self._is_used:
+            self._unlisted = list(self._listings())
+            self._is_used = True
+        elif self._changed:
+            item_id = next(iter(self._changed))
+            self._read(item_id)
+            self._changed.remove(item_id)  # only now: a read may fail
+        else:
+            start, end = self._unlisted[-1]
+            keys = [key for key, _ in self._store.range(start, end, limit=_STEP, keys_only=True)]
+            self._changed |= {key[len(rows.LISTED) :][: rows.ID_BYTES] + key[-4:] for key in keys}
+            self._unlisted[-1:] = [(keys[-1] + b"\0", end)] if len(keys) == _STEP else []
 
     def _listings(self) -> Iterator[tuple[bytes, bytes]]:
         for key, _ in self._store.range(rows.SETTINGS, prefix_end(rows.SETTINGS), keys_only=True):

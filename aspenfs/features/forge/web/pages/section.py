@@ -92,6 +92,8 @@ async def _identify(service: ForgeService, visit: Visit) -> authentication.Visit
         await service.forge.store.barrier()
     visitor = await authentication.identify(service, visit.peer, visit.token, is_repeated=visit.audits_itself)
     visit.name = visitor.who.name if visitor.is_named else ""
+    if visitor.is_named:
+        visit.menu_counters["waiting"] = partial(service.forge.waiting.count, visitor.who, visitor.may_read)
     return visitor
 
 

@@ -22,6 +22,7 @@ async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repositor
         fields = _fields(parse(await exchange.read_all(HTTP_SMALL_BODY_BYTES)))
         status, result = 201, (await tracker.report(commit, who, **fields))._asdict()
     else:
+        commit = await tracker.checked_commit(commit)
         status, result = 200, {"checks": [check._asdict() for check in tracker.checks(commit)]}
     await exchange.begin("application/json", status)
     await exchange.end(json.dumps(result).encode() + b"\n")

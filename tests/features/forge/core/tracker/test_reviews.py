@@ -3,6 +3,7 @@
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.tracker.issue_store import unpack
@@ -12,7 +13,19 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.state_machine import levels
 from tests.features.forge.tracker_samples import ANCHOR, TOPIC
 from tests.support.events.event_world import types_of
-from tests.support.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, CY, FOR_MAIN, MAIN, READER, Team, in_team
+from tests.support.forge.teams import (
+    ADMIN,
+    ANN,
+    BOB,
+    CI,
+    CONTRIBUTOR,
+    CY,
+    FOR_MAIN,
+    MAIN,
+    READER,
+    Team,
+    in_team,
+)
 
 
 def text(*before, **replaced):
@@ -163,3 +176,55 @@ async def test_what_waits_follows_each_change_and_shows_only_what_may_be_read(te
     assert [await waiting(who) for who in (ANN, READER, BOB)] == [[], [], ["review s#1"]]
     await tracker.edit(1, ANN, state="closed")
     assert await waiting(BOB) == []
+
+
+@in_team
+async def test_an_author_finds_a_patch_that_is_ready_or_has_a_failed_check(team: Team, monkeypatch):
+    async def waiting():
+        count = await team.forge.waiting.count(ANN, bool)
+        groups = await team.forge.waiting.of(ANN, bool)
+        found = [(group, *one.failed_checks) for group, some in groups.items() for one in some]
+        assert count == len(found)
+        return found
+
+    await team.protect(approvals=1, checks=["tests"])
+    head = await team.propose(written_s=5)
+    await team.tracker.review(1, BOB, "approve")
+    assert await waiting() == []
+    for name, state, expected in (
+        ("tests", "failure", [("mend", "tests")]),
+        ("tests", "pending", []),
+        ("tests", "success", [("ready",)]),
+        ("optional", "error", [("mend", "optional")]),
+        ("optional", "success", [("ready",)]),
+    ):
+        await team.tracker.report(head, CI, name, state)
+        assert await waiting() == expected
+    assert await team.forge.waiting.count(READER, bool) == 0
+    await team.tracker.report(await team.propose(written_s=5), CI, "tests", "success")
+    assert await waiting() == []  # the approval was for the former head
+    monkeypatch.setattr("aspenfs.features.forge.core.tracker.waiting.COUNTED_MAX", 0)
+    assert await team.forge.waiting.count(BOB, bool) is None
+
+
+@in_team
+async def test_the_checks_of_an_annotated_tag_are_those_of_its_commit(team: Team):
+    text = f"object {team.first}\ntype commit\ntag v1\ntagger A <a@b> 1 +0000\n\nRelease\n"
+    tag = await team.store_object(b"tag", text.encode())
+    await team.protect("refs/tags/*", checks=["tests"])
+    with pytest.raises(errors.NotPermitted, match="check tests"):
+        await team.push("refs/tags/v1", tag)
+    await team.tracker.report(tag, CI, "tests", "success")
+    assert [one.state for one in team.tracker.checks(team.first)] == ["success"]
+    await team.push("refs/tags/v1", tag)
+
+
+@in_team
+async def test_a_report_leaves_the_journal_alone_until_all_members_would_record_it(team: Team):
+    await team.tracker.report(team.first, CI, "tests", "pending")
+    assert team.store.get(rows.LAST_CHECK + team.repository.id) is None
+    await team.store.require_level(levels.CHECK_HOOKS)
+    await team.tracker.report(team.first, CI, "tests", "success")
+    assert team.store.get(rows.LAST_CHECK + team.repository.id) is not None
+    await team.forge.delete("r", ADMIN)
+    assert team.store.get(rows.LAST_CHECK + team.repository.id) is None

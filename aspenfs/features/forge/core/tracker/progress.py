@@ -1,0 +1,69 @@
+"""Sums up the reviews and checks of a patch, for lists. It runs no git, so it knows nothing of conflicts."""
+
+from typing import NamedTuple
+
+from aspenfs.features.forge.core.branch_protection import (
+    SUCCESS,
+    counting,
+    read_checks,
+    rules_of,
+    unmet_requirements,
+)
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.items import APPROVE, OPEN, Review, TrackerItem
+
+
+class PatchProgress(NamedTuple):
+    """What the head of a patch has received.
+
+    `checks` is failure, pending or success, whichever is the worst, or empty without any check. A required
+    one without a result is pending. `is_ready` means that the patch meets its rules, that a reviewer or a
+    check has accepted it, and that none objects or is pending.
+    """
+
+    checks: str
+    failed_checks: tuple[str, ...]
+    approvals: int
+    required_approvals: int
+    has_objection: bool
+    is_ready: bool
+
+
+def counting_reviews(repository: Repository, patch: TrackerItem) -> list[Review]:
+    """Returns the reviews that count for an approval rule of the branch; without one, those by writers."""
+    settings = repository.settings
+    groups = [rule.reviewers for rule in rules_of(repository, settings, patch.ref) if rule.approvals]
+    names = repository.former_names
+    found = {review for group in groups or [()] for review in counting(settings, patch, group, names)}
+    return [review for review in patch.reviews if review in found]
+
+
+def progress_of(repository: Repository, patch: TrackerItem) -> PatchProgress:
+    settings = repository.settings
+    # Today's rules say nothing about a patch that was merged or closed.
+    rules = rules_of(repository, settings, patch.ref) if patch.state == OPEN else []
+    results = read_checks(repository, patch.head)
+    states = {name: "pending" for rule in rules for name in rule.checks}
+    states |= {one.name: "failure" if one.state == "error" else one.state for one in results}
+    checks = next((state for state in ("failure", "pending", SUCCESS) if state in states.values()), "")
+
+    verdicts = [review.verdict for review in counting_reviews(repository, patch)]
+    approvals = verdicts.count(APPROVE)
+    has_objection = approvals < len(verdicts)
+
+    is_accepted = checks == SUCCESS if checks else approvals > 0
+    meets_rules = not unmet_requirements(settings, rules, patch, results, repository.former_names)
+    return PatchProgress(
+        checks=checks,
+        failed_checks=tuple(name for name, state in states.items() if state == "failure"),
+        approvals=approvals,
+        required_approvals=max((rule.approvals for rule in rules), default=0),
+        has_objection=has_objection,
+        is_ready=is_accepted and meets_rules and not has_objection and _is_offered(repository, patch),
+    )
+
+
+def _is_offered(repository: Repository, patch: TrackerItem) -> bool:
+    has_left_branch = patch.source and repository.refs.get(patch.source_ref) != patch.head.encode()
+    has_target = repository.refs.get(patch.ref) is not None
+    return patch.state == OPEN and not patch.is_draft and has_target and not has_left_branch
