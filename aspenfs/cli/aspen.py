@@ -65,7 +65,7 @@ for _record in records():
 SECTIONS = {
     "Get started": ("demo", "setup", "init", "ticket", "join", "serve", "status"),
     "Files": ("snapshot", "trash", "quota", "lock-timeout", "sync"),
-    "Keys and secrets": ("kv", "lock", "election", "secrets", "run"),
+    "Keys and secrets": ("kv", "lock", "election", "secrets", "run", "changes"),
     "Git": ("forge", "issue", "patch", "review", "git-credential"),
     "Messages and events": ("topic", "watch", "hook"),
     "People and access": ("account", "login", "logout", "identity", "access", "audit"),

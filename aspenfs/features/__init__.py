@@ -29,6 +29,7 @@ MODULES: Final = (
     "aspenfs.features.hooks.feature",
     "aspenfs.features.etcd.feature",
     "aspenfs.features.setup.feature",
+    "aspenfs.features.changes.feature",
 )
 
 

@@ -57,7 +57,7 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
         if kind == commands.ERASE:
             return Outcome(*spared.erasure(state, index, *body), ())
         if kind == commands.LEVEL:
-            return Outcome(None, levels.raised(state, index, *body), ())
+            return Outcome(None, levels.raised(state, index, body[0], time_ns), ())
     except errors.StorageError:
         raise
     except errors.AspenError as error:

@@ -22,6 +22,10 @@ from aspenfs.state_machine.types import Record
 BY: Final = "by"  # the attribute with the stamp of a value or tombstone
 PERMISSIONS_BY: Final = "permissions_by"  # and with that of the value's last chmod(2) or chown(2)
 NAME_CHARS_MAX: Final = 128  # of each name in a writer, since each value stores them
+NOT_RECORDED: Final = (
+    "Writers are recorded from feature level 8 on. A cluster reaches it when all its members have release "
+    "0.7.0, and a single node by `aspen changes --record-writers`."
+)
 _PERMISSIONS: Final = ("mode", "uid", "gid")
 _TIME: Final = struct.Struct(">q")
 _WRITERS_KEPT: Final = 1024  # in their encoded and their decoded form

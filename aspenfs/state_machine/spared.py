@@ -37,6 +37,7 @@ ROWS_MAX: Final = VALUES_MAX + 1  # of a key, since the newest may equal its cur
 AGE_S_MAX: Final = 30 * 86_400  # from the compaction that has spared a value
 SMALL_BYTES_MAX: Final = 16 * 1024  # of a value in the first queue
 _QUEUES: Final = (0, 1)
+QUEUE_PREFIXES: Final = tuple(keys.SPARED + bytes([queue]) for queue in _QUEUES)
 _PLACE: Final = struct.Struct(">BQQ")  # queue, ended, time
 _ENTRY: Final = struct.Struct(f">{_PLACE.size}sI16s")  # place, bytes taken, digest of the value
 _ENDING: Final = "ending"  # the attribute: `_NOTE`, and then the key to which the value has moved

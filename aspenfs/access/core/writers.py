@@ -15,6 +15,7 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine.attribution import CURRENT_WRITER, Writer, storable
 from aspenfs.state_machine.store import Store
 
+_UNNAMED: Final = "without a name"
 _NAME_MARK: Final = "name:"  # see `CallerIdentity.marks`
 
 
@@ -22,7 +23,10 @@ def token_writer(identity: CallerIdentity, client: str = "") -> Writer:
     """Returns the writer for a caller that has shown a token."""
     is_inherited = identity.entity == "root" and "root" not in identity.policies  # root made it for somebody
     name = "" if is_inherited else identity.entity
-    if not name and not client:
+    # A client that `aspen client add` has not made is called after its token, perhaps by the accessor.
+    if client.startswith("token:") or (is_inherited and client == "root"):
+        client = _UNNAMED
+    if not name and client in ("", _UNNAMED):
         # A holder chooses the display names of its own tokens, so the first name of the lineage counts.
         makers = (one.removeprefix(_NAME_MARK) for one in identity.makers if one.startswith(_NAME_MARK))
         name = next((one for one in makers if one != "root"), identity.display_name)
@@ -36,7 +40,7 @@ def request_writer(identity: CallerIdentity, uid: int | None, client: str) -> Wr
     """
     entered = CURRENT_WRITER.get()
     if client:
-        return entered if entered and entered.client == client else token_writer(identity, client)
+        return entered if entered and entered.client else token_writer(identity, client)
     if uid is None:
         return token_writer(identity)
     login_uid = entered.login_uid if entered and entered.uid == uid else None

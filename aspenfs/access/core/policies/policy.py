@@ -199,6 +199,10 @@ class Acl:
         is_named = any(_names_for_reading(one.rule, path) for one in self._additions_at(path))
         return is_named and not self.is_under_deny(path)
 
+    def names(self, path: str) -> bool:
+        """Whether a rule spells out all of `path`."""
+        return path in self._exact or path in self._additions
+
     def is_under_deny(self, path: str, depth: int = copy_names.NESTING_MAX) -> bool:
         """Whether a `deny` matches `path`, or a path of which it is named as a copy."""
         originals = copy_names.originals(path) if depth else ()

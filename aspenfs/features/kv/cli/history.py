@@ -1,7 +1,7 @@
 """`aspen kv history`: lists the earlier values of keys, or erases them."""
 
 from itertools import groupby
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -9,10 +9,11 @@ from aspenfs.client.connection import KeyRecord
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, local_time, print_bytes, print_json
 from aspenfs.features.kv.cli.completion import KeyParam
-from aspenfs.features.kv.cli.kv import base64_option, key_bytes, last_values, record_json
+from aspenfs.features.kv.cli.kv import base64_option, history_items, key_bytes, last_values, record_json
+from aspenfs.state_machine.attribution import NOT_RECORDED, label_of, writer_in
 from aspenfs.state_machine.types import prefix_end
 
-_LINE: Final = "{:>10}  {:19}  {:8}  {:>7}  {}\n"
+_LINE: Final = "{:>10}  {:19}  {:8}  {:>7}  {:20}  {}\n"
 _SHOWN_CHARS: Final = 40
 
 
@@ -50,19 +51,22 @@ def history(
             if as_json:
                 print_json({"erased": True})
             return
-        for name, values in groupby(last_values(client, start, end), lambda value: value[0].key):
+        lacks_writer = False
+        for name, items in groupby(history_items(client, start, end), lambda item: item["record"][0]):
             if not (as_json or count):
-                print_bytes([_LINE.format("REVISION", "WRITTEN", "STATE", "SIZE", "VALUE").encode()])
+                print_bytes(
+                    [_LINE.format("REVISION", "WRITTEN", "STATE", "SIZE", "VALUE", "WRITER").encode()]
+                )
             if prefix and not as_json:
                 print_bytes([f"{escape_bytes(name)}:\n".encode()])
-            for number, (record, ended) in enumerate(values):
-                state = "replaced" if number else "deleted" if ended else "current"
-                if as_json:
-                    print_json(record_json(record) | {"state": state, "end_revision": ended or None})
-                else:
-                    print_bytes([_line(record, state).encode()])
+            for number, item in enumerate(items):
+                state = "replaced" if number else "deleted" if item["ended"] else "current"
+                _print_value(item, state, as_json=as_json)
+                lacks_writer |= not item.get("by")
             count += 1
         flush()
+        if lacks_writer and not as_json:
+            click.echo(f"note: {NOT_RECORDED}", err=True)
         if not (count or prefix):
             raise _not_found(start, prefix=False)
 
@@ -76,7 +80,17 @@ def _not_found(start: bytes, *, prefix: bool) -> Failure:
     )
 
 
-def _line(record: KeyRecord, state: str) -> str:
+def _print_value(item: dict[str, Any], state: str, *, as_json: bool) -> None:
+    record = KeyRecord(*item["record"][:8])
+    writer = writer_in(item.get("by", b""))  # a daemon before 0.7.0 sends none
+    deleter = writer_in(item.get("deleted_by", b""))
+    if as_json:
+        writers = {"writer": writer and writer.as_json(), "deleted_by": deleter and deleter.as_json()}
+        print_json(record_json(record) | {"state": state, "end_revision": item["ended"] or None} | writers)
+        return
+    who = label_of(writer)
+    if state == "deleted":
+        who += f"; deleted by {label_of(deleter)}"
     written = "-" if record.mtime_ns is None else local_time(record.mtime_ns)
     shown = escape_bytes(record.value or b"", limit=_SHOWN_CHARS)
-    return _LINE.format(record.mod_revision, written, state, record.size, shown)
+    print_bytes([_LINE.format(record.mod_revision, written, state, record.size, shown, who).encode()])

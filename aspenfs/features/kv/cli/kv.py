@@ -194,9 +194,14 @@ def record_json(record: KeyRecord) -> dict[str, Any]:
 
 def last_values(client: ControlClient, start: bytes, end: bytes) -> Iterator[tuple[KeyRecord, int]]:
     """Yields the values of the keys in [start, end), each with the revision at which it has ended, or 0."""
+    return ((KeyRecord(*one["record"][:8]), one["ended"]) for one in history_items(client, start, end))
+
+
+def history_items(client: ControlClient, start: bytes, end: bytes) -> Iterator[dict[str, Any]]:
+    """Yields the items of `kv.history` for the whole range."""
     while True:
         answer = client.call("kv.history", start=start, end=end)
-        yield from ((KeyRecord(*one["record"][:8]), one["ended"]) for one in answer.items)
+        yield from answer.items
         if not (start := answer.result["next"]):
             return
 

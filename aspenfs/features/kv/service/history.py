@@ -21,6 +21,7 @@ from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.limits import CONTROL_PAGE_BYTES, KEY_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.store import REVISION, Store
 from aspenfs.stored.rollback import Outcome, Span
 
@@ -52,7 +53,7 @@ def _range(call: Call) -> tuple[bytes, bytes]:
 
 
 async def _history(store: Store, rights: KeyRights | None, call: Call) -> Any:
-    """Sends the values of the first keys of a range as items {record, ended}. Returns {next}: the `start` at
+    """Sends the values of the first keys of a range as items (`_item`). Returns {next}: the `start` at
     which to go on, or nothing. Of several keys, it leaves out those that have no earlier value.
     """
     start, end = _range(call)
@@ -72,7 +73,7 @@ async def _history(store: Store, rights: KeyRights | None, call: Call) -> Any:
             size = sum(len(key) + len(value.record.value) + _ITEM_BYTES for value in values)
             with call.holding(size):
                 for one in values:
-                    await call.item({"record": next(rpc.pages([(key, one.record)]))[0], "ended": one.ended})
+                    await call.item(_item(key, one))
             if (sent_bytes := sent_bytes + size) >= CONTROL_PAGE_BYTES and not is_one_key:
                 return {"next": key[len(KEYS) :] + b"\0"}  # only after a key that was shown
         await trio.lowlevel.checkpoint()
@@ -85,6 +86,17 @@ def _mountpoint(status: Status) -> bytes:
     found = status()
     shows_all = found.get("mountpoint") and not found["subtree"].strip("/")
     return os.fsencode(found["mountpoint"]) if shows_all else SOME_MOUNT
+
+
+def _item(key: bytes, value: PastValue) -> dict[str, Any]:
+    """Returns a value for the wire. `by` and `deleted_by` are stamps (`state_machine/attribution.py`)."""
+    ending = value.ending
+    return {
+        "record": next(rpc.pages([(key, value.record)]))[0],
+        "ended": value.ended,
+        "by": value.stamp(key),
+        "deleted_by": ending.by if ending else b"",
+    }
 
 
 async def _rollback(tree: KVTree, status: Status, call: Call, *, is_of_user: bool) -> Any:

@@ -9,12 +9,13 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
+from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.secrets.cli.api import field_option, raw_option, show
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.field_files import expand_option, file_option, format_option, given_fields
 from aspenfs.host import exact_json
+from aspenfs.state_machine.attribution import NOT_RECORDED
 from aspenfs.stored.rollback import is_scratch
 
 
@@ -313,9 +314,19 @@ def history(settings: GlobalOptions, path: str, as_json: bool) -> None:
         print_json(data)
         return
     rows = [
-        (number, version["created_time"], _state(version)) for number, version in data["versions"].items()
+        (number, version["created_time"], _state(version), _writers(version))
+        for number, version in data["versions"].items()
     ]
-    print_table(("VERSION", "CREATED", "STATE"), rows)
+    print_table(("VERSION", "CREATED", "STATE", "WRITER"), rows)
+    if not all(version.get("created_by") for version in data["versions"].values()):
+        click.echo(f"note: {NOT_RECORDED}", err=True)
+
+
+def _writers(version: Mapping[str, Any]) -> str:
+    text = (version.get("created_by") or {}).get("actor", "unknown")
+    if deleter := version.get("deleted_by"):
+        text += f"; deleted by {deleter['actor']}"
+    return escape_bytes(text.encode())
 
 
 def _state(version: Mapping[str, Any]) -> str:

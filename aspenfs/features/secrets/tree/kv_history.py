@@ -27,7 +27,14 @@ from aspenfs.features.secrets.tree.request_files import SubmissionFile
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
-_SHOWN_ONLY: Final = ("created_time", "updated_time", "current_version", "oldest_version", "versions")
+_SHOWN_ONLY: Final = (
+    "created_time",
+    "updated_time",
+    "current_version",
+    "oldest_version",
+    "versions",
+    "last_updated_by",
+)
 
 
 class _HistoryView(EngineView):

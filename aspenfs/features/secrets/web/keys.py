@@ -13,6 +13,7 @@ from starlette.responses import Response
 from aspenfs import errors
 from aspenfs.access.core.decision import decide
 from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.writers import token_writer
 from aspenfs.features.kv.api import KeyRollback, KVTree
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.tree.key_names import as_bytes
@@ -20,8 +21,10 @@ from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.places import EDITED_BYTES_MAX, KeyPlace
 from aspenfs.features.secrets.web.versions import result_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
+from aspenfs.state_machine.attribution import WritingAs, label_of, writer_in
 from aspenfs.state_machine.endings import written_ns
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.symlinks import SYMLINK, TYPE
 from aspenfs.state_machine.types import Record
 
@@ -69,7 +72,7 @@ class KeyPage:
         values: dict[str, Any] = {"path": self._name, "revision": revision, "may_write": may_write}
         if self._visit.query.get("tab") == "history":
             past = self._store.past_values(self._key)
-            rows = [_shown(one.record, one.since_ns) if self._may_read(one) else None for one in past]
+            rows = [self._row(one) if self._may_read(one) else None for one in past]
             return WebPage("key_history.html", values | {"rows": rows})
         values |= {
             "now": now and _shown(now, written_ns(now)),
@@ -80,6 +83,14 @@ class KeyPage:
         return WebPage(
             "key_value.html", values, 200 if now or may_write or "done" in self._visit.query else 404
         )
+
+    def _row(self, value: PastValue) -> dict[str, Any]:
+        writer = writer_in(value.stamp(self._key))
+        deleter = writer_in(value.ending.by) if value.ending else None
+        return _shown(value.record, value.since_ns) | {
+            "writer": label_of(writer),
+            "deleter": label_of(deleter),
+        }
 
     async def _act(self) -> str:
         """Returns what it has done, as the template names it."""
@@ -111,7 +122,10 @@ class KeyPage:
         """Checks the policies as for a write of that value. Unlike a write, it keeps the value's mode."""
         data = SecretValue(RAW, self._value(revision)).fields()
         operation = SecretsOperation.UPDATE if seen else SecretsOperation.CREATE
-        with self._who.record(SecretsOperation.UPDATE, self._path):
+        with (
+            self._who.record(SecretsOperation.UPDATE, self._path),
+            WritingAs(token_writer(self._who.identity)),
+        ):
             decide(self._who.subject, operation, self._path, data=data).require()
             outcome = await KeyRollback(self._tree, as_bytes(self._name), None).to(revision, seen)
             done = result_of(outcome)

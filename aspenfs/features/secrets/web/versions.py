@@ -65,7 +65,10 @@ async def _page(visit: Visit, place: SecretPlace) -> WebPage:
         if found.value and may_read(version) and (before or version == 1):
             changes = await trio.to_thread.run_sync(_changes, before, found.value)
         state = "destroyed" if found.version.destroyed else "" if found.value else "deleted"
-        rows.append((version, found.version.created_ns / 1e9, state, changes))
+        writer, deleter = (
+            act and act.writer.label for act in (found.version.created_by, found.version.deleted_by)
+        )
+        rows.append((version, found.version.created_ns / 1e9, state, changes, writer, deleter))
     values = {
         "rows": rows,
         "newest": metadata["current_version"],

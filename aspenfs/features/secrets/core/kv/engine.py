@@ -21,6 +21,7 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.acts import as_in_vault
 from aspenfs.features.secrets.core.kv.folders import KvFolders
 from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
 from aspenfs.features.secrets.core.kv.rows import (
@@ -299,6 +300,11 @@ def _show_version(version: VersionMetadata) -> dict[str, Any]:
     }
 
 
+def _show_with_writers(version: VersionMetadata) -> dict[str, Any]:
+    writers = {"created_by": as_in_vault(version.created_by), "deleted_by": as_in_vault(version.deleted_by)}
+    return _show_version(version) | writers
+
+
 def _show_found(found: SecretVersion) -> JSON:
     return {
         **_show_version(found.version),
@@ -328,5 +334,8 @@ def _show_metadata(metadata: SecretMetadata) -> JSON:
         "current_version": metadata.current,
         "oldest_version": metadata.oldest,
         "custom_metadata": metadata.custom or None,
-        "versions": {str(number): _show_version(version) for number, version in metadata.versions.items()},
+        "last_updated_by": as_in_vault(metadata.last_act),
+        "versions": {
+            str(number): _show_with_writers(version) for number, version in metadata.versions.items()
+        },
     }

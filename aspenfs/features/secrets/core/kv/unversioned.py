@@ -80,4 +80,4 @@ class UnversionedEngine(FolderEngine):
         return not path or self.versions.has(path)
 
     async def tidy(self, now_ns: int) -> None:
-        """Does nothing, since secrets of KV version 1 never expire."""
+        await self.versions.drop_erasures(now_ns)  # its secrets themselves never expire

@@ -1,0 +1,176 @@
+"""`aspen changes`: lists what has changed, with writers, diffs and the commands that undo it."""
+
+import difflib
+import os
+import re
+import time
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from typing import Any, Final
+
+import click
+
+from aspenfs.access.cli.requests import report
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, escape_bytes, failures, flush, print_bytes, print_json
+from aspenfs.console.table import aligned
+from aspenfs.host.times import parse_time_ns
+from aspenfs.text import from_json_bytes, json_bytes
+from aspenfs.vfs.values import paths
+
+_HEAD: Final = ("TIME", "WRITER", "CHANGE", "PATH", "DETAIL")
+_TREES: Final = ("kv", "secrets", "forge", "files")
+_INDENT: Final = "    "
+
+
+def _time_ns(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    time_ns = parse_time_ns(text, time.time_ns())
+    if time_ns is None or not 0 <= time_ns < 2**63:
+        raise click.BadParameter("give a time such as 90m, 14:30, yesterday or '2030-01-31 14:30'")
+    return time_ns
+
+
+@click.command(
+    epilog=f"""\b
+Examples:
+  aspen changes                            the last hour
+  aspen changes kv/app --since 2d --diff   with the lines that were changed
+  aspen changes --by ann --undo            with the command that undoes each change
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("path", default="")
+@click.option(
+    "--since",
+    "since_ns",
+    metavar="TIME",
+    default="1h",
+    show_default=True,
+    callback=_time_ns,
+    help="From this time on, such as 90m, 14:30 or yesterday.",
+)
+@click.option("--until", "until_ns", metavar="TIME", callback=_time_ns, help="Up to this time.")
+@click.option(
+    "--by", metavar="NAME", default="", help="Only those of this person, account, uid, host or client."
+)
+@click.option("--diff", is_flag=True, help="Show how each key has changed. Secrets' values are never shown.")
+@click.option("--undo", is_flag=True, help="Print the command that undoes each line. It runs none.")
+@click.option(
+    "--all", "is_unfolded", is_flag=True, help="Give each repetition and each editor's file a line."
+)
+@click.option(
+    "-n",
+    "count",
+    default=200,
+    show_default=True,
+    type=click.IntRange(1, 100_000),
+    help="How many of the newest lines.",
+)
+@click.option(
+    "--record-writers",
+    is_flag=True,
+    help="Raise an upgraded single node to feature level 8. It cannot be downgraded afterwards.",
+)
+@json_option
+@click.pass_obj
+def changes(
+    settings: GlobalOptions,
+    path: str,
+    since_ns: int,
+    until_ns: int | None,
+    by: str,
+    diff: bool,
+    undo: bool,
+    is_unfolded: bool,
+    count: int,
+    record_writers: bool,
+    as_json: bool,
+) -> None:
+    """List the changes of keys, secrets and branches with their writers, the newest last.
+
+    PATH is a name or folder in kv/, secrets/ or forge/. Without it, root and auditors also see
+    administration. You see only the histories that you may read. Notes on what the list cannot know go to
+    standard error.
+    """
+    if record_writers:
+        with failures(), settings.client() as client:
+            client.call("changes.record_writers")
+        click.echo("writers are recorded from now on", err=True)
+        return
+    params: dict[str, Any] = {"by": by, "count": count, "all": is_unfolded, "diff": diff}
+    params["since_ns"] = since_ns - since_ns % 10**9  # from the start of that second
+    if until_ns is not None:
+        params["until_ns"] = until_ns
+    with failures():
+        answer = report(settings, "changes.list", **json_bytes("path", _in_cluster(path)), **params)
+        lines = [one for one in answer.items if one is not None]  # the others keep the connection alive
+        if as_json:
+            for line in lines:
+                print_json(line)
+        else:
+            print_bytes(f"{text}\n".encode() for text in _table(lines, with_undo=undo))
+        flush()
+    for note in answer.result["notes"]:
+        click.echo(f"note: {_escaped(note)}", err=True)
+
+
+def _in_cluster(given: str) -> bytes:
+    """Returns a path that begins with its tree. One in a mount need not exist any more."""
+    if not given or given.partition("/")[0] in _TREES:
+        return os.fsencode(given)
+    whole = top = os.path.realpath(given)
+    while not os.path.ismount(top):
+        top = os.path.dirname(top)
+    if not os.path.isdir(os.path.join(top, "kv")):  # it is in no mount of a whole cluster
+        return os.fsencode(given)
+    tree, *names = os.fsencode(whole[len(top) + 1 :]).split(b"/")
+    if tree != b"kv":
+        return b"/".join([tree, *names])
+    # The mount escapes some bytes of keys.
+    found: paths.ChildTarget | None = paths.ChildTarget(None, b"")
+    for name in names:
+        found = None if found is None or found.directory is None else paths.child(found.directory, name)
+    return b"kv/" + (b"/".join(names) if found is None else found.key or found.directory or b"")
+
+
+def _escaped(text: str) -> str:
+    return escape_bytes(text.encode(errors="backslashreplace"))
+
+
+def _table(lines: list[Mapping[str, Any]], *, with_undo: bool) -> Iterator[str]:
+    if not lines:
+        yield "no changes that you may see in this time"
+        return
+    head, *rows = aligned([_HEAD, *map(_cells, lines)])
+    yield head
+    for row, line in zip(rows, lines, strict=True):
+        yield row
+        if "after" in line:
+            yield from (_INDENT + text for text in _diff(line["before"], line["after"]))
+        if with_undo and line["undo"]:
+            yield _INDENT + line["undo"]
+
+
+def _cells(line: Mapping[str, Any]) -> list[str]:
+    return [
+        datetime.fromisoformat(line["time"]).astimezone().strftime("%Y-%m-%d %H:%M:%S"),
+        _escaped(line["writer"]["label"]) if line["writer"] else "unknown",
+        _escaped(line["action"]),
+        escape_bytes(from_json_bytes(line, "path")),
+        _escaped(line["detail"]),
+    ]
+
+
+def _diff(before: str | None, after: str | None) -> Iterator[str]:
+    if before is None or after is None:
+        yield "(no diff: a value is binary, large, private or no longer kept)"
+        return
+    old, new = (re.findall(r"[^\n]*\n|[^\n]+", one) for one in (before, after))
+    ends_differ = bool(before and after) and before.endswith("\n") != after.endswith("\n")
+    for line in list(difflib.unified_diff(old, new, n=1))[3:]:
+        # Each line begins with a bar, so that no value can pass for an undo command.
+        yield "| " + _escaped(line.removesuffix("\n").expandtabs())
+        if ends_differ and not line.endswith("\n"):
+            yield "| \\ no newline at the end"

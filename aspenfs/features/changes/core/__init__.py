@@ -1,0 +1,1 @@
+"""Folds changes into lines, and gives each line its fields."""

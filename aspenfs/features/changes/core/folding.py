@@ -1,0 +1,203 @@
+"""Folds the changes of keys and secrets into the lines that a person would count as one act each.
+
+1. A temporary file that was renamed into place is left out, and any other rename is one line.
+2. Editors' swap files and backups are left out.
+3. The leased keys of one folder and one writer are one line.
+4. A writer's repeated changes of one name, such as a heartbeat, are one line.
+5. A writer's deletions in one folder without a pause are one line.
+
+No line has two writers, so a heartbeat never hides another writer's change. Each step takes and returns
+changes in order of time.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable
+from itertools import takewhile
+from typing import Final
+
+from aspenfs.access.core.policies import copy_names
+from aspenfs.stored.changes import CHANGED, CREATED, DELETED, ERASED, KEY, RENAMED, SAVE_NS, SECRET, Change
+from aspenfs.stored.undo_commands import undo_key
+
+REPETITIONS_MIN: Final = 5  # fewer writes are more likely a person's attempts, each of which matters
+_TEMPORARY_NS: Final = 60 * 10**9  # the life of a temporary file
+_NAMES_SHOWN: Final = 3
+_VIM_PROBE: Final = b"4913"  # Vim makes and removes this file, to see whether it may create one
+_EDITORS_OWN: Final = re.compile(rb"\..+\.(sw[a-z]x?|kate-swp)|.+~|#.+#|\.#.+", re.DOTALL)
+_WRITES: Final = (CREATED, CHANGED)
+
+
+def in_order(changes: Iterable[Change]) -> list[Change]:
+    return sorted(changes, key=lambda one: (one.time_ns, one.name))
+
+
+def folded(changes: list[Change]) -> list[Change]:
+    lines = in_order(one for one in changes if one.kind in (KEY, SECRET))
+    for step in (_join_renames, _without_copies, _join_leased, _join_repetitions, _join_removals):
+        lines = in_order(step(lines))
+    return in_order([*lines, *(one for one in changes if one.kind not in (KEY, SECRET))])
+
+
+def _grouped(changes: Iterable[Change], by: Callable[[Change], Hashable]) -> dict[Hashable, list[Change]]:
+    groups = defaultdict(list)
+    for one in changes:
+        groups[by(one)].append(one)
+    return groups
+
+
+def _by_name(changes: Iterable[Change]) -> dict[Hashable, list[Change]]:
+    return _grouped(changes, lambda one: (one.kind, one.name))
+
+
+def _is_near(one: Change, other: Change) -> bool:
+    return one.writer == other.writer and abs(one.time_ns - other.time_ns) < SAVE_NS
+
+
+def _originals(name: bytes) -> list[bytes]:
+    return [one.encode("latin-1") for one in copy_names.originals(name.decode("latin-1"))]
+
+
+def _folder(name: bytes) -> bytes:
+    return name[: name.rfind(b"/") + 1]
+
+
+# --- renames and editors' files ---
+
+
+def _join_renames(changes: list[Change]) -> list[Change]:
+    by_name = _by_name(changes)
+    dropped: set[Change] = set()
+    joined = []
+    for own in by_name.values():
+        for at, rename in enumerate(own):
+            if rename.action != RENAMED or not rename.target:
+                continue
+            if life := _temporary_life(own, at):
+                dropped.update(life)
+            elif arrival := _arrival(rename, by_name.get((rename.kind, rename.target), [])):
+                dropped.update((rename, arrival))
+                joined.append(rename._replace(undo=_undo_rename(rename, arrival)))
+    return [one for one in changes if one not in dropped] + joined
+
+
+def _temporary_life(changes: list[Change], at: int) -> list[Change]:
+    """Returns a name's changes up to the rename `at`, if its renamer has only just made it, all alone."""
+    rename = changes[at]
+    if rename.time_ns - rename.created_ns > _TEMPORARY_NS or rename.name in _originals(rename.target):
+        return []
+    backwards = map(changes.__getitem__, range(at, -1, -1))
+    life = list(takewhile(lambda one: one.time_ns >= rename.created_ns, backwards))
+    # A key from before the list's time may be another writer's. An erased secret has no earlier lines.
+    is_whole = rename.kind == SECRET or any(one.action == CREATED for one in life)
+    return life if is_whole and all(one.writer == rename.writer for one in life) else []
+
+
+def _arrival(rename: Change, at_target: list[Change]) -> Change | None:
+    near = (one for one in at_target if one.action in _WRITES and _is_near(one, rename))
+    if rename.kind == KEY:  # one transaction changes both names
+        near = (one for one in near if one.time_ns == rename.time_ns or one.first == rename.first)
+    return min(near, key=lambda one: abs(one.time_ns - rename.time_ns), default=None)
+
+
+def _undo_rename(rename: Change, arrival: Change) -> str:
+    if rename.kind != KEY or rename.is_leased or not arrival.first:
+        return ""
+    return " && ".join(undo_key(one.name, one.first, one.last) for one in (rename, arrival))
+
+
+def _without_copies(changes: list[Change]) -> list[Change]:
+    by_name = _by_name(changes)
+
+    def is_editors(change: Change) -> bool:
+        if change.action == RENAMED:  # that line stands for its target too
+            return False
+        last = change.name.rpartition(b"/")[2]
+        if last == _VIM_PROBE:
+            own = by_name[change.kind, change.name]
+            return any(
+                one.action in (DELETED, ERASED) and _is_near(one, change) and _was_brief(one) for one in own
+            )
+        if _EDITORS_OWN.fullmatch(last):
+            return True
+        originals = _originals(change.name)
+        # A name such as `db.new` may be a value of its own, unless it came with a save of `db`.
+        return any(
+            _is_near(change, one) for name in originals for one in by_name.get((change.kind, name), ())
+        )
+
+    return [one for one in changes if not is_editors(one)]
+
+
+def _was_brief(removal: Change) -> bool:
+    return removal.time_ns - removal.created_ns < SAVE_NS
+
+
+# --- series ---
+
+
+def _series(changes: list[Change]) -> Change:
+    """Returns one line for several changes, at the time of the last."""
+    return changes[-1]._replace(times=len(changes), began_ns=changes[0].time_ns, detail=changes[0].detail)
+
+
+def _in_folder(changes: list[Change]) -> Change:
+    """Returns one line for the changes of several names, under their common folder."""
+    names = sorted({one.name for one in changes})
+    if len(names) == 1:
+        return _series(changes)
+    folder = _folder(names[0])
+    while not names[-1].startswith(folder):
+        folder = _folder(folder[:-1])
+    shown = b", ".join(name[len(folder) :] for name in names[:_NAMES_SHOWN]).decode(errors="backslashreplace")
+    more = ", ..." if len(names) > _NAMES_SHOWN else ""
+    return _series(changes)._replace(name=folder, detail=f"{len(names)} {changes[0].kind}s: {shown}{more}")
+
+
+def _join_leased(changes: list[Change]) -> list[Change]:
+    lines = [one for one in changes if not one.is_leased]
+    leased = (one for one in changes if one.is_leased)
+    for group in _grouped(leased, lambda one: (_folder(one.name), one.writer)).values():
+        actions = {one.action for one in group}
+        lines.append(_in_folder(group)._replace(action=actions.pop() if len(actions) == 1 else CHANGED))
+    return lines
+
+
+def _join_repetitions(changes: list[Change]) -> list[Change]:
+    def act_of(one: Change) -> Hashable:
+        return one.writer, CHANGED if one.action in _WRITES else one.action, one.target
+
+    lines = []
+    for own in _by_name(changes).values():
+        for series in _grouped(own, act_of).values():
+            if len(series) < REPETITIONS_MIN:
+                lines += series
+                continue
+            # Its undo command would also take back whatever else has happened in between.
+            is_unbroken = own.index(series[-1]) - own.index(series[0]) + 1 == len(series)
+            first = series[0].first if is_unbroken else 0
+            lines.append(_series(series)._replace(action=series[0].action, first=first, undo=""))
+    return lines
+
+
+def _join_removals(changes: list[Change]) -> list[Change]:
+    def is_removal(one: Change) -> bool:
+        return one.action in (DELETED, ERASED) and one.times == 1 and not one.is_leased and b"/" in one.name
+
+    lines = [one for one in changes if not is_removal(one)]
+    removals = filter(is_removal, changes)
+    for group in _grouped(removals, lambda one: (one.kind, one.action, one.name.partition(b"/")[0])).values():
+        bursts = [[group[0]]]
+        for one in group[1:]:
+            if _is_near(one, bursts[-1][-1]):
+                bursts[-1].append(one)
+            else:
+                bursts.append([one])
+        for burst in bursts:
+            if all(one.name == burst[0].name for one in burst):
+                lines += burst
+            else:
+                first = min(one.first for one in burst)
+                last = max(one.last for one in burst)
+                lines.append(_in_folder(burst)._replace(first=first, last=last))
+    return lines

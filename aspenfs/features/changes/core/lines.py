@@ -1,0 +1,51 @@
+"""Gives a line of `aspen changes` the fields that the command, its JSON and the page show."""
+
+from typing import Any, Final
+
+from aspenfs.access.core.fields import show_time
+from aspenfs.stored.changes import ADMINISTRATION, BRANCH, CHANGED, CREATED, KEY, RENAMED, SECRET, Change
+from aspenfs.stored.undo_commands import undo_key, undo_secret_removal, undo_secret_write
+from aspenfs.text import json_bytes
+
+TREES: Final = {KEY: b"kv/", SECRET: b"secrets/", BRANCH: b"forge/", ADMINISTRATION: b""}  # by kind
+
+
+def as_json(line: Change) -> dict[str, Any]:
+    return {
+        "time": show_time(line.time_ns),
+        "kind": line.kind,
+        "action": line.action,
+        **json_bytes("path", TREES[line.kind] + line.name),
+        "writer": line.writer and line.writer.as_json(),
+        "count": line.times,
+        "first_time": show_time(line.began_ns or line.time_ns),
+        "detail": ", ".join(_details(line)),
+        "undo": _undo(line) or None,
+    }
+
+
+def _details(line: Change) -> list[str]:
+    details = []
+    if line.is_leased:
+        details.append("leased")
+    if line.action == RENAMED:
+        target = (TREES[line.kind] + line.target).decode(errors="backslashreplace")
+        details.append(f"to {target}" if line.target else "to another place")
+    elif line.action in (CREATED, CHANGED) and line.last:
+        number = f"{'revision' if line.kind == KEY else 'version'} {line.last}"
+        details.append(f"{line.times} changes up to {number}" if line.times > 1 else number)
+    elif line.times > 1 and not line.name.endswith(b"/"):
+        details.append(f"{line.times} times")
+    if line.detail:
+        details.append(line.detail)
+    return details
+
+
+def _undo(line: Change) -> str:
+    if line.undo or not line.first or line.is_leased:
+        return line.undo
+    if line.kind == KEY:
+        return undo_key(line.name, line.first, line.last)
+    if line.action in (CREATED, CHANGED):
+        return undo_secret_write(line.name.decode(), line.first, line.last, line.time_ns)
+    return undo_secret_removal(line.name.decode(), line.first, line.last)

@@ -1,0 +1,1 @@
+"""Collects the changes that a caller may see."""

@@ -1,0 +1,248 @@
+"""Answers `changes.list` for one caller, on a socket, by HTTP or for the page.
+
+params  path (with its tree), since_ns, until_ns, by, count, all, diff
+items   one line each, the oldest first (`core/lines.py`); with `diff` also a key's `before` and `after`
+result  {notes}: sentences on what the list cannot know
+"""
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.audit.acts import by_process
+from aspenfs.access.core.decision import UNRESTRICTED, Subject, decide
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.access.service.audit.paths import RECORDS_PATH
+from aspenfs.access.service.inquiry import Inquiry
+from aspenfs.control.command import Call, Command
+from aspenfs.control.keepalive import with_keepalive
+from aspenfs.features.changes.core.folding import folded, in_order
+from aspenfs.features.changes.core.lines import TREES, as_json
+from aspenfs.features.changes.service.administration import find_administration
+from aspenfs.features.forge import api as forge
+from aspenfs.features.kv import api as kv
+from aspenfs.features.resources import Resources
+from aspenfs.features.secrets import api as secrets
+from aspenfs.host.local_user import LocalUser
+from aspenfs.limits import KEY_BYTES_MAX, KIB, MIB
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.attribution import NOT_RECORDED
+from aspenfs.state_machine.store import REVISION
+from aspenfs.stored.changes import (
+    ADMINISTRATION,
+    BRANCH,
+    CHANGED,
+    CREATED,
+    DELETED,
+    KEY,
+    SECRET,
+    Change,
+    ChangeQuery,
+    Findings,
+)
+from aspenfs.text import from_json_bytes
+
+LINES_DEFAULT: Final = 200
+LINES_MAX: Final = 100_000
+COMPARED_BYTES_MAX: Final = 64 * KIB  # of one value
+_ALL_COMPARED_BYTES_MAX: Final = 8 * MIB  # of one list, which a page holds in memory
+_HOUR_NS: Final = 3600 * 10**9
+_TIME_NS_MAX: Final = 2**63 - 1
+_QUORUM_S: Final = 3
+_FIELDS: Final = frozenset({"path", "path_encoding", "since_ns", "until_ns", "by", "count", "all", "diff"})
+
+Send = Callable[[Any], Awaitable[None]]
+
+
+class _Caller(NamedTuple):
+    """A local `user`, or else the holder of a token. `policies` raises Sealed."""
+
+    subject: Subject
+    policies: Callable[[], Awaitable[Authorizer]]
+    user: LocalUser | None = None
+    is_operator: bool = False
+
+
+class ChangeList:
+    def __init__(self, resources: Resources) -> None:
+        self._resources = resources
+        self._store = resources.store
+        self._core = resources.part(AccessCore)
+        self._turn = trio.Lock()  # each search may hold many changes in memory; root waits for nobody
+
+    def commands(self) -> dict[str, Command]:
+        listing = with_keepalive(self._for_socket)
+        return {
+            "changes.list": Command(listing, for_users=listing),
+            "changes.record_writers": Command(self._record_writers),
+        }
+
+    async def _for_socket(self, call: Call) -> JSON:
+        core = self._core
+        is_operator = call.uid in (0, core.owner)
+        notes = await self._wait_for_quorum(is_operator=is_operator)
+        subject = by_process(core.local.subject(call.uid, call.gid), call.pid)
+        # A disabled identity is refused. Each history applies the policies itself.
+        decide(subject._replace(acl=UNRESTRICTED.acl), SecretsOperation.READ, "changes").require()
+        policies = partial(core.authorizer, CallerCredentials(None, call.uid, call.gid, call.pid))
+        caller = _Caller(subject, policies, call.user, is_operator)
+        return {"notes": notes + await self._list(caller, call.params, call.item)}
+
+    async def for_token(self, who: Authorizer, params: JSON, send: Send) -> JSON:
+        """Takes a caller that was admitted after a barrier."""
+
+        async def policies() -> Authorizer:
+            return who
+
+        subject = await self._core.subject_of(who.identity)
+        return {"notes": await self._list(_Caller(subject, policies), params, send)}
+
+    async def _record_writers(self, call: Call) -> None:
+        """Raises the feature level of a single node. Raises UpgradeNeeded if a member is too old."""
+        await self._store.require_level(levels.WRITERS)
+        await self._store.committed()
+
+    async def _wait_for_quorum(self, *, is_operator: bool) -> list[str]:
+        """Root gets this member's copy during an outage. Others' rights could have ended elsewhere."""
+        if not is_operator:
+            await self._store.barrier(REVISION)
+            return []
+        with trio.move_on_after(_QUORUM_S), suppress(errors.ClusterError):
+            await self._store.barrier(REVISION)
+            return []
+        return ["This member reaches no quorum, so the newest changes may be missing."]
+
+    async def _list(self, caller: _Caller, params: JSON, send: Send) -> list[str]:
+        kinds, query = _read_query(params, self._resources.clock.time_ns())
+        found = Findings(query)
+        keys = kv.KeyHistories(self._resources.part(kv.KVTree), await self._key_rights(caller, query.name))
+        async with nullcontext() if caller.is_operator else self._turn:
+            await self._find(kinds, caller, keys, found)
+            arrange = in_order if fields.boolean(params, "all") else folded
+            lines = _newest(await trio.to_thread.run_sync(arrange, found.changes), found)
+            found.changes.clear()
+        room_bytes = _ALL_COMPARED_BYTES_MAX
+        for line in lines:
+            item = as_json(line)
+            if fields.boolean(params, "diff") and _has_diff(line):
+                before, after = await _texts(caller, keys, line) if room_bytes > 0 else (None, None)
+                room_bytes -= len(before or "") + len(after or "")
+                item |= {"before": before, "after": after}
+            await send(item)
+        return found.notes + self._notes_on_writers(lines)
+
+    async def _key_rights(self, caller: _Caller, name: bytes) -> kv.Readable:
+        if caller.is_operator:
+            return lambda key, values: values
+        if caller.user is not None:
+            return kv.readable_by_user(self._resources.part(kv.KVTree), caller.user, name)
+        return secrets.keys_readable_by(self._core, await caller.policies(), name)
+
+    async def _find(self, kinds: set[str], caller: _Caller, keys: kv.KeyHistories, found: Findings) -> None:
+        resources = self._resources
+        if KEY in kinds:
+            with _or_note(found, "Keys"):
+                await keys.find(found)
+        if SECRET in kinds and self._core.seal.config is not None:
+            with _or_note(found, "Secrets"):
+                await secrets.find_secrets(self._core, await caller.policies(), found)
+        if BRANCH in kinds:
+            who = await forge.principal_of(resources, caller.user or await caller.policies())
+            await forge.find_branches(forge.forge_of(resources), who, found)
+        if ADMINISTRATION in kinds and await _is_auditor(caller):
+
+            async def rights() -> Subject:
+                return (await caller.policies()).subject
+
+            with _or_note(found, "Acts of administration"):
+                search = resources.reports()["audit.search"]
+                inquiry = partial(
+                    Inquiry, caller=caller.subject, rights=rights, is_operator=caller.is_operator
+                )
+                await find_administration(lambda params, take: search(inquiry(params, take)), found)
+
+    def _notes_on_writers(self, lines: list[Change]) -> list[str]:
+        if self._store.level < levels.WRITERS:
+            return [NOT_RECORDED]
+        if any(line.writer is None for line in lines):
+            return ["A writer is unknown if its change was made before the cluster had feature level 8."]
+        return []
+
+
+def _read_query(params: JSON, now_ns: int) -> tuple[set[str], ChangeQuery]:
+    """Returns the kinds of changes that a request wants, and its query. Raises InvalidArgument."""
+    if unknown := params.keys() - _FIELDS:
+        raise errors.InvalidArgument(f"no field is called {next(iter(unknown))!r:.40}")
+    try:
+        path = from_json_bytes({"path": "", **params}, "path")
+    except ValueError as error:
+        raise errors.InvalidArgument(str(error)) from None
+    tree, _, name = path.partition(b"/")
+    kinds = {kind for kind, top in TREES.items() if not path or top == tree + b"/"}
+    if not kinds or len(name) > KEY_BYTES_MAX:
+        raise errors.InvalidArgument(
+            "changes are listed for a path in kv/, secrets/ or forge/, such as kv/app or secrets/secret/db; "
+            "for files/, use `aspen snapshot diff`"
+        )
+    query = ChangeQuery(
+        name,
+        max(fields.integer(params, "since_ns", now_ns - _HOUR_NS), 1),  # 0 stands for an unknown time
+        min(fields.integer(params, "until_ns", _TIME_NS_MAX), _TIME_NS_MAX),
+        fields.text(params, "by", ""),
+        fields.integer(params, "count", LINES_DEFAULT),
+    )
+    if query.since_ns > query.until_ns:
+        raise errors.InvalidArgument("the time ends before it begins: give an earlier `since`")
+    if not 1 <= query.lines_max <= LINES_MAX:
+        raise errors.InvalidArgument(f"count: a list has 1 to {LINES_MAX} lines")
+    return kinds, query
+
+
+@contextmanager
+def _or_note(found: Findings, what: str) -> Iterator[None]:
+    """Turns the failure of one history into a note, since the others still help."""
+    try:
+        yield
+    except errors.Sealed:
+        found.notes.append(f"{what} are missing, because this member is sealed. Unseal it, or ask another.")
+    except errors.AspenError as error:
+        found.notes.append(f"{what} are missing: {error}.")
+
+
+async def _is_auditor(caller: _Caller) -> bool:
+    with suppress(errors.Sealed):
+        return caller.is_operator or (await caller.policies()).may_sudo(SecretsOperation.READ, RECORDS_PATH)
+    return False
+
+
+def _newest(lines: list[Change], found: Findings) -> list[Change]:
+    query = found.query
+    lines = [one for one in lines if query.has_writer(one.writer)]
+    if found.complete_after_ns or len(lines) > query.lines_max:
+        found.notes.append(
+            "Older changes of this time are left out. Narrow the path, the writer or the time."
+        )
+    return lines[-query.lines_max :]
+
+
+def _has_diff(line: Change) -> bool:
+    is_one_key = line.kind == KEY and not (line.is_leased or (line.action == DELETED and line.times > 1))
+    return is_one_key and line.action in (CREATED, CHANGED, DELETED)
+
+
+async def _texts(caller: _Caller, keys: kv.KeyHistories, line: Change) -> tuple[str | None, str | None]:
+    """Returns a key's value before and after a line, if both are short texts that the caller may read."""
+    values = keys.values_of(line)
+    if values is None or any(len(one) > COMPARED_BYTES_MAX or b"\0" in one for one in values):
+        return None, None
+    path = "keys/" + line.name.decode(errors="surrogateescape")
+    # The audit trail has each read of a key by a token.
+    audited = nullcontext() if caller.user else (await caller.policies()).record(SecretsOperation.READ, path)
+    with audited:
+        return values[0].decode(errors="backslashreplace"), values[1].decode(errors="backslashreplace")

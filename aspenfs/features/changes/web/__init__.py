@@ -1,0 +1,1 @@
+"""The page /changes, and the list by HTTP."""

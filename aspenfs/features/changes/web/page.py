@@ -1,0 +1,44 @@
+"""The page /changes: `aspen changes` with the visitor's token, the newest line first."""
+
+from datetime import UTC
+from functools import partial
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.features.changes.service.listing import ChangeList
+from aspenfs.features.site.api import Site, SiteSection, Visit, WebPage, no_page
+from aspenfs.host.times import parse_time_ns
+from aspenfs.seams import Clock
+
+
+def section(site: Site, changes: ChangeList, clock: Clock) -> SiteSection:
+    return SiteSection(
+        "changes", "Changes", __package__, partial(_answer, site, changes, clock), shows=bool, rank=91
+    )
+
+
+async def _answer(site: Site, changes: ChangeList, clock: Clock, visit: Visit) -> WebPage:
+    if visit.path != b"changes":
+        raise no_page()
+    who = await site.admit(visit)
+    lines: list[Any] = []
+
+    async def keep(line: Any) -> None:
+        lines.append(line)
+
+    try:
+        result = await changes.for_token(who, _params(visit, clock.time_ns()), keep)
+    except errors.InvalidArgument as error:
+        return WebPage("change_list.html", {"lines": None, "notes": []}).refused(error)
+    return WebPage("change_list.html", {"lines": lines[::-1], "notes": result["notes"]})
+
+
+def _params(visit: Visit, now_ns: int) -> dict[str, Any]:
+    params: dict[str, Any] = {name: visit.query.get(name, "").strip() for name in ("path", "by")}
+    params |= {name: name in visit.query for name in ("diff", "all")}
+    for name in ("since", "until"):
+        if text := visit.query.get(name, "").strip():
+            if (end_ns := parse_time_ns(text, now_ns, UTC)) is None:
+                raise errors.InvalidArgument(f"{name}: give a time such as 1h, 14:30 or 2030-01-31")
+            params[f"{name}_ns"] = end_ns - end_ns % 10**9 if name == "since" else end_ns
+    return params

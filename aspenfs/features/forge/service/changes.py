@@ -1,0 +1,63 @@
+"""Turns the reflogs of repositories into the changes of branches and tags that `aspen changes` lists."""
+
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.forge.core.ports import NO_UID, Principal
+from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.state_machine.attribution import Writer, storable
+from aspenfs.stored.changes import BRANCH, CREATED, DELETED, Change, Findings
+from aspenfs.stored.undo_commands import undo_branch
+
+_HEADS: Final = b"refs/heads/"
+_TAGS: Final = b"refs/tags/"
+_ID_CHARS: Final = 8
+
+
+async def find_branches(forge: Forge, who: Principal, found: Findings) -> None:
+    """Adds the changes of the repositories that `who` may read."""
+    query = found.query
+    for name in await forge.all_names():
+        is_inside = (query.name + b"/").startswith((f"{name}/".encode(), f"{name}.git/".encode()))
+        if is_inside or query.has_name(name.encode()):
+            with suppress(errors.NotFound, errors.Stale):  # it was deleted meanwhile
+                repository = forge.find(name)
+                if repository.settings.decide(who, SecretsOperation.READ).is_allowed:
+                    await _find_in(repository, found)
+            await trio.lowlevel.checkpoint()
+
+
+async def _find_in(repository: Repository, found: Findings) -> None:
+    for page in reflog.pages(repository):
+        newest_ns = max(entry.time_ns for entry in page)
+        if newest_ns < found.query.since_ns or found.is_enough(newest_ns):
+            return
+        for entry in page:
+            if entry.change.name.startswith((_HEADS, _TAGS)):
+                found.add([_change(repository.settings.name, entry)])
+        await trio.lowlevel.checkpoint()
+
+
+def _change(repository: str, entry: reflog.ReflogEntry) -> Change:
+    ref, old, new = entry.change
+    ids = [one for one in (old, new) if one]
+    is_symbolic = any(one.startswith(b"ref:") for one in ids)
+    shown = ref.removeprefix(_HEADS) if ref.startswith(_HEADS) else b"tag " + ref.removeprefix(_TAGS)
+    detail = shown + b" " + b"..".join(one if is_symbolic else one[:_ID_CHARS] for one in ids)
+    user = storable(entry.user)
+    writer = Writer(person=user) if entry.uid == NO_UID else Writer(entry.uid, account=user)
+    return Change(
+        BRANCH,
+        repository.encode(),
+        "pushed" if old and new else CREATED if new else DELETED,
+        entry.time_ns,
+        writer._replace(host=storable(entry.host)),
+        detail=detail.decode(errors="backslashreplace"),
+        undo="" if is_symbolic else undo_branch(repository, ref, old, new),
+    )

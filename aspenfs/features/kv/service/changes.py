@@ -1,0 +1,179 @@
+"""Turns the histories of keys into the changes that `aspen changes` lists.
+
+A caller sees the changes of the values that `aspen kv history` or the key's page would show it.
+"""
+
+import stat
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from aspenfs.features.kv.tree.attributes import file_ownership
+from aspenfs.features.kv.tree.rights import UserAccess
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.host.local_user import LocalUser
+from aspenfs.state_machine.attribution import PERMISSIONS_BY, stamp_of, time_in, writer_in
+from aspenfs.state_machine.endings import Ending, is_backup, written_ns
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.past_values import PastValue, past_values
+from aspenfs.state_machine.recent_keys import complete_since_ns, recent_keys
+from aspenfs.state_machine.types import prefix_end
+from aspenfs.stored.changes import CHANGED, CREATED, DELETED, KEY, RENAMED, SAVE_NS, Change, Findings
+
+VERSIONS_MAX: Final = 4_000  # of one key, which are read in one step: an hour of one write a second
+_BACKUP_SAVE_NS: Final = 15 * 10**9  # from an editor's rename to its write, with a failover in between
+
+# Returns those of a key's values, the newest first, that the caller may read.
+Readable = Callable[[bytes, list[PastValue]], list[PastValue]]
+
+
+def readable_by_user(tree: KVTree, user: LocalUser, name: bytes) -> Readable:
+    """Returns the rights of a local user who has asked for the key or folder `name`, or for all."""
+    folder = name.removesuffix(b"/") + b"/" if name else b""
+
+    def readable(key: bytes, values: list[PastValue]) -> list[PastValue]:
+        listed = folder if key.startswith(folder) else b""  # the target of a rename may be anywhere
+        judge = UserAccess(tree.directories, user, None if key == name else (listed, prefix_end(listed)))
+        return judge.readable(key, values, is_named=key == name)
+
+    return readable
+
+
+class KeyHistories:
+    """Reads the changes of keys for one caller."""
+
+    def __init__(self, tree: KVTree, readable: Readable) -> None:
+        self._tree = tree
+        self._store = tree.space.store
+        self._readable = readable
+
+    async def find(self, found: Findings) -> None:
+        query = found.query
+        recent: dict[bytes, int] = {}  # the time of each key's last change
+        for page in recent_keys(self._store.all_rows, KEYS + query.name, query.since_ns):
+            for key, time_ns in page.items():
+                recent[key] = max(time_ns, recent.get(key, 0))
+            await trio.lowlevel.checkpoint()
+        for key in sorted(recent, key=recent.__getitem__, reverse=True):
+            if not query.has_name(key[len(KEYS) :]):
+                continue
+            if found.is_enough(recent[key]):
+                break
+            found.add(self._changes(key[len(KEYS) :]))
+            await trio.lowlevel.checkpoint()
+        complete_ns = complete_since_ns(self._store.all_rows())
+        if complete_ns is None or complete_ns > query.since_ns:
+            found.notes.append(
+                "The history of keys was compacted within this time. That leaves the last ten values of each "
+                "key, and `aspen kv compact` or etcd's Compact leaves only the present one."
+            )
+
+    def values_of(self, change: Change) -> tuple[bytes, bytes] | None:
+        """Returns a key's value before and after a change; None unless the caller may read both."""
+        values = self._readable(change.name, self._values(change.name))
+        before = [one.record.value for one in values if one.ended == change.first]
+        after = [one.record.value for one in values if one.record.mod_revision == change.last]
+        if change.action == CREATED:
+            before = [b""]
+        elif change.action == DELETED:
+            after = [b""]
+        return (before[0], after[0]) if change.first and before and after else None
+
+    def _values(self, key: bytes) -> list[PastValue]:
+        """Returns a key's values, the newest first. One that has returned after a deletion comes twice."""
+        values = []
+        for value in past_values(self._store.all_rows(), KEYS + key, whole=True, versions_max=VERSIONS_MAX):
+            values.append(value)
+            has_left = value.has_left
+            for record, ending in value.earlier:
+                has_left |= ending.moved_to != b"" and not _is_to_backup(key, ending)
+                values.append(PastValue(record, ending, written_ns(record), value.is_first, has_left))
+        return values
+
+    def _changes(self, key: bytes) -> list[Change]:
+        """Returns a key's changes, the oldest first."""
+        values = self._values(key)
+        shown = {one.record.mod_revision for one in self._readable(key, values)}
+        changes: list[Change] = []
+        created_ns = 0
+        former: PastValue | None = None
+        for value in reversed(values):
+            if value.record.mod_revision in shown:
+                write = _write(key, value, former)
+                if former is not None and changes and _is_save(changes[-1], write, former, value):
+                    _join_save(changes, write, is_same=former.record.value == value.record.value)
+                else:
+                    changes.append(write)
+                    created_ns = write.time_ns if write.action == CREATED else created_ns
+                changes += self._permissions(write, value)
+                if value.ending is not None and value.ending.is_deletion:
+                    changes.append(self._deletion(write, value.ending)._replace(created_ns=created_ns))
+            former = value
+        return changes
+
+    def _permissions(self, write: Change, value: PastValue) -> list[Change]:
+        """Returns the last chmod(2) or chown(2) of a value, unless that was a part of writing it."""
+        if not (stamp := stamp_of(value.record, PERMISSIONS_BY)):
+            return []
+        if writer_in(stamp) == write.writer and time_in(stamp) - write.time_ns < SAVE_NS:
+            return []
+        mode, uid, gid = file_ownership(value.record.attributes, self._tree.space.uid, self._tree.space.gid)
+        detail = f"mode {stat.S_IMODE(mode):04o}, owner {uid}:{gid}"
+        return [Change(KEY, write.name, "permissions", time_in(stamp), writer_in(stamp), detail=detail)]
+
+    def _deletion(self, write: Change, ending: Ending) -> Change:
+        target = (ending.moved_to or KEYS)[len(KEYS) :]
+        if target and not self._readable(target, self._store.past_values(KEYS + target)):
+            target = b""
+        return write._replace(
+            action=RENAMED if ending.moved_to else DELETED,
+            time_ns=time_in(ending.by) or self._tree.deletion_times.time_ns(ending),
+            writer=writer_in(ending.by),
+            first=ending.revision,
+            last=ending.revision,
+            target=target,
+            detail="",
+        )
+
+
+def _write(key: bytes, value: PastValue, former: PastValue | None) -> Change:
+    record = value.record
+    stamp = stamp_of(record)
+    time_ns = time_in(stamp) or (written_ns(record) if value.earlier else value.since_ns)
+    write = Change(
+        KEY, key, CHANGED, time_ns, writer_in(stamp), 0, record.mod_revision, is_leased=bool(record.lease)
+    )
+    if former is not None and former.ending is not None and not former.ending.is_deletion:
+        return write._replace(first=former.ended)
+    if former is not None or value.is_first:
+        return write._replace(action=CREATED, first=record.create_revision)
+    return write._replace(detail="earlier changes are not listed")
+
+
+def _is_to_backup(key: bytes, ending: Ending) -> bool:
+    return is_backup(KEYS + key, ending.moved_to or b"")
+
+
+def _is_save(removal: Change, write: Change, former: PastValue, value: PastValue) -> bool:
+    """Whether a key was removed only to be written anew: by Vim to its backup, or by git or install(1)."""
+    ending = former.ending
+    if ending is None or not ending.is_deletion or removal.last != ending.revision:
+        return False
+    if removal.writer != write.writer:
+        return False
+    pause_ns = write.time_ns - removal.time_ns
+    if _is_to_backup(write.name, ending):
+        return pause_ns < _BACKUP_SAVE_NS
+    return pause_ns < SAVE_NS and not ending.moved_to and former.record.value != value.record.value
+
+
+def _join_save(changes: list[Change], write: Change, *, is_same: bool) -> None:
+    """Replaces the removal at the end of `changes` by the save that it has begun."""
+    removal = changes.pop()
+    if not is_same:
+        changes.append(write._replace(action=CHANGED, first=removal.first))
+        return
+    # Nothing has changed, so this save must not keep the last real change from being undone.
+    at = max(at for at, one in enumerate(changes) if one.action in (CREATED, CHANGED))
+    changes[at] = changes[at]._replace(last=write.last)

@@ -1,0 +1,70 @@
+"""Records who has written, deleted or erased a secret, from feature level 8 on.
+
+An *act* is stored in the sealed metadata as [operation, time in ns, writer]. A secret that is erased has no
+metadata any more, so it leaves a sealed `Erasure` for 30 days.
+"""
+
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, Self
+
+from aspenfs.state_machine.attribution import Writer
+
+ERASURES: Final = "n/"
+ERASURE_KEPT_NS: Final = 30 * 86_400 * 10**9  # as long as the last value of a deleted key
+# The operations, in Vault's words where it has one.
+WRITES: Final = ("create", "update", "patch", "import")
+REMOVALS: Final = ("delete", "rename", "destroy")
+SETTINGS: Final = "metadata"
+
+
+class SecretAct(NamedTuple):
+    operation: str
+    time_ns: int
+    writer: Writer
+
+    @classmethod
+    def of_fields(cls, fields: Sequence[Any]) -> Self:
+        return cls(fields[0], fields[1], Writer.of_fields(fields[2]))
+
+
+def as_in_vault(act: SecretAct | None) -> dict[str, str] | None:
+    """Returns the value of Vault's fields `created_by`, `deleted_by` and `last_updated_by`."""
+    if act is None:
+        return None
+    writer = act.writer
+    shown = {"actor": writer.label, "operation": act.operation}
+    if writer.entity_id:
+        return shown | {"client_id": writer.entity_id, "entity_id": writer.entity_id}
+    return shown | {"client_id": _digest(writer.user)}
+
+
+class Erasure(NamedTuple):
+    """The note on a secret that is gone with all its versions. `target` is its new path after a rename."""
+
+    path: str
+    created_ns: int
+    target: str
+    act: SecretAct
+
+    @property
+    def row(self) -> str:
+        return erasures_from(self.act.time_ns) + _digest(self.path)  # names of rows are not sealed
+
+    def packed(self) -> bytes:
+        return json.dumps(self).encode()
+
+    @classmethod
+    def unpacked(cls, packed: bytes) -> Self:
+        path, created_ns, target, act, *_ = json.loads(packed)
+        return cls(path, created_ns, target, SecretAct.of_fields(act))
+
+
+def erasures_from(time_ns: int) -> str:
+    """Returns a name that sorts just before the rows of the erasures from this time on."""
+    return f"{ERASURES}{max(time_ns, 0):020d}-"
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]
