@@ -167,6 +167,7 @@ def series() -> Mapping[str, int]:
     return found
 
 
+AUDIT_CONDENSING = RecurringTask("audit_condensing", "condenses the files that leave the audit trail")
 AUDIT_HEADS = RecurringTask("audit_heads", "tells the cluster how far the audit trail is")
 BACKUPS = RecurringTask("backups", "takes this host's scheduled backups")
 BACKUP_REPORTS = RecurringTask(

@@ -79,14 +79,17 @@ def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Map
 def audit_commands(trail: AuditTrail, **others: AuditTrail) -> Mapping[str, Command]:
     async def heads(call: Call) -> Mapping[str, Any]:
         """Returns `first`, the oldest retained record's number, and `links`: [number, hash] of the newest and
-        the last published record. `trails` has the same for the other trails, by name.
+        the last published record. `trails` has the same for the other trails, by name, and `condensed` for
+        the condensed files of each.
         """
         return {**extent(trail), "trails": {name: extent(other) for name, other in others.items()}}
 
     def extent(trail: AuditTrail) -> Mapping[str, Any]:
         known = trail.known()
         links = [trail.head.link, *([known.link] if known is not None else [])]
-        return {"first": trail.head.first, "links": [[*link] for link in links]}
+        head = trail.condenser.head
+        condensed = {"first": head.first, "links": [[*head.link]]} if head else {}
+        return {"first": trail.head.first, "links": [[*link] for link in links], "condensed": condensed}
 
     return {"audit.heads": Command(heads)}
 

@@ -59,12 +59,13 @@ class ChainFinding(NamedTuple):
 class ChainVerifier:
     """Verifies the files of one audit trail, which must be passed to `read` oldest first.
 
-    `heads` are links from a trusted source that the trail must contain.
+    `heads` are links from a trusted source that the trail must contain. `after` is the link before the first
+    file, if that is known.
     """
 
-    def __init__(self, heads: Iterable[ChainLink] = ()) -> None:
+    def __init__(self, heads: Iterable[ChainLink] = (), after: ChainLink | None = None) -> None:
         self._heads = {head.record: head.chain for head in heads if head.record}
-        self.last: ChainLink | None = None  # after an unreadable line, its hash is empty
+        self.last = after  # after an unreadable line, its hash is empty
         self.records = 0
 
     def read(self, lines: Iterable[bytes]) -> Iterator[ChainFinding]:

@@ -67,6 +67,7 @@ class AuditRecord(NamedTuple):
     holder: str = ""  # the name on a token that has no entity
     act: str = ""  # see `acts.py`
     details: str = ""  # a JSON object; see `details.py`
+    owner_id: str = ""  # the entity that owns the client
 
     def by(self, caller: CallerIdentity) -> "AuditRecord":
         """Returns this record with the caller's token and entity."""
@@ -78,6 +79,11 @@ class AuditRecord(NamedTuple):
         holder = "" if is_inherited else caller.entity
         if not holder and is_batch(caller.shown):  # it has no accessor either
             holder = caller.name
+        if self.client:  # its owner is the last maker of its token
+            owners = (
+                mark.removeprefix("entity:") for mark in caller.makers[-1:] if mark.startswith("entity:")
+            )
+            return self._replace(token=caller.token, holder=holder, owner_id=next(owners, ""))
         return self._replace(token=caller.token, holder=holder)
 
 
@@ -233,6 +239,10 @@ class TrailHeads:
 
     def __init__(self, store: Store, name: str = "", is_kept: Callable[[], bool] = lambda: True) -> None:
         self._store, self._name, self.is_kept = store, name, is_kept
+
+    def of_condensed(self) -> "TrailHeads":
+        """Returns the heads of this trail's condensed files."""
+        return TrailHeads(self._store, f"{self._name}.condensed", self.is_kept)
 
     def _key(self) -> bytes:
         return HEADS + self._store.node_id.to_bytes(8, "big") + self._name.encode()

@@ -22,6 +22,9 @@ def summary(record: Mapping[str, Any], known_as: Mapping[str, str]) -> RecordSum
     who = known_as.get(record.get("entity", ""), who)
     if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
         who += f" (login uid {record['login_uid']})"
+    details = json.dumps(record["details"]) if "details" in record else record.get("reason", "")
+    if "count" in record:
+        details = f"{record['count']:,} times since {record['first_time'][:19]}Z {details}".rstrip()
     return RecordSummary(
         record["time"][:19] + "Z",
         record["member"] or "-",  # a node that has always been alone has no name in the log
@@ -29,5 +32,11 @@ def summary(record: Mapping[str, Any], known_as: Mapping[str, str]) -> RecordSum
         record.get("act", record["operation"]),
         record["path"],
         record["result"],
-        json.dumps(record["details"]) if "details" in record else record.get("reason", ""),
+        details,
     )
+
+
+def looks_back(result: Mapping[str, Any]) -> str:
+    """Returns the sentence that says how far back a search has looked, or nothing for an older daemon."""
+    time = result.get("looks_back_to", "")[:19].replace("T", " ")
+    return time and f"this looks back to {time} UTC"

@@ -31,13 +31,15 @@ class FormerPath(NamedTuple):
 class SearchedPath(NamedTuple):
     """`paths` are in clear. `recorded` adds their hashes; it is empty if all below them counts too.
 
-    `former` has the paths that repositories had before their renames.
+    `former` has the paths that repositories had before their renames. `exists` means that it is a
+    secret, or a folder of secrets, now.
     """
 
     paths: Sequence[str]
     recorded: Sequence[str]
     is_in_forge: bool = False
     former: Sequence[FormerPath] = ()
+    exists: bool = False
 
     def has(self, record: Mapping[str, Any]) -> bool:
         """Whether a record with its paths in clear concerns this place, also as a grant or a rename."""
@@ -87,6 +89,7 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
     opened, path = core.opened(), {"secrets": below, "kv": f"keys/{below}"}.get(top, resource)
     is_folder = path.endswith(("/", "/*")) or top == "topics"
     paths = [path := path.removesuffix("/*").rstrip("/")]
+    exists = False
     if (found := await opened.mounts.find(path)) and found[0].type == "kv" and found[1]:
         mount, name = found
         has_versions = mount.options.get("version") != "1"
@@ -100,9 +103,12 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
             if not await engine.exists(data + name):
                 await engine.handle(SecretsRequest(SecretsOperation.LIST, listing + name))
                 is_folder = True
+            exists = True
     if not any(may_see(subject, one + "/*" * is_folder) for one in paths):
         raise errors.AccessDenied(
             f"permission denied: no policy allows list on {RECORDS_PATH}, or anything there"
         )
     hashed = await opened.path_hashes.load()
-    return SearchedPath(paths, () if is_folder else [*paths, *(str(hashed(one)) for one in paths)])
+    return SearchedPath(
+        paths, () if is_folder else [*paths, *(str(hashed(one)) for one in paths)], exists=exists
+    )

@@ -8,7 +8,7 @@ are allocated when it is created. So a full disk is detected between two files, 
 not be recorded. Reading and writing secrets then fails; the rest of the node keeps working.
 
 The content of a record is defined in `access/core/audit/records.py`, and the hash chain in
-`access/core/audit/chain.py`.
+`access/core/audit/chain.py`. The oldest files go to `condenser.py`.
 """
 
 import ctypes
@@ -27,6 +27,7 @@ from aspenfs.access.core.audit.acts import SECRETS
 from aspenfs.access.core.audit.chain import ChainLink, read_link
 from aspenfs.access.core.audit.records import OK, AuditRecord, HashedPath, TrailHead, TrailHeads
 from aspenfs.access.core.fields import show_time
+from aspenfs.access.service.audit.condenser import Condenser
 from aspenfs.host import conditions, recurring
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.problem import ClusterProblem
@@ -76,6 +77,7 @@ class AuditTrail:
         self._encrypted: set[int] = set()  # the `hash` of each HMAC whose path the current file has
         self._directory, self._clock, self._heads = directory, clock, heads
         self._file_bytes, self._files_max = file_bytes, files_max
+        self.condenser = Condenser(directory, heads.of_condensed(), file_bytes * files_max)
         self._file = -1
         self._size = 0
         self._replaced: list[int] = []  # files that are full, and not on disk yet
@@ -112,7 +114,10 @@ class AuditTrail:
                 else:
                     self._begin_file()
             except OSError as error:
-                raise self._refusal(error) from None
+                # Files that wait to be condensed must not take the room of new records.
+                if error.errno not in _FULL or not self.condenser.drop_waiting():
+                    raise self._refusal(error) from None
+                self.check_room()
 
     def write(self, access: AuditRecord) -> None:
         if _is_limited(access) and not self._strangers.take(self._clock.monotonic_ns()):
@@ -163,6 +168,7 @@ class AuditTrail:
             f'"path":{quoted(path)}{encrypted},"version":{version or "null"},'
             f'"result":"{result}","revision":{revision}'
             + (f',"client":{quoted(client)}' if client else "")
+            + (f',"owner_id":{quoted(access.owner_id)}' if access.owner_id else "")
             + (f',"reason":{quoted(access.reason)}' if access.reason else "")
             + (
                 f',"entity":{quoted(access.entity)},"entity_id":{quoted(access.entity_id)}'
@@ -215,7 +221,7 @@ class AuditTrail:
         self._begin_file()
 
     def _begin_file(self) -> None:
-        """Starts a new file and deletes the oldest ones beyond the limit. Raises OSError, changing nothing,
+        """Starts a new file and retires the oldest ones beyond the limit. Raises OSError, changing nothing,
         if there is no room.
         """
         line, link = self._link.begin_file(self._time(), self._label)
@@ -234,10 +240,13 @@ class AuditTrail:
         self._file, self._size, self._link, self._failed = descriptor, len(line), link, ""
         self._encrypted.clear()
         found, kept = files(self._directory), self._files_max
-        if self._name != SECRETS and self._free_bytes() < 3 * AUDIT_FILE_BYTES:
+        must_yield_room = self._name != SECRETS and self._free_bytes() < 3 * AUDIT_FILE_BYTES
+        if must_yield_room:
             kept = min(kept, max(2, len(found) - 1))  # the rest of the disk is for the trail of secrets
         for old in found[:-kept]:
-            old.unlink()
+            self.condenser.take(old)
+        if must_yield_room:
+            self.condenser.drop_waiting()
         self._first = int(files(self._directory)[0].stem)
         self._written.set()
 
@@ -255,6 +264,7 @@ class AuditTrail:
                 log.warning("%s", error)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_synced)
+            nursery.start_soon(self.condenser.run)
             while True:
                 await trio.sleep(HEAD_S)
                 await self.publish()

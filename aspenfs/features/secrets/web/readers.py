@@ -5,6 +5,7 @@ Its parts are `aspen access who`, `aspen audit search` and `aspen secrets allow`
 
 import json
 import re
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import trio
@@ -12,6 +13,7 @@ from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.audit.records import OK
+from aspenfs.access.core.audit.summary import looks_back
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.service.audit.paths import RECORDS_PATH
@@ -19,7 +21,8 @@ from aspenfs.access.service.rights.rpc import POLICY_PATH
 from aspenfs.features.secrets.web.places import SecretPlace, require_recent
 from aspenfs.features.site.api import Site, Visit, WebPage, redirect
 
-_RECORDS: Final = 1_000  # of one secret and member, which are searched for reads
+_RECORDS: Final = 1_000  # of one secret and member, which are counted; repeated reads are one
+_LATELY: Final = timedelta(days=7)
 _GRANT: Final = re.compile(r"^policy grant-(\S+)(?=: )")  # with the id of its holder
 _PATTERN: Final = re.compile(r"\*\Z|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
 
@@ -90,9 +93,12 @@ async def _readers(site: Site, visit: Visit, place: SecretPlace, index: Identity
 
 async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
     """Returns the last read and the last refusal of each caller, with their numbers."""
+    since = "" if visit.query.get("reads") == "all" else (datetime.now(UTC) - _LATELY).date().isoformat()
     try:
         name = f"secrets/{place.top}{place.name}"
-        result, pages = await site.report(visit, "audit.search", name=name, count=_RECORDS)
+        result, pages = await site.report(
+            visit, "audit.search", name=name, count=_RECORDS, since=since, join=True, each_caller=True
+        )
     except (errors.NotFound, errors.AccessDenied) as error:
         return visit.paged([]) | {"notes": [str(error)] * isinstance(error, errors.AccessDenied)}
     records, last = list[dict[str, Any]](), dict[tuple[str, bool], dict[str, Any]]()
@@ -105,11 +111,12 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
             name = one.get("entity") or one.get("holder") or one.get("client") or one["token"]
             name = name or {None: "anonymous", 0: "root"}.get(one["uid"], f"uid {one['uid']}")
             first = one | {"name": result["known_as"].get(name, name), "count": 0}
-            last.setdefault((name, one["result"] == OK), first)["count"] += 1
+            last.setdefault((name, one["result"] == OK), first)["count"] += one.get("count", 1)
     notes = [f"the records of {member} are missing: {cause}" for member, cause in result["missing"].items()]
     notes += [f"the records of the former member {member} are missing" for member in result["removed"]]
     if len(records) >= _RECORDS:
         notes.append(
-            f"this covers the last {_RECORDS:,} records of each member: `aspen audit search` has all"
+            f"each caller is listed, but the counts cover only a member's last {_RECORDS:,} different records"
         )
+    notes += filter(None, [looks_back(result)])
     return visit.paged(list(last.values())) | {"notes": notes + result["notes"]}

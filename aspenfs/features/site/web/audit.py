@@ -5,7 +5,7 @@ from datetime import date
 from functools import partial
 
 from aspenfs import errors
-from aspenfs.access.core.audit.summary import summary
+from aspenfs.access.core.audit.summary import looks_back, summary
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.service.audit.paths import RECORDS_PATH
@@ -28,14 +28,19 @@ async def _answer(site: Site, visit: Visit) -> WebPage:
     try:
         until = visit.query.get("after") or _day(visit, "until") + "~"  # which sorts behind that day's times
         wanted = {"name": visit.query.get("q", "").strip(), "since": _day(visit, "since"), "until": until}
-        result, items = await site.report(visit, "audit.search", count=ROWS + 1, **wanted)
+        is_next = bool(visit.query.get("after"))
+        result, items = await site.report(
+            visit, "audit.search", count=ROWS + 1, join=True, next_page=is_next, **wanted
+        )
     except (errors.NotFound, errors.InvalidArgument) as error:
         return WebPage("audit.html", {"result": None}).refused(error)
     found = [json.loads(text) for page in items for text in page]
     found.sort(key=lambda one: (one["time"], one["record"]), reverse=True)
     after = found[ROWS - 1]["time"] if len(found) > ROWS else ""
     rows = [summary(one, result["known_as"])._asdict() for one in found if one["time"] >= after]
-    return WebPage("audit.html", {"result": result, "rows": rows, "after": after})
+    return WebPage(
+        "audit.html", {"result": result, "rows": rows, "after": after, "looks_back": looks_back(result)}
+    )
 
 
 def _day(visit: Visit, name: str) -> str:

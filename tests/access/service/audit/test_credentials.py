@@ -10,7 +10,8 @@ from aspenfs.access.core.audit.acts import ADMIN, administering
 from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.seal.cluster_unseal import KIND, ClusterUnseal
-from aspenfs.access.service.audit.search import AuditQuery, AuditSearch, read_page
+from aspenfs.access.service.audit.pages import AuditQuery, read_page
+from aspenfs.access.service.audit.search import AuditSearch
 from aspenfs.access.service.inquiry import report_commands
 from aspenfs.cluster.peers import tickets
 from aspenfs.features.client_mounts.core import credentials

@@ -12,7 +12,7 @@ from aspenfs.access.core.audit.details import details_of, rights_in
 from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.service.audit.search import AuditQuery, read_page
+from aspenfs.access.service.audit.pages import AuditQuery, read_page
 from aspenfs.access.service.audit.trail import files
 from aspenfs.features.forge.core.audit import record_read, recorded_push
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
@@ -36,6 +36,8 @@ async def test_each_file_has_its_own_paths_encrypted_and_no_token(tmp_path):
     with files(tmp_path)[0].open("ab") as damaged:
         damaged.write(b'70001 \xff\n["70001"]\n')
     found, before = [], 10**6
+    for waiting in tmp_path.glob("*.waiting"):
+        waiting.unlink()
     while before:
         page = read_page(tmp_path, AuditQuery("70001", (), "70001"), before, 7)
         found, before = [*found, *map(json.loads, page["records"])], page["before"]
