@@ -1,6 +1,6 @@
 """Measures the main job: keys, secrets, files and git through the mount.
 
-    tools/bench main --against tests/compat/aspenfs-0.5.0.dev0-py3-none-linux_x86_64.whl
+    tools/bench main --against 0.6.0
     tools/bench main --nodes 3 --only read_file,grep_files --peer gluster
     tools/bench main --against . --options acl
 
@@ -22,7 +22,6 @@ import resource
 import shutil
 import subprocess
 import time
-import zipfile
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -32,6 +31,7 @@ from tests.support.mount.clusters import Node
 from tools.harness.dispatch import ROOT
 from tools.harness.figures import cpu_s, in_turn, median_ratio, new_samples, print_table, save
 from tools.harness.fixtures import new_cluster, scratch, start_peer
+from tools.harness.sources import release_or_checkout
 
 QUICK = "--nodes 1 --rounds 1 --scale 0.05"
 VALUE = b"setting = 0123456789 abcdefghijklmnopqrstuvwxyz 0123456789 abcd\n"
@@ -337,7 +337,7 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--against", type=Path, metavar="WHEEL", help="also this release, or source tree")
+    parser.add_argument("--against", type=release_or_checkout, help="also this release, or built checkout")
     parser.add_argument("--options", default="", help="mount options, which the other release does not get")
     parser.add_argument("--peer", action="append", default=[], help="also gluster, moosefs or bindfs")
     parser.add_argument("--nodes", type=int, choices=(1, 3), help="only the node alone, or the follower")
@@ -349,10 +349,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     if unknown := set(arguments.only) - set(JOBS):
         arguments.parser.error(f"unknown job: {', '.join(sorted(unknown))}")
-    if (before := arguments.against) and not before.is_dir():
-        if not zipfile.is_zipfile(before):
-            arguments.parser.error(f"{before} is neither a wheel nor a directory")
-        shutil.unpack_archive(arguments.against, before := scratch(), "zip")
+    before = arguments.against
     os.umask(0o022)
     plain = {"local disk": scratch() / "disk"} | {peer: start_peer(peer).path for peer in arguments.peer}
     for path in plain.values():
