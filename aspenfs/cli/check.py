@@ -2,17 +2,23 @@
 
 import shlex
 import sys
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from aspenfs import errors
+from aspenfs.client.connection import TIMEOUT_SECONDS, ControlClient, ControlResponse
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
+from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.table import print_table
 from aspenfs.daemon.state_lock import holder_pid
+
+# Without a terminal a shorter check prints no progress, so that cron has nothing more to mail.
+_SILENT_S: Final = TIMEOUT_SECONDS
 
 
 @click.command(
@@ -94,9 +100,24 @@ def _offline(settings: GlobalOptions, repair: bool) -> tuple[list[dict[str, obje
     return found, totals[0]._asdict() if totals else {}
 
 
+def _call_with_progress(client: ControlClient, method: str, **params: bool) -> ControlResponse:
+    """Calls a method, and shows its progress: a bar on a terminal, or else a line for each tenth."""
+    began_s = time.monotonic()
+
+    def show(phase: str, done: int, total: int | None) -> None:
+        if reporter.bar is not None:
+            reporter.say(phase, done, total)
+        elif time.monotonic() - began_s >= _SILENT_S:
+            reporter.say(f"{phase}: {min(10 * done // total, 10) * 10}%" if total else phase)
+
+    with ProgressReporter(quiet=False) as reporter:
+        client.on_progress = show
+        return client.call(method, **params)
+
+
 def _online(settings: GlobalOptions, quick: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
     with failures(), settings.client() as client:
-        answer = client.call("check")
+        answer = _call_with_progress(client, "check")
     findings, totals = _check_objects_and_secrets(settings, quick=quick)
     return _findings(answer.items) + findings, answer.result | totals
 
@@ -112,7 +133,7 @@ def _check_objects_and_secrets(
     for method, given in (("chunks.check", params), ("secrets.check", {})):
         with failures(), settings.client() as client:
             try:
-                answer = client.call(method, **given)
+                answer = _call_with_progress(client, method, **given)
             except errors.NotSupported:  # the daemon runs an older release
                 continue
             except errors.Sealed:

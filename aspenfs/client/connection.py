@@ -104,6 +104,9 @@ class ControlClient:
     A watch calls `on_lost` once per interruption, with the cause in `interruption`. `on_leader` is called
     during a request when the node loses or regains its leader; an exception from it aborts the request.
     `has_answered` is true once the daemon has greeted this connection, or is known from another.
+
+    The daemon sends a keepalive each second while it works on a slow request, and each restarts the timeout.
+    `on_progress` gets the phase, the count done and the total or None, if a keepalive has them.
     """
 
     def __init__(
@@ -116,6 +119,7 @@ class ControlClient:
         on_greeted: Callable[[], None] = lambda: None,
         has_answered: bool = False,
     ) -> None:
+        self.on_progress: Callable[[str, int, int | None], None] = lambda *_: None
         self.path, self.timeout_s, self._on_lost, self._on_leader = path, timeout_s, on_lost, on_leader
         self._on_greeted, self.has_answered = on_greeted, has_answered
         self._is_cancelled = False
@@ -423,7 +427,7 @@ class ControlClient:
         """Returns the next message for request `number`, and dispatches any notices and other responses that
         precede it.
         """
-        while (message := self._receive(connection)).get("id") != number:
+        while (message := self._receive_past_keepalives(connection)).get("id") != number:
             with self._lock:
                 answer = self._beside.pop(message.get("id", -1), None)
             if answer is not None:
@@ -434,6 +438,12 @@ class ControlClient:
                 raise protocol.decode_error(message["error"])
             else:
                 raise errors.ProtocolError("the daemon answered what was not asked")
+        return message
+
+    def _receive_past_keepalives(self, connection: socket.socket) -> protocol.Message:
+        while "working" in (message := self._receive(connection)):
+            if progress := message["working"]:
+                self.on_progress(*progress[:3])
         return message
 
     def _connected(self) -> socket.socket:
@@ -476,7 +486,9 @@ class ControlClient:
             except OSError as error:
                 raise errors.Unreachable(f"{self.path}: {error.strerror or error}") from None
             with contextlib.suppress(_Lost):  # a daemon that refuses says so and closes, without reading
-                features = [protocol.PARTS, protocol.UNRUN, *([protocol.NOTICES] if self._on_leader else [])]
+                features = [protocol.PARTS, protocol.UNRUN, protocol.KEEPALIVE]
+                if self._on_leader:
+                    features.append(protocol.NOTICES)
                 self._send(connection, protocol.hello(self._id, features))
             self.greeting, self.has_answered = self._receive(connection), True
             if "error" in self.greeting:

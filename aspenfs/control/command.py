@@ -48,10 +48,29 @@ class AnswerMemory(Protocol):
     def holding(self, size: int) -> AbstractContextManager[None]: ...
 
 
+class CallProgress(NamedTuple):
+    """What a slow request is doing, and how far it is if it can count that."""
+
+    phase: str
+    done: int = 0
+    total: int | None = None
+
+
 class Call:
     """A running request as its handler sees it: parameters, the client's credentials, and sending items."""
 
-    __slots__ = ("_accepted", "_room", "_send_item", "client", "gid", "groups", "params", "pid", "uid")
+    __slots__ = (
+        "_accepted",
+        "_room",
+        "_send_item",
+        "client",
+        "gid",
+        "groups",
+        "params",
+        "pid",
+        "progress",
+        "uid",
+    )
 
     def __init__(
         self,
@@ -68,6 +87,7 @@ class Call:
         self.groups = groups  # known only on the users' socket
         self.params, self.client, self.uid, self.gid, self.pid = params, client, uid, gid, pid
         self._send_item, self._accepted, self._room = send_item, accepted, room
+        self.progress: CallProgress | None = None
 
     @property
     def user(self) -> LocalUser:
@@ -90,6 +110,10 @@ class Call:
     async def item(self, value: Any) -> None:
         """Sends one item ahead of the result; waits while the client does not read."""
         await self._send_item(value)
+
+    def report(self, phase: str, done: int = 0, total: int | None = None) -> None:
+        """Sets the progress that the next keepalive carries (`keepalive.py`)."""
+        self.progress = CallProgress(phase, done, total)
 
     async def wait_room(self) -> None:
         """Waits until an item could be sent at once. A handler calls it before it reads a large page."""

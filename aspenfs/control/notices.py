@@ -17,7 +17,7 @@ _LOOK_SECONDS: Final = 0.5
 
 class LeaderNotices:
     def __init__(self, has_leader: Callable[[], bool]) -> None:
-        self._has_leader = has_leader
+        self.has_leader = has_leader
         self._is_cut_off = False
         self._changed = trio.Event()
 
@@ -28,7 +28,7 @@ class LeaderNotices:
         seen_at = trio.current_time()
         while True:
             await poll(_LOOK_SECONDS)
-            if self._has_leader():
+            if self.has_leader():
                 seen_at = trio.current_time()
             is_cut_off = trio.current_time() - seen_at >= CONTROL_LEADERLESS_SECONDS
             if is_cut_off != self._is_cut_off:

@@ -17,6 +17,7 @@ A frame is a big-endian u32 length and that many bytes of msgpack: always one ma
                                      <-      {part, last}   a piece of a long message, with the feature PARTS
                                      <-      {notice}       at any time, with the feature NOTICES
                                      <-      {id, unrun}    left to the next daemon, with the feature UNRUN
+                                     <-      {id, working}  it is still running, with the feature KEEPALIVE
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -30,7 +31,11 @@ from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX, CONTROL_P
 
 GREETING = "aspen-control"
 VERSION = 1
-PARTS, NOTICES, UNRUN = "parts", "notices", "unrun"  # features that a client may ask for in its greeting
+# The features that a client may ask for in its greeting.
+PARTS = "parts"
+NOTICES = "notices"
+UNRUN = "unrun"
+KEEPALIVE = "keepalive"
 HEADER_BYTES = 4
 CLIENT_ID_BYTES = 16
 NUMBER_MAX = (1 << 63) - 1  # of revisions, leases and counts

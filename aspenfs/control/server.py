@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import trio
 
 from aspenfs import errors
-from aspenfs.control import protocol, shares
+from aspenfs.control import keepalive, protocol, shares
 from aspenfs.control.budget import UnreadBudget
 from aspenfs.control.command import Call, Command, FastPath, ItemSubscription
 from aspenfs.control.fast_path import FastPathRequests
@@ -465,6 +465,7 @@ class _Connection:
         """Serves the client until it leaves, then cancels its requests. Raises ProtocolError for a bad
         message, and Overloaded for one that its user has no memory left for.
         """
+        self._notices = notices
         broken: errors.AspenError | None = None
         async with trio.open_nursery() as nursery:
             self._followers = ConnectionSubscriptions(
@@ -640,6 +641,9 @@ class _Connection:
             pid, uid, gid, groups = self.peer
             room = self.outbox if self._share is None else _UserRoom(self.outbox, self._share)
             call = Call(request.params, self.client, uid, send_item, accepted, gid, pid, room, groups)
+            if protocol.KEEPALIVE in self._features and keepalive.is_slow(request):
+                send = partial(self._send_keepalive, request.id)
+                command = command._replace(handler=keepalive.beside_keepalives(command.handler, send))
             if request.method in _DRAINED:
                 return await self._run_drained(request.id, command, call), None
             return await command.handler(call), None
@@ -648,6 +652,13 @@ class _Connection:
         except Exception:
             log.exception("control: method=%s failed", request.method)
             return None, errors.RemoteFailure(f"the daemon failed at {request.method}; its log has the cause")
+
+    async def _send_keepalive(self, number: int, call: Call) -> None:
+        # Without a leader a request is waiting, not working, unless it says otherwise.
+        if call.progress is not None:
+            await self.outbox.send({"id": number, "working": list(call.progress)})
+        elif self._notices.has_leader():
+            await self.outbox.send({"id": number, "working": None})
 
     async def _run_drained(self, number: int, command: Command, call: Call) -> Any:
         if self._drain.has_begun:

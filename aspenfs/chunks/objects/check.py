@@ -48,10 +48,16 @@ class ObjectCheck:
     ) -> None:
         self._catalog, self._replicator, self._report, self._read = catalog, replicator, report, read
 
-    async def run(self) -> int:
-        """Checks all objects, and returns their number. Raises BucketError or NoQuorum."""
-        catalog, count = self._catalog, 0
+    async def run(self, progress: Callable[[int, int], None] = lambda *_: None) -> int:
+        """Checks all objects, and returns their number. Raises BucketError or NoQuorum.
+
+        `progress` gets the number of checked objects and that of all, before each page of them.
+        """
+        catalog = self._catalog
+        total = sum([len(page) async for page in catalog.pages(rows.MANIFESTS)])
+        count = 0
         async for page in catalog.pages(rows.MANIFESTS):
+            progress(count, total)
             count += len(page)
             for manifest, bad in await self._probe_all(page):
                 await self._mend(manifest, bad)

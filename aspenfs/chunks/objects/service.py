@@ -228,7 +228,9 @@ class ObjectService:
 
     # --- checks and backups ---
 
-    async def verify(self, report: "Report", *, read: bool) -> int:
+    async def verify(
+        self, report: "Report", *, read: bool, progress: Callable[[int, int], None] = lambda *_: None
+    ) -> int:
         """Checks all objects (see `ObjectCheck`), and returns their number."""
         if self.tier is None:
             return 0
@@ -241,7 +243,7 @@ class ObjectService:
             await report(flaw)
 
         await losses.review()
-        return await ObjectCheck(self.tier.catalog, self._replicator, note, read=read).run()
+        return await ObjectCheck(self.tier.catalog, self._replicator, note, read=read).run(progress)
 
     @asynccontextmanager
     async def holding(self) -> AsyncIterator[None]:

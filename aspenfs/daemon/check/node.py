@@ -227,6 +227,7 @@ class OnlineCheck:
             await self.store.applied(revision)
         if waiting.cancelled_caught:
             raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
+        call.report("checking the state")
         try:
             seen, findings = await trio.to_thread.run_sync(self._verify_checksums)
         except errors.Corrupt as error:
@@ -239,6 +240,7 @@ class OnlineCheck:
         named: Iterable[bytes] = ()
         inodes = 0
         if not seen.damaged:  # further findings might only be consequences of the damaged rows
+            call.report("checking names and inodes")
             look = await trio.to_thread.run_sync(self._walk)
             named, inodes = look.files.references, look.files.inodes
             for finding in look.findings():
@@ -256,7 +258,9 @@ class OnlineCheck:
         for finding in await trio.to_thread.run_sync(self._files_with, gone) if gone else ():
             await call.item([*finding])
         chunks = 0
+        total = self.chunk_store.stats().chunks
         for found, damage in self.chunk_store.verify():
+            call.report("checking chunks", chunks, total)
             chunks += 1
             if damage is not None:
                 lost = await self._fetched(found, "") if found and self._is_named(found) else "not named"

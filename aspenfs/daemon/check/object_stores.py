@@ -36,6 +36,9 @@ class ObjectsCheck:
             lost.update(flaw.lost)
             await call.item([*CheckFinding("objects", flaw.where, flaw.text, flaw.is_mended, flaw.is_mended)])
 
+        def progress(done: int, total: int) -> None:
+            call.report("checking objects", done, total)
+
         probes, count = self._chunks.probes, 0
         try:
             # At a wrong address every object would seem to be lost, and be uploaded again.
@@ -45,7 +48,7 @@ class ObjectsCheck:
                 if call.params.get("cluster"):
                     for name, cause in await self._chunks.failing_members(place):
                         await call.item([*CheckFinding("objects", name, cause)])
-            count = await self._objects.verify(report, read=not call.params.get("quick"))
+            count = await self._objects.verify(report, read=not call.params.get("quick"), progress=progress)
         except (errors.BucketError, errors.NoQuorum, errors.Corrupt) as error:
             await call.item([*CheckFinding("objects", "", f"not verified: {error}")])
         if lost:

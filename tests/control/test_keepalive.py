@@ -1,0 +1,91 @@
+"""A client waits for a slow request while the daemon works on it, and for no other."""
+
+from contextlib import contextmanager
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.cli import check
+from aspenfs.client.connection import ControlClient
+from aspenfs.control import keepalive
+from aspenfs.control.protocol import ControlRequest
+from tests.support.control.controlled import Daemon, Raw, short_directory
+from tests.support.daemon.unmounted_node import opened
+from tests.support.forge.hosted import in_trio
+
+TIMEOUT_S = 1.0
+
+
+@pytest.fixture(autouse=True)
+def frequent_keepalives(monkeypatch):
+    monkeypatch.setattr(keepalive, "_PERIOD_S", 0.02)
+
+
+async def work(call):
+    if call.params.get("reports"):
+        call.report("checking chunks", 37, 100)
+    await trio.sleep(call.params.get("seconds", 1.5 * TIMEOUT_S))
+    return "done"
+
+
+@contextmanager
+def served(method, *, has_leader=True):
+    with short_directory() as directory:
+        daemon = Daemon(directory / "ctl.sock", extra={method: work}, has_leader=lambda: has_leader)
+        daemon.start()
+        try:
+            with ControlClient(str(daemon.path), timeout_s=TIMEOUT_S) as client:
+                yield client
+        finally:
+            daemon.stop()
+
+
+def test_a_slow_request_outlasts_the_timeout_and_gets_no_items():
+    with served("trash.empty") as client:
+        assert client.call("trash.empty") == ("done", [])
+
+
+@pytest.mark.parametrize(("method", "has_leader"), [("sync", True), ("trash.empty", False)])
+def test_a_request_that_only_waits_times_out(method, has_leader):
+    with (
+        served(method, has_leader=has_leader) as client,
+        pytest.raises(errors.Unreachable, match="not answer"),
+    ):
+        client.call(method, seconds=30)
+
+
+def test_a_client_that_has_not_asked_gets_no_keepalive():
+    with served("check") as client, Raw(client.path) as old:
+        old.send({"id": 1, "method": "check", "params": {"seconds": 0.2}})
+        assert old.receive() == {"id": 1, "result": "done"}
+
+
+def test_a_long_check_shows_its_progress_even_without_a_leader(monkeypatch, capsys):
+    with served("check", has_leader=False) as client:
+        check._call_with_progress(client, "check", reports=True, seconds=0.2)
+        assert capsys.readouterr().err == ""
+        monkeypatch.setattr(check, "_SILENT_S", 0)
+        assert check._call_with_progress(client, "check", reports=True).result == "done"
+        assert capsys.readouterr().err == "checking chunks: 30%\n"
+
+
+@pytest.mark.parametrize(
+    ("method", "params", "is_slow"),
+    [
+        ("kv.range", {"start": b"a", "end": b"b"}, True),
+        ("kv.range", {"start": b"a", "end": b"a\0"}, False),
+        ("secrets.request", {"operation": "list", "path": "auth/token/accessors"}, True),
+        ("secrets.request", {"operation": "update", "path": "sys/leases/revoke-prefix/pki"}, True),
+        ("secrets.request", {"operation": "update", "path": "secret/data/db"}, False),
+        ("secrets.request", {"operation": "update", "path": 5}, False),
+    ],
+)
+def test_the_parameters_decide_where_a_method_serves_one_value_or_many(method, params, is_slow):
+    assert keepalive.is_slow(ControlRequest(1, method, params)) == is_slow
+
+
+@in_trio
+async def test_a_node_has_each_slow_method(tmp_path):
+    with opened(tmp_path) as node:
+        assert keepalive.SLOW_METHODS - node._control_server().commands.keys() == set()
