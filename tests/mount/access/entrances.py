@@ -386,6 +386,14 @@ ENTRANCES = [
             "events/service/event_stream",
             watch("events.watch", prefix="kv/changes/"),
         ),
+        ("aspen changes", "any uid", "changes/service/listing", call("changes.list", path="kv/open")),
+        (
+            "changes by HTTP",
+            "any token",
+            "changes/web/api",
+            request("/api/v1/changes/list", {"path": "kv/open"}),
+        ),
+        ("the page of changes", "any token", "", page("/changes?path=kv/open")),
         ("a lease by socket", "any uid", "", lease),
         ("kv/", "the kernel", "", file("kv/open/key")),
     )

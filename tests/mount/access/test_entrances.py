@@ -23,6 +23,7 @@ from tests.mount.access.entrances import (
     send,
 )
 from tests.mount.access.sites import Person, Site
+from tests.mount.access.writes import check_writers
 from tests.support.mount.mounting import ROOT
 from tests.support.secrets import totp
 from tests.support.secrets.people import rule
@@ -152,6 +153,7 @@ def test_access_ends_at_every_entrance_and_only_where_it_should():
         lapsing = [(people["expired"], one) for one in ENTRANCES if one.proof in SHORT_LIVED]
         check({cell: probe for cell, probe in probes.items() if cell not in lapsing})
 
+        check_writers(Person(site, "writer", 5400))
         check_copies(site)
         check_second_factor(site)
 

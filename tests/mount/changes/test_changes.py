@@ -10,8 +10,10 @@ import pytest
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import choose_socket
 from tests.support.forge.gits import make
+from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.sessions import sessions, type_in
 from tests.support.mount.smart_http import Server
 from tests.support.mount.users import acting_as
 from tests.support.secrets.people import rule
@@ -225,3 +227,22 @@ def test_the_list_says_what_it_cannot_know(cluster):
     assert "Older changes" in notes
     assert "aspen snapshot diff" in node.refused("changes", "files/a")
     open_secrets(cluster)
+
+
+def test_the_manuals_page(cluster):
+    type_in(cluster[1], [step for session in sessions("docs/changes.md") for step in session])
+
+
+def test_an_upgraded_node_says_that_it_records_no_writers_until_it_is_told_to():
+    with closing(releases.SIXTH()) as release, Cluster(1, network=Loopback(1)) as cluster:
+        release.found(node := cluster[1])
+        open_secrets(cluster)
+        node.sh("echo 1 | tee kv/k secrets/secret/s")
+        for command in ("changes kv", "kv history k", "secrets history secret/s"):
+            assert "aspen changes --record-writers" in node.sh(f"aspen {command} 2>&1")
+        node.sh("aspen changes --record-writers; echo 2 | tee kv/k secrets/secret/s")
+        for path in ("kv", "secrets"):
+            assert [line["writer"] and line["writer"]["account"] for line in lines(node, path)] == [
+                None,
+                "root",
+            ]

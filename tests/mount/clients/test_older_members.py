@@ -19,6 +19,7 @@ pytestmark = pytest.mark.mount
 def test_a_client_passes_over_a_member_of_release_0_2_0_and_sees_its_changes() -> None:
     with closing(releases.SECOND()) as release, Cluster(2, network=usable_network(3)) as cluster:
         new, old = cluster
+        release.found(new)
         release.used_by(old)
         shares = cluster.start()[1].aspen("secrets", "init", "--shares", "1", "--threshold", "1", "--json")
         make_export(new)

@@ -145,6 +145,7 @@ def test_deploys_on_another_member_are_followed_beside_release_0_3_0() -> None:
         release = stack.enter_context(closing(releases.THIRD()))
         new, old = cluster = stack.enter_context(Cluster(2, network=usable_network(4)))
         of_old, upgraded = (stack.enter_context(closing(ClientHost(n, cluster.network))) for n in (3, 4))
+        release.found(new)
         release.used_by(old)
         release.used_by(upgraded)
         open_secrets(cluster.start())

@@ -201,6 +201,7 @@ def test_rotations_beside_a_member_and_a_client_of_release_0_3_0():
         closing(ClientHost(1, cluster.network, "hard")) as new_host,
     ):
         new, old = cluster
+        release.found(new)
         release.used_by(old)
         release.used_by(old_host)
         open_secrets(cluster.start())

@@ -214,7 +214,7 @@ def test_no_member_gets_an_address_of_iroh_beside_one_of_release_0_2_0() -> None
     with closing(releases.SECOND()) as release, Cluster(3, network=Hosts(3, tcp=(1, 2))) as cluster:
         new, old, joining = cluster
         release.used_by(old)
-        new.init()
+        release.found(new)
         old.join(cluster.ticket())
         new.insist("leader", "transfer", "n1")
         said = joining.refused("join", cluster.ticket(), str(joining.mountpoint), *joining.addresses)

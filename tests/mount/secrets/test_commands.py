@@ -125,7 +125,7 @@ def test_after_rekey_only_the_new_shares_open_the_secrets(aspen: Aspen, shares: 
 def test_versions_are_deleted_brought_back_and_destroyed(aspen: Aspen) -> None:
     def states() -> list[str]:
         rows = aspen("secrets history secret/app/db").splitlines()[1:]
-        return ["".join(row.split()[2:3]) for row in rows]
+        return [row.split()[2].strip("-") for row in rows]
 
     for number in (1, 2, 3):
         assert json.loads(aspen(f"secrets put secret/app/db n={number} --json"))["version"] == number

@@ -174,7 +174,7 @@ def test_way_back_is_open_while_one_member_has_the_old_release(
 ) -> None:
     first, second, last = cluster = own_cluster
     old_release.used_by(last)
-    first.init()
+    old_release.found(first)
     for node in (last, second):
         node.join(cluster.ticket())
     cluster.wait_healthy()
@@ -222,7 +222,7 @@ def test_old_release_is_refused_once_the_level_has_risen(own_cluster: Cluster, o
     cluster = own_cluster
     first, away, last = cluster
     old_release.used_by(last)
-    first.init()
+    old_release.found(first)
     last.join(cluster.ticket())
     away.join(cluster.ticket())
     cluster.wait_healthy()

@@ -281,7 +281,8 @@ class Cluster:
     def start(self) -> "Cluster":
         """The first node makes the cluster, the others join it; healthy when it returns."""
         first, *others = self
-        first.init()
+        if not first.lives:  # see `Release.found`
+            first.init()
         for node in others:
             node.join(self.ticket())
         self.wait_healthy()

@@ -33,6 +33,14 @@ class Release:
         """From its next start on; its commands at once."""
         node.environment["PYTHONPATH"] = str(self.path)
 
+    def found(self, node) -> None:
+        """Makes a cluster on `node`, and upgrades it. This release could not join one that is made anew."""
+        self.used_by(node)
+        node.init()
+        node.stop()
+        upgrade(node)
+        node.start()
+
     def close(self) -> None:
         shutil.rmtree(self.path)
 

@@ -314,7 +314,7 @@ def history(settings: GlobalOptions, path: str, as_json: bool) -> None:
         print_json(data)
         return
     rows = [
-        (number, version["created_time"], _state(version), _writers(version))
+        (number, version["created_time"], _state(version) or "-", _writers(version))
         for number, version in data["versions"].items()
     ]
     print_table(("VERSION", "CREATED", "STATE", "WRITER"), rows)

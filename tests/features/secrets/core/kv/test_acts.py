@@ -1,0 +1,39 @@
+"""The writers in the rows of KV secrets."""
+
+import json
+
+from aspenfs.features.secrets.core.kv.acts import ERASURE_KEPT_NS, ERASURES
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.attribution import Writer, WritingAs
+from tests.features.secrets.core.kv.api import Kv
+from tests.support.secrets.engines import run
+
+
+def test_below_the_level_a_row_has_only_the_fields_that_older_releases_accept():
+    async def main():
+        kv = Kv()
+        with WritingAs(Writer(person="ann")):
+            await kv.write("a", {"n": 1})
+            await kv("delete", "data/a")
+        row = json.loads((await kv.place.storage.get("m/a")).value)
+        assert [*row] == ["created_ns", "updated_ns", "current", "settings", "custom", "versions"]
+        assert [*row["versions"]["1"]] == ["created_ns", "deletion_ns", "destroyed"]
+
+    run(main)
+
+
+def test_a_row_keeps_its_date_when_it_is_sealed_again_and_an_erasure_expires():
+    async def main():
+        kv = Kv()
+        store, storage, clock, _ = kv.place
+        await store.require_level(levels.WRITERS)
+        with WritingAs(Writer(person="ann")):
+            await kv.write("a", {"n": 1})
+            await storage.commit({"m/a": (await storage.get("m/a")).value})  # as a rotation does
+            assert list(storage.dates("m/")) == [[("m/a", clock.time_ns())]]
+            await kv("delete", "metadata/a")
+        for age_ns, count in ((ERASURE_KEPT_NS - 1, 1), (ERASURE_KEPT_NS + 1, 0)):
+            await kv.engine.tidy(clock.time_ns() + age_ns)
+            assert len(storage.names(ERASURES)) == count
+
+    run(main)
