@@ -4,6 +4,7 @@ Git keeps both in the one file HEAD. A checkout sets only the user's own, which 
 see, on every host. Clones and other programs see the default branch, and setting that ends all own HEADs.
 """
 
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
@@ -15,6 +16,7 @@ from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost
+from aspenfs.state_machine import levels
 from aspenfs.vfs.tree import Caller
 
 # Subcommands of git. `git daemon` and `git http-backend` run the serving ones under the name git.
@@ -46,13 +48,29 @@ class OwnHeads:
             return repository.refs.get(symbolic_ref_chain(repository, b"HEAD")[-1]) or b""
         return value
 
-    def is_set_by(self, caller: Caller, value: bytes) -> bool:
-        """Whether the caller, which writes this value into HEAD, means its user's own HEAD."""
+    async def try_set(self, caller: Caller, value: bytes) -> bool:
+        """Sets the user's own HEAD to what the caller has written, or returns False if that is for the
+        repository's. Raises InvalidArgument unless it names a ref or a stored commit.
+        """
+        repository = self._repository
+        if not self._means_own(caller):
+            return False
+        await _check_value(repository, value)
+        if value != repository.refs.get(b"HEAD"):
+            with suppress(errors.UpgradeNeeded):  # a node alone raises its level only on demand
+                await repository.store.require_level(levels.OWN_CHECKOUTS)
+        if checkouts.are_replicated(repository):
+            await checkouts.set_head(repository, caller.uid, value)
+        elif value.startswith(SYMBOLIC):
+            return False  # older members can follow only the default branch
+        else:
+            await self._host.indexes.set_head(self._id, caller.uid, await host_heads.begin(repository, value))
+        return True
+
+    def _means_own(self, caller: Caller) -> bool:
         callers = self._host.callers
         if not self._is_git(caller):
             return False
-        if value.startswith(SYMBOLIC) and not checkouts.are_replicated(self._repository):
-            return False  # older members can follow only the default branch
         command = callers.git_command(caller.pid)
         if command in _SETTING_DEFAULT:
             return False
@@ -60,15 +78,6 @@ class OwnHeads:
             return True  # git changes the HEAD that it has read, as in `reset --soft` without a work tree
         renames_default_branch = command == b"branch"
         return not renames_default_branch and callers.names_work_tree(caller.pid) is not False
-
-    async def set(self, uid: int, value: bytes) -> None:
-        """Sets a user's own HEAD. Raises InvalidArgument unless it names a ref or a stored commit."""
-        repository = self._repository
-        await _check_value(repository, value)
-        if checkouts.are_replicated(repository):
-            await checkouts.set_head(repository, uid, value)
-        else:
-            await self._host.indexes.set_head(self._id, uid, await host_heads.begin(repository, value))
 
     async def attach(self, uid: int, default: bytes) -> None:
         """Returns one user to the default branch, for which they need no right to set that."""

@@ -332,19 +332,17 @@ class GitWriteHandler:
         work = self.area.work
         value = read_ref(lock.content(REF_FILE_BYTES_MAX))
         is_clone = self.area.creation.note_head(self._caller)
+        if is_clone or not await work.heads.try_set(self._caller, value):
+            await self._set_default_branch(lock, value, may_detach=is_clone)
+        await work.note_head(self._caller)
+
+    async def _set_default_branch(self, lock: LocalFile, value: bytes, *, may_detach: bool) -> None:
         detaches = OBJECT_ID.fullmatch(value) and (lock.base or b"").startswith(SYMBOLIC)
-        if not is_clone and work.heads.is_set_by(self._caller, value):
-            await work.heads.set(self._user.uid, value)
-        elif detaches and not is_clone:
+        if detaches and not may_detach:
             raise errors.NotPermitted(
                 "a detached HEAD would leave all users without a default branch: "
                 "check a tag or commit out with `git --work-tree=DIR read-tree --reset -u REVISION`"
             )
-        else:
-            await self._set_default_branch(lock, value)
-        await work.note_head(self._caller)
-
-    async def _set_default_branch(self, lock: LocalFile, value: bytes) -> None:
         settings = self.area.repository.settings
         may_set = settings.may_administer(self._who) or (settings.may_write(self._who) and not settings.rules)
         # Anybody may name the present one, as a hidden git does in each checkout.
