@@ -8,6 +8,7 @@ import click
 from aspenfs.console.output import local_time, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository, read_text, safe
+from aspenfs.features.forge.cli.removals import print_policy_removals
 from aspenfs.features.forge.cli.transport import request, uses_own_node
 
 
@@ -26,14 +27,21 @@ def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
     A rule has refs (a pattern), and any of: who, fast_forward, approvals, reviewers, checks.
     """
     text = None if file is None else read_text(file)
-    if asking.user or uses_own_node(asking.settings):
-        found = asking.ask("policy", text=text).result
-    else:
-        found = request(asking.settings, "forge.policy", name=asking.name, text=text)
+    found = _ask_policy(asking, None)
+    if text is not None:
+        before = found["policy"]
+        found = _ask_policy(asking, text)
+        print_policy_removals(before, found["policy"])
     if asking.as_json:
         print_json(found["policy"])
     else:
         click.echo(found["text"], nl=False, color=True)
+
+
+def _ask_policy(asking: TrackerClient, text: str | None) -> Any:
+    if asking.user or uses_own_node(asking.settings):
+        return asking.ask("policy", text=text).result
+    return request(asking.settings, "forge.policy", name=asking.name, text=text)
 
 
 @click.command(

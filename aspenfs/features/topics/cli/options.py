@@ -8,7 +8,7 @@ import click
 from aspenfs.console.amounts import RETENTION, SIZE, TIME
 from aspenfs.console.options import json_option
 from aspenfs.features.topics.core.model import NUMBER_MAX
-from aspenfs.host.accounts import getgrnam, getpwnam
+from aspenfs.host.accounts import getgrgid, getgrnam, getpwnam, getpwuid
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 WORKERS_MAX: Final = 64  # each is a thread with a connection to the control socket
@@ -46,6 +46,19 @@ def _users(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
             ) from None
 
     return [user(who) for who in given if who] if given else None
+
+
+def user_name(stored: str) -> str:
+    """Returns an entry such as uid:33 as the options take it, by the names of this host."""
+    kind, _, number = stored.partition(":")
+    try:
+        if kind == "uid":
+            return getpwuid(int(number)).pw_name
+        if kind == "gid":
+            return "@" + getgrgid(int(number)).gr_name
+    except KeyError:
+        return stored
+    return "*"
 
 
 def shown_users(users: list[str]) -> str:

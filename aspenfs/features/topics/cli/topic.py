@@ -17,6 +17,7 @@ from aspenfs.console import output
 from aspenfs.console.amounts import TIME, exact_size, exact_time
 from aspenfs.console.options import json_option
 from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.console.removals import print_removals
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.topics.cli import input, messages, options
@@ -96,11 +97,24 @@ def set_(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> 
     """Change the retention of a topic, or who may use it."""
     if not options.given(chosen):
         raise click.UsageError("give at least one setting")
+    replaces_users = options.given(chosen).keys() & {"publishers", "consumers"}
+    before = _users(settings, name) if replaces_users else {}
     _change(settings, as_json, "configure", topic=name, **chosen)
-    if not as_json and options.given(chosen).keys() & {"publishers", "consumers"}:
-        found = _call(settings, "show", topic=name).result
-        lists = [(role, options.shown_users(found[role])) for role in ("publishers", "consumers")]
-        click.echo("\n".join(aligned(lists)))
+    if not replaces_users:
+        return
+    after = _users(settings, name)
+    print_removals(_named(before), _named(after))
+    if not as_json:
+        click.echo("\n".join(aligned([(role, options.shown_users(users)) for role, users in after.items()])))
+
+
+def _named(lists: dict[str, list[str]]) -> dict[str, list[str]]:
+    return {role: [options.user_name(one) for one in users] for role, users in lists.items()}
+
+
+def _users(settings: "GlobalOptions", name: str) -> dict[str, list[str]]:
+    found = _call(settings, "show", topic=name).result
+    return {role: found[role] for role in ("publishers", "consumers")}
 
 
 @topic.command()
