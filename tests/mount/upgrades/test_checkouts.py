@@ -10,6 +10,7 @@ from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork
 
+SMALL_LOG = True
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -46,7 +47,12 @@ def test_a_detached_head_of_release_0_6_0_holds_until_it_is_replaced(tmp_path):
         deploy(second, "checkout -f v1")
 
         upgrade(second)
-        cluster.wait_for(lambda: second.status()["level"] >= levels.OWN_CHECKOUTS)
+        cluster.wait_for(
+            lambda: (
+                int((second.status() or {"feature_level": 0}).get("feature_level", levels.FIRST))
+                >= levels.OWN_CHECKOUTS
+            )
+        )
         assert deploy(second, "checkout -f") == "v1"
         assert deploy(first, "checkout -f v2") == deploy(second, "checkout -f") == "v2"
         first.call("forge.set", name="site", branch="main")
