@@ -64,8 +64,10 @@ def test_the_page_on_logins_admits_people_jobs_and_pods():
                 f"cd /root/\nexport XDG_CONFIG_HOME=$PWD\n{INIT}aspen secrets policy put deploy people.hcl\n"
             )
             login = f"aspen login http://{address}"
-            first, *others = sessions("docs/logins.md")
+            invitation, first, *others = sessions("docs/logins.md")
             steps = [(before, "…\n"), *first, (f"{login} --user ann <<< pear\n", "logged in …\n…\n")]
+            # The page offers two ways to begin, and here the other one has written the policy `people`.
+            steps += [("aspen identity group people --policies people\n", "…\n"), *invitation]
             steps += [step for session in others for step in session]
             steps += [(script, "…\n") for script in recipes(provider, kubernetes)]
             for mount, role, claims, refused in JOBS:
