@@ -39,6 +39,7 @@ from aspenfs.state_machine.levels import INVITATIONS
 PAGE: Final = "invitation"
 TTL_S: Final = 3 * 86_400  # outlasts a weekend
 TTL_S_MAX: Final = 30 * 86_400  # a link stays readable in a chat or mailbox
+_METHOD_CHARS_MAX: Final = 256  # it is recorded before the caller is known
 _SECRET_BYTES: Final = 24
 _ANY_PASSWORD: Final = {"password": "\0"}  # so that a rule which forbids the field, or lists values, refuses
 _UPDATE: Final = SecretsOperation.UPDATE
@@ -54,6 +55,8 @@ class PasswordLogin(NamedTuple):
     def parse(cls, given: str) -> Self:
         """Takes USER or METHOD:USER. Raises InvalidArgument."""
         method, _, user = given.rpartition(":")
+        if len(method) > _METHOD_CHARS_MAX or not method.isprintable():
+            raise errors.InvalidArgument("name: give USER or METHOD:USER")
         return cls(method or "userpass", names.checked(user.lower(), "name"))
 
     @property
@@ -170,7 +173,15 @@ async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, 
 
 
 async def _permit(core: AccessCore, by: CallerCredentials, login: PasswordLogin) -> Authorizer:
-    return await core.permit(by, _UPDATE, f"{login.path}/password", lambda who: may_invite(who, login))
+    """Raises AccessDenied unless the caller may set the password."""
+
+    def allows(who: Authorizer) -> bool:
+        if not may_invite(who, login):
+            raise errors.AccessDenied(f"permission denied: no policy allows update on {login.path}/password")
+        return True
+
+    # The record has a path of its own, or it would read as if the password had been set.
+    return await core.permit(by, _UPDATE, f"{login.path}/invitation", allows)
 
 
 async def _find(core: AccessCore, login: PasswordLogin) -> tuple[EngineMount, PasswordUsers] | None:

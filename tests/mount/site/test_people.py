@@ -157,6 +157,10 @@ def test_links_by_command_and_by_page_replace_and_withdraw_each_other(team):
     assert (works(first), works(second)) == (False, True)
     assert invite("--withdraw")["withdrawn"]
     assert not works(second)
+    used = invite("--reset")["link"]
+    typed = {"new_password": PASSWORD, "repeated_password": PASSWORD, "password_key": "A" * 32}
+    done = team.admin.post("/invitation/accept", {"password_link": used, "action": "without-factor", **typed})
+    assert (done.status, valid(log_in(team, "lee"))) == (200, [True])
     third = invite("--reset")["link"]
     team.admin.submit(page, "withdraw")
     assert not works(third)
@@ -200,6 +204,7 @@ def test_the_pages_of_the_trail_have_each_record_once_and_bad_input_keeps_the_fo
     team.write("secret/data/many/later", data={"value": "v"})
     paths = first.texts("li/div/code") + team.admin.get(first.link("Next")).texts("li/div/code")
     assert paths == [f"secret/data/many/{number}" for number in reversed(range(60))]
+    assert set(first.texts("li/strong")) == {"root"}
     day = first.texts("time")[0][:10]
     assert team.admin.get(f"/audit?q=secret/many/59&since={day}&until={day}").all("time")
     assert "No records" in team.admin.get("/audit?until=2001-01-01").text()

@@ -15,10 +15,14 @@ class RecordSummary(NamedTuple):
     details: str
 
 
-def summary(record: Mapping[str, Any], known_as: Mapping[str, str]) -> RecordSummary:
-    """Returns the texts for a record that a search has found. They are not escaped."""
+def summary(record: Mapping[str, Any], known_as: Mapping[str, str], account: str = "") -> RecordSummary:
+    """Returns the texts for a record that a search has found. They are not escaped.
+
+    `account` is the name of the record's uid, if that is known.
+    """
     names = (record.get(field) for field in ("entity", "holder", "client", "token"))
-    who = next(filter(None, names), "anonymous" if record["uid"] is None else f"uid {record['uid']}")
+    unnamed = "anonymous" if record["uid"] is None else f"uid {record['uid']}"
+    who = next(filter(None, names), account or unnamed)
     who = known_as.get(record.get("entity", ""), who)
     if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
         who += f" (login uid {record['login_uid']})"
