@@ -760,13 +760,13 @@ def test_random_commands_do_what_they_print_and_what_the_reports_say(site, monke
         site.admin.call("forge.delete", name=admin.repository)
         outcomes |= admin.outcomes
     both = [
-        ("secrets", "allow"),
         ("forge", "rename"),
         ("read", "secret"),
         ("write", "secret"),
         ("read", "forge"),
     ]
     assert outcomes >= {(*one, result) for one in both for result in (False, True)}
+    assert ("secrets", "allow", False) not in outcomes, "a grant only adds, so none is refused"
 
 
 def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):

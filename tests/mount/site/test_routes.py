@@ -76,11 +76,13 @@ ROUTES = [
         Route(
             SECRET, f"GET {DATA}", READS, f"</textarea>{MARKUP}", {"action": action}, {"secret/*": "create"}
         )
-        for action in ("reveal", f"reveal:{FIELD}", f"change:{FIELD}")
+        for action in ("reveal", f"reveal:{FIELD}", "edit")
     ),
-    Route(SECRET, f"PUT {DATA}", WRITES, form={"action": "save", "editor": "add", "name": "a"}, also=READS),
+    Route(f"{SECRET}?tab=edit", f"GET {DATA}", READS, also={"secret/data/*": "create update"}),
+    Route(f"{SECRET}?tab=edit", f"PUT {DATA}", WRITES, form={"name.0": "a", "text.0": ""}, also=READS),
+    Route(f"{SECRET}?tab=paste", f"PUT {DATA}", WRITES, form={"text": "b=1"}, also=READS),
     Route(
-        SECRET, f"PUT {DATA}", WRITES, form={"action": "save", "editor": "paste", "text": "b=1"}, also=READS
+        SECRET, f"DELETE {METADATA}", {"secret/metadata/*": "delete"}, form={"action": "erase"}, also=READS
     ),
     Route(f"{SECRET}?tab=versions", f"GET {METADATA}", HISTORY, also=READS),
     Route(f"{SECRET}?tab=versions", f"GET {DATA}", READS, f"added {MARKUP}", also=HISTORY, refusal=200),

@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -40,9 +41,9 @@ def enter(browser, selector, text):
         browser.type(selector, text + ENTER)
 
 
-def press(person, page, action, status=200, **typed):
-    """Leaves the box for JSON unchecked."""
-    return person.submit(page, action, status, **{"json": "", **typed})
+def add_field(person, form, name, text, status=200):
+    """Fills in a spare row of the editor, and saves."""
+    return person.submit(form, "save", status, **{"name.9": name, "text.9": text})
 
 
 def fields(team, name):
@@ -57,9 +58,10 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
     browser.follow("Paste .env")
     browser.type("textarea", "USER=app\nPIN='007'")
     browser.follow("Save")
-    browser.follow("Add a field")
-    browser.type("[name=name]", "PASSWORD")
-    browser.follow("Generate")
+    browser.follow("Edit")
+    browser.click(".spare summary")
+    browser.type("[name='name.2']", "PASSWORD")
+    browser.click("[name='kind.2'] [value=generate]")
     browser.follow("Save")
     password = fields(team, name)["PASSWORD"]
     assert re.fullmatch(r"\w{32}", password)
@@ -68,22 +70,19 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
     assert password in browser.text("#fields")
 
     kept = {"PIN": "007", "port": 5432, "pem": "a\r\nb\r", "more": [None, True]}
-    browser.follow("Change")
+    browser.follow("Edit")
     browser.type("textarea", ALL + "\nmine")
     team.write(f"secret/data/{name}", data={"USER": "theirs", **kept})
     browser.follow("Save")
     assert "has changed 'USER' meanwhile" in browser.text("[role=alert]")
-    browser.follow("Reveal all")
-    assert "theirs" in browser.text("#fields")
     browser.follow("Save")
     assert json.dumps(fields(team, name)) == json.dumps({"USER": "\nmine", **kept})
-    for row in (1, 3, 4) if folder == "narrow" else ():  # a form changes no value by itself
-        with browser.next_page():
-            browser.click(f"#fields li:nth-child({row}) [value^=change]")
-        browser.follow("Save")
-        assert "this value already" in browser.text()
-    browser.click("#fields summary")
-    browser.follow("Yes, remove")
+    browser.follow("Reveal and edit")
+    browser.follow("Save")
+    assert "this value already" in browser.text(), "a form changes no value by itself"
+    browser.follow("Edit")
+    browser.click("[name='kind.0'] [value=remove]")
+    browser.follow("Save")
     assert fields(team, name) == kept
 
     browser.follow("Versions")
@@ -106,7 +105,7 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
     if folder == "wide":
         guest = team.person({}, "guest")
         enter(browser, "[name=name]", "guest")
-        assert re.search(r"guest\s+shared with guest", browser.text("#readers"))
+        assert re.search(r"guest\s+shared with them", browser.text("#readers"))
         assert guest.api("GET", f"/v1/secret/data/{name}").ok
         browser.type("[name=name]", "guest")
         browser.follow("Stop sharing")
@@ -114,6 +113,68 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
             False,
             True,
         )
+
+
+def test_a_pair_is_replaced_as_one_version_and_back_shows_no_error_page(team, browser):
+    kept = {"port": 10**30, "crlf": "a\r\nb", "empty": ""}
+    team.write("secret/data/tls", data={"cert": "old cert", "key": "old key", **kept, "port": 443})
+    browser.sign_in(team.url, team.admin.token)
+    browser.open(f"{team.url}/secrets/secret/tls")
+    for words in ("Reveal all", "Hide", "Edit"):
+        browser.follow(words)
+    assert "old key" not in browser.evaluate("document.documentElement.outerHTML")
+    browser.type("[name='text.0']", "new\ncert\n")
+    browser.type("[name='text.1']", " new key\n")
+    team.admin.api("POST", "/v1/secret/data/tls", {"data": {"cert": "old cert", "key": "old key", **kept}})
+    browser.follow("Save")
+    assert "begins or ends with a space" in browser.text()
+    stored = team.admin.api("GET", "/v1/secret/data/tls").json()["data"]
+    assert stored["data"] == {"cert": "new\ncert\n", "key": " new key\n", **kept}
+    assert stored["metadata"]["version"] == 3
+    for _ in range(4):
+        browser.back()
+        assert "cert" in browser.text("main")
+    browser.follow("Reveal all")
+    assert "begins with a space ends with a line break" in browser.text("#fields")
+    browser.type(".revealed", ALL + "\ue009c\ue000")  # Ctrl-C
+    browser.follow("Paste .env")
+    browser.type("textarea", "\ue009v\ue000")
+    assert browser.evaluate("document.querySelector('textarea').value") == "new\ncert\n"
+    assert team.admin.post("/secrets/secret/tls", {"action": 'download:"crlf"'}).response.content == b"a\r\nb"
+
+
+def test_a_shared_folder_can_be_written_but_only_an_administrator_erases(team):
+    team.write("secret/data/ops/db", data={"a": "b"})
+    chief, writer, contractor = (team.person({}, name) for name in ("chief", "writer", "contractor"))
+    team.mount.aspen("account", "admin", "chief")
+    team.write("sys/policy/no-ops", policy='path "secret/*" { capabilities = ["deny"] }')
+    team.write("identity/entity/name/contractor", policies=["no-ops"])
+    team.mount.aspen("identity", "group", "ops", "--add", "writer", "--add", "contractor")
+    form = chief.get(chief.get("/secrets/secret/ops/").link("Share"))
+    assert "Earlier versions are included" in form.text()
+    for name in ("@ops", "contractor"):
+        assert "this folder to contractor" in chief.submit(form, "allow", name=name, right="write").text()
+    address = "/secrets/secret/ops/db"
+    contractor.get(address, 403)
+    readers = chief.get(f"{address}?tab=access").text("#readers")
+    assert "writer can write shared with @ops, through the folder secret/ops/" in readers
+    assert "chief can write is an administrator" in readers
+
+    outdated = chief.get(address)
+    saved = add_field(writer, writer.get(f"{address}?tab=edit"), "c", "d")
+    assert ("Saved" in saved.text(), "Erase" in saved.text()) == (True, False)
+    chief.submit(outdated, "erase", 409)
+    chief.submit(chief.get(address), "erase")
+    assert chief.api("GET", "/v1/secret/metadata/ops/db").status_code == 404
+
+
+def test_a_unix_account_has_one_name_among_the_readers_and_the_reads(team):
+    team.write("secret/data/served", data={"a": "b"})
+    team.mount.aspen("secrets", "allow", "daemon", "secret/served")
+    subprocess.check_output(["cat", team.mount.mountpoint / "secrets/secret/served"], user="daemon")
+    page = team.admin.get("/secrets/secret/served?tab=access")
+    assert "daemon shared with the Unix account daemon" in page.text("#readers")
+    assert "daemon once" in page.text("#reads")
 
 
 def test_a_key_is_edited_deleted_and_rolled_back_in_a_browser(team, browser, folder):
@@ -150,26 +211,28 @@ def test_a_text_that_was_not_edited_keeps_its_line_ends(value):
 def test_forms_that_are_sent_at_once_lose_no_field_and_an_outdated_one_deletes_none(team, kind):
     team.write(f"sys/mounts/{kind}", type=kind)
     admin, address = team.admin, f"/secrets/{kind}/busy"
-    form = press(admin, admin.get(address), "add")
-    outdated = press(admin, form, "save", name="z", text="1")
+    form = admin.get(f"{address}?tab=edit")
+    outdated = add_field(admin, form, "z", "1")
     with ThreadPoolExecutor(6) as pool:
-        pages = list(pool.map(lambda name: press(admin, form, "save", name=name, text=name), "abcdef"))
+        pages = list(pool.map(lambda name: add_field(admin, form, name, name), "abcdef"))
     assert all("both changes are kept" in page.text() for page in pages)
-    assert press(admin, form, "save", 409, name="a", text="mine").text("textarea") == "mine"
-    press(admin, outdated, "delete", 409)
+    assert add_field(admin, form, "a", "mine", 409).text("textarea").strip() == "mine"
+    admin.submit(outdated, "delete", 409)
     assert sorted(admin.get(address).texts("#fields/li/code")) == [*"abcdefz"]
 
 
 def test_a_value_needs_a_post_and_a_recent_sign_in_and_only_that_counts_as_a_read(team):
     team.write("secret/data/guarded", data={"value": "hunter2"})
     ann, address = team.person({"secret/*": WRITES}, "ann"), "/secrets/secret/guarded"
-    for query in ("", "?action=reveal", "?tab=versions", "?tab=access"):
+    for query in ("", "?action=reveal", "?show=all", "?tab=edit&show=all.0", "?tab=versions", "?tab=access"):
         assert "hunter2" not in ann.get(address + query).response.text
     ann.get(address, 403, headers={"sec-fetch-dest": "image"})
     headers = {"origin": team.url, "authorization": f"Bearer {team.admin.token}"}  # which is no sign-in
     for tab, action in (
         ("", "reveal"),
-        ("", 'change:"value"'),
+        ("", "edit"),
+        ("", 'download:"value"'),
+        ("", "erase"),
         ("", "delete"),
         ("versions", "1"),
         ("access", ""),
@@ -178,10 +241,15 @@ def test_a_value_needs_a_post_and_a_recent_sign_in_and_only_that_counts_as_a_rea
             "POST", f"{address}?tab={tab}", data={"action": action}, headers=headers
         )
         assert (page.status, "Sign in again" in page.text(), "hunter2" in page.text()) == (403, True, False)
-    late = {"editor": "add", "action": "save", "name": "a", "text": "typed"}
-    assert Visitor(team.url).request("POST", address, data=late, headers=headers).text("textarea") == "typed"
+    late = {"name.0": "a", "text.0": "typed"}
+    page = Visitor(team.url).request("POST", f"{address}?tab=edit", data=late, headers=headers)
+    assert (page.status, page.texts("textarea")[0]) == (403, "typed")
     assert "No read" in team.admin.get(f"{address}?tab=access").text("#reads")
-    assert "hunter2" in press(ann, ann.get(address), "reveal").text()
+    revealed = ann.submit(ann.get(address), "reveal")
+    assert "hunter2" in revealed.text()
+    assert "hunter2" not in team.admin.get(revealed.response.url).text()
+    not_recent = {"authorization": f"Bearer {ann.token}"}
+    assert "hunter2" not in Visitor(team.url).get(revealed.response.url, headers=not_recent).text()
     assert "ann once" in team.admin.get(f"{address}?tab=access").text("#reads")
 
 
@@ -211,13 +279,13 @@ def memory_of_renderers(daemon):
 @pytest.mark.needs("tracing")
 def test_a_value_reaches_no_renderer_error_page_or_log(team):
     admin, address, value = team.admin, "/secrets/secret/watched-name", "canary-" * 50
-    typed = {"editor": "add", "name": "a", "text": value, "body": value, "action": "save"}
+    typed = {"name.0": "a", "text.0": value, "text": value, "body": value, "action": "save"}
     for where, form, status, is_shown in (
-        (address, typed | {"json": "on"}, 400, True),
-        (address, typed | {"editor": "paste"}, 400, True),
-        (address, typed, 200, False),
+        (f"{address}?tab=edit", typed | {"kind.0": "json"}, 400, True),
+        (f"{address}?tab=paste", typed, 400, True),
+        (f"{address}?tab=edit", typed, 200, False),
         (address, {"action": "reveal"}, 200, True),
-        (address, {"action": 'change:"a"'}, 200, True),
+        (address, {"action": "edit"}, 200, True),
         ("/secrets/none/watched-name", typed, 403, False),
     ):
         page = admin.post(where, form)
@@ -228,12 +296,14 @@ def test_a_value_reaches_no_renderer_error_page_or_log(team):
 
 
 def test_a_pasted_reference_is_expanded_or_else_stored_with_a_warning(team):
-    form = {"editor": "paste", "text": "A=hush\r\nB=x${A}\r\nC='a\r\nb'", "action": "save"}
-    page = team.admin.post("/secrets/secret/referring", form)
+    form = {"text": "A=hush\r\nB=x${A}\r\nC='a\r\nb'", "action": "save"}
+    page = team.admin.post("/secrets/secret/referring?tab=paste", form)
     assert re.findall(r"Pasted line \d", page.text()) == ["Pasted line 2"]
     assert "hush" not in page.response.text
     assert fields(team, "referring")["B"] == "x${A}"
-    assert "Pasted" not in team.admin.post("/secrets/secret/expanded", form | {"expand": "on"}).text()
+    assert (
+        "Pasted" not in team.admin.post("/secrets/secret/expanded?tab=paste", form | {"expand": "on"}).text()
+    )
     assert fields(team, "expanded")["B"] == "xhush"
 
 
@@ -241,8 +311,8 @@ def test_a_pasted_file_that_sops_has_encrypted_is_refused(team, tmp_path):
     (path := tmp_path / "a.env").write_text("A=1\n")
     recipient = team.mount.aspen("secrets", "keygen", f"{tmp_path}/key").decode().strip()
     team.mount.aspen("secrets", "sops", "encrypt", "--in-place", "--age", recipient, str(path))
-    form = {"editor": "paste", "text": path.read_text(), "action": "save"}
-    page = team.admin.post("/secrets/secret/encrypted", form)
+    form = {"text": path.read_text(), "action": "save"}
+    page = team.admin.post("/secrets/secret/encrypted?tab=paste", form)
     assert (page.status, "sops decrypt" in page.text()) == (400, True)
     assert not (team.mount.mountpoint / "secrets/secret/encrypted").exists()
 

@@ -159,7 +159,13 @@ class MetadataView(_HistoryView):
         data = {name: value for name, value in _object(text).items() if name not in _SHOWN_ONLY}
         if unknown := [name for name in data if name not in METADATA_FIELDS]:
             raise errors.InvalidArgument(f"{unknown[0][:80]!r} is no setting of a secret")
-        await who.request(SecretsOperation.UPDATE, f"{self.mount}/metadata/{path}", data)
+        policy_path = f"{self.mount}/metadata/{path}"
+        is_refused = not who.may(SecretsOperation.UPDATE, policy_path, data)
+        if is_refused and who.may(SecretsOperation.READ, policy_path):
+            # An editor writes all settings back, also those that a share does not let it change.
+            stored = (await who.request(SecretsOperation.READ, policy_path)).data or {}
+            data = {name: value for name, value in data.items() if value != stored.get(name)}
+        await who.request(SecretsOperation.UPDATE, policy_path, data)
 
 
 def _text(shown: SecretsResponse) -> bytes:

@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.places import KeyPlace, SecretPlace
+from aspenfs.features.secrets.web.sharing import may_share
 from aspenfs.features.site.api import ROWS, Visit, WebPage, redirect
 
 _STEP: Final = 128  # names that a search examines before other tasks run
@@ -54,6 +55,7 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
         "facts": await place.described(readable),
         "after": quote(rows[-1][0], errors="surrogateescape") if len(names) > ROWS else "",
         "may_list": may_list,
+        "may_share": isinstance(place, SecretPlace) and may_share(who),
         "are_deleted": are_deleted,
         "may_create": who.may(SecretsOperation.CREATE, place.path(f"{folder}*"))
         or who.may_create_below(place.path(folder).removesuffix("/")),

@@ -26,7 +26,7 @@ from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
 from aspenfs.stored.rollback import is_scratch
 
-EDITED_BYTES_MAX: Final = 64 * KIB  # of a value in a form, whose encoding can take six times as much
+EDITED_BYTES_MAX: Final = 64 * KIB  # of the values in a form, whose encoding can take six times as much
 
 
 class SecretPlace:
@@ -55,6 +55,19 @@ class SecretPlace:
 
     async def request(self, operation: SecretsOperation, kind: str, /, **data: Any) -> Any:
         return (await self.who.request(operation, self.path(self.name, kind), data)).data
+
+    def may_write(self, found: SecretVersion | None) -> bool:
+        """Whether the visitor can save a form, which needs the stored fields to keep the untouched ones."""
+        if found is None:
+            return self.may(SecretsOperation.CREATE)
+        return self.may(SecretsOperation.READ) and self.may(SecretsOperation.UPDATE)
+
+    async def look(self, number: int = 0) -> SecretVersion | None:
+        """Returns a version for a page that shows only the names of its fields, and audits that as a list."""
+        if not self.may(SecretsOperation.CREATE):
+            self.who.require(SecretsOperation.READ, self.path(self.name))
+        with self.who.record(SecretsOperation.LIST, self.path(self.name)):
+            return await self.versions.read(self.name, number)
 
     def heading(self, visit: Visit) -> dict[str, Any]:
         """Returns the values of `secret.html`, which all pages of one secret extend."""

@@ -1,10 +1,10 @@
 """The page of a secret's readers: who may read it and why, who has, sharing it, and using it in a program.
 
 Its parts are `aspen access who`, `aspen audit search` and `aspen secrets allow`, and need their rights.
+A folder has the same page, without the reads.
 """
 
 import json
-import re
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -15,83 +15,64 @@ from aspenfs import errors
 from aspenfs.access.core.audit.records import OK
 from aspenfs.access.core.audit.summary import looks_back
 from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.logins.account_names import AccountName
 from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.audit.paths import RECORDS_PATH
 from aspenfs.access.service.rights.rpc import POLICY_PATH
-from aspenfs.features.secrets.web.places import SecretPlace, require_recent
+from aspenfs.features.secrets.web import sharing
+from aspenfs.features.secrets.web.places import SecretPlace
 from aspenfs.features.site.api import Site, Visit, WebPage, redirect
 
 _RECORDS: Final = 1_000  # of one secret and member, which are counted; repeated reads are one
 _LATELY: Final = timedelta(days=7)
-_GRANT: Final = re.compile(r"^policy grant-(\S+)(?=: )")  # with the id of its holder
-_PATTERN: Final = re.compile(r"\*\Z|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
 
 
 async def answer(
-    site: Site, visit: Visit, place: SecretPlace, mountpoint: str, index: IdentityIndex
+    site: Site, visit: Visit, place: SecretPlace, mountpoint: str, core: AccessCore
 ) -> WebPage | Response:
     if not visit.is_post:
-        return await _page(site, visit, place, mountpoint, index)
+        return await _page(site, visit, place, mountpoint, core)
     try:
-        return redirect(f"{place.address}?tab=access&done={await _share(visit, place)}")
+        return redirect(f"{place.address}?tab=access&{await sharing.share(visit, place)}")
     except errors.AspenError as error:
-        return (await _page(site, visit, place, mountpoint, index)).refused(error)
+        return (await _page(site, visit, place, mountpoint, core)).refused(error)
 
 
-async def _share(visit: Visit, place: SecretPlace) -> str:
-    require_recent(visit)
-    if _PATTERN.search(place.path(place.name)):
-        raise errors.InvalidArgument("a policy would take this name for a pattern: rename the secret first")
-    verb = "disallow" if visit.form.get("action") == "disallow" else "allow"
-    data = {
-        "name": visit.form.get("name", "").strip(),
-        verb: sorted({place.path(place.name), place.listing(place.name)}),
-        "write": verb == "allow" and visit.form.get("right") == "write",
-    }
-    answer = (await place.who.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
-    effects = (one for one in answer["effects"] if one["path"] == place.path(place.name))
-    allowed = {capability for one in effects for capability in one["capabilities"]}
-    reads = "read" in allowed
-    if reads != (verb == "allow"):
-        effect = "still lets them read it" if reads else "keeps them from reading it"
-        raise errors.Conflict(f"that is stored, but another rule {effect}: see `aspen access check`")
-    return "writes" if reads and "update" in allowed and not data["write"] else verb
-
-
-async def _page(
-    site: Site, visit: Visit, place: SecretPlace, mountpoint: str, index: IdentityIndex
-) -> WebPage:
-    who, path = place.who, place.top + place.name
-    may_ask, may_audit = (who.may_sudo(SecretsOperation.READ, one) for one in (POLICY_PATH, RECORDS_PATH))
-    if not (may_ask or may_audit):
-        who.require(SecretsOperation.READ, place.path(place.name))
-    file = path + "/%value" * await place.folders.has_live_below(place.name)
+async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str, core: AccessCore) -> WebPage:
+    who = place.who
+    may_ask = who.may_sudo(SecretsOperation.READ, POLICY_PATH)
+    may_audit = who.may_sudo(SecretsOperation.READ, RECORDS_PATH) and not place.is_folder
+    file = place.top + place.name
+    if not place.is_folder:  # a folder's page does not even show whether the folder exists
+        if not (may_ask or may_audit):
+            who.require(SecretsOperation.READ, place.path(place.name))
+        if await place.folders.has_live_below(place.name):
+            file += "/%value"
     values = {
         "file": mountpoint and f"{mountpoint}/secrets/{file}",
-        "readers": await _readers(site, visit, place, index) if may_ask else None,
-        "reads": await _reads(site, visit, place) if may_audit else None,
-        "may_share": who.may(SecretsOperation.UPDATE, "identity/lookup/entity"),
-        "typed": visit.concealed.add(visit.form.get("name", "")),
+        "readers": await _readers(site, visit, place, IdentityIndex(core.store)) if may_ask else None,
+        "reads": await _reads(site, visit, place, core) if may_audit else None,
+        "may_share": sharing.may_share(who),
+        "has_versions": place.has_versions,
+        "typed": visit.concealed.add(visit.form.get("name", visit.query.get("name", ""))),
     }
     return WebPage("secret_readers.html", place.heading(visit) | values)
 
 
 async def _readers(site: Site, visit: Visit, place: SecretPlace, index: IdentityIndex) -> JSON:
-    def shared(grant: re.Match[str]) -> str:
-        return f"shared with {name}" if (name := index.name_of(grant[1])) else grant[0]
-
     result, _ = await site.report(visit, "access.who", path=f"secrets/{place.top}{place.name}")
     writers = {row["name"] for row in result["rights"] if row["action"] == "write"}
     reasons: dict[str, dict[str, list[str]]] = {}
     for row in result["rights"]:
         if row["action"] == "read":
-            rule = _GRANT.sub(shared, row["rule"])
+            rule = sharing.reason(row["rule"], place, index)
             reasons.setdefault(row["name"], {}).setdefault(rule, []).append(row["credential"])
     rows = [(result["known_as"].get(name, name), name in writers, reasons[name]) for name in sorted(reasons)]
     return visit.paged(rows) | {"notes": result["notes"]}
 
 
-async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
+async def _reads(site: Site, visit: Visit, place: SecretPlace, core: AccessCore) -> JSON:
     """Returns the last read and the last refusal of each caller, with their numbers."""
     since = "" if visit.query.get("reads") == "all" else (datetime.now(UTC) - _LATELY).date().isoformat()
     try:
@@ -106,9 +87,11 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
         records += map(json.loads, page)
         await trio.lowlevel.checkpoint()
     wanted = [("read", place.path(place.name), one) for one in (OK, errors.AccessDenied.__name__)]
+    accounts = await _account_names(core, {one["uid"] for one in records if one["uid"]})
     for one in sorted(records, key=lambda one: one["time"], reverse=True):
         if (one["operation"], one["path"], one["result"]) in wanted:
             name = one.get("entity") or one.get("holder") or one.get("client") or one["token"]
+            name = name or accounts.get((one["member"], one["uid"]))
             name = name or {None: "anonymous", 0: "root"}.get(one["uid"], f"uid {one['uid']}")
             first = one | {"name": result["known_as"].get(name, name), "count": 0}
             last.setdefault((name, one["result"] == OK), first)["count"] += one.get("count", 1)
@@ -120,3 +103,14 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
         )
     notes += filter(None, [looks_back(result)])
     return visit.paged(list(last.values())) | {"notes": notes + result["notes"]}
+
+
+async def _account_names(core: AccessCore, uids: set[int]) -> dict[tuple[str, int], str]:
+    """Returns the names of Unix accounts by member and uid, as the list of readers has them."""
+    asked = [AccountName(is_group=False, name="", number=uid) for uid in uids]
+    answers = await core.node.ask_members(asked) if asked else {}
+    return {
+        (member, account.number): name
+        for member, found in answers.items()
+        for account, (name, _) in zip(asked, found or (), strict=False)
+    }

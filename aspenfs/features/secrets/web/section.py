@@ -7,12 +7,12 @@ from typing import Final
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.features.kv.api import KVTree
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.web import folders, readers, versions
 from aspenfs.features.secrets.web.addresses import address_of, name_in
+from aspenfs.features.secrets.web.editor import EditorPage
 from aspenfs.features.secrets.web.fields import FieldsPage
 from aspenfs.features.secrets.web.keys import KeyPage
 from aspenfs.features.secrets.web.places import KeyPlace, SecretPlace
@@ -48,18 +48,20 @@ async def _secrets(
     if found is None or found[0].path not in usable:
         below = [f"{one}/" for one in usable if one.startswith(path)]
         if path and not below:
-            raise errors.NotPermitted("no policy of yours allows anything on secrets at this path")
+            raise errors.NotPermitted("nothing at this path is shared with you")
         if len(below) == 1:
             return redirect(address_of(below[0], "secrets"))
         return WebPage("secret_mounts.html", visit.paged(below))
     place = SecretPlace(who, found[0].path, found[1], mounts.engine(found[0]))
+    if visit.query.get("tab") == "access":
+        return await readers.answer(site, visit, place, mountpoint(), core)
     if place.is_folder:
         return await folders.answer(visit, place)
     match visit.query.get("tab"):
         case "versions" if place.has_versions:
             return await versions.answer(visit, place)
-        case "access":
-            return await readers.answer(site, visit, place, mountpoint(), IdentityIndex(core.store))
+        case "edit" | "paste":
+            return await EditorPage(visit, place).answer()
     return await FieldsPage(visit, place).answer()
 
 

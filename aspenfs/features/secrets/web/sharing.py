@@ -1,0 +1,96 @@
+"""Shares a secret or a folder from its page, and puts the rule that lets somebody read into plain words."""
+
+import re
+from typing import Final
+from urllib.parse import urlencode
+
+from aspenfs import errors
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.rows import GROUP
+from aspenfs.access.core.policies.policy_store import first_grant
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import Authorizer
+from aspenfs.features.secrets.web.places import SecretPlace, require_recent
+from aspenfs.features.site.api import Visit
+
+_PATTERN: Final = re.compile(r"\*|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
+_EXPLANATION: Final = re.compile(r'policy (.+?): path "(.*)" allows ')  # by `Acl.explain`
+_NAMES_SHOWN: Final = 20  # of those whom a deny keeps out; they travel in the next page's address
+
+
+def may_share(who: Authorizer) -> bool:
+    return who.may(SecretsOperation.UPDATE, "identity/lookup/entity")
+
+
+async def share(visit: Visit, place: SecretPlace) -> str:
+    """Shares or stops sharing, as the form says. Returns the query that shows the effect."""
+    require_recent(visit)
+    if _PATTERN.search(place.path(place.name)):
+        raise errors.InvalidArgument("a policy would take this name for a pattern: rename it first")
+    name = f"{place.name}*" if place.is_folder else place.name
+    stops = visit.form.get("action") == "disallow"
+    writes = not stops and visit.form.get("right") == "write"
+    data = {
+        "name": visit.form.get("name", "").strip(),
+        "disallow" if stops else "allow": sorted({place.path(name), place.listing(name)}),
+        "write": writes,
+        "only_add": True,
+    }
+    answer = await _send(place.who, data)
+    allowed = next(one["capabilities"] for one in answer["effects"] if one["path"] == place.path(name))
+    if stops:
+        return "done=still" if "read" in allowed else "done=disallow"
+    if kept_out := answer["kept_out"]:
+        more = f" and {len(kept_out) - _NAMES_SHOWN} more" if kept_out[_NAMES_SHOWN:] else ""
+        return urlencode({"kept_out": ", ".join(kept_out[:_NAMES_SHOWN]) + more})
+    if "read" not in allowed:  # and no deny is the cause
+        return "done=suspended"
+    return "done=writes" if "update" in allowed and not writes else "done=allow"
+
+
+async def _send(who: Authorizer, data: JSON) -> JSON:
+    """Changes a grant. The usual errors name commands, so they are replaced."""
+    try:
+        return (await who.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
+    except errors.NotFound:
+        raise errors.NotFound(
+            "nobody has that name: give one from the page People, or a group with @ before its name"
+        ) from None
+    except errors.InvalidArgument as error:
+        if not str(error).startswith("no grant allows"):
+            raise
+        raise errors.InvalidArgument(
+            "it is not shared with them directly, so nothing was changed. If they can read it through a "
+            "group or a folder, stop sharing there"
+        ) from None
+
+
+def reason(rule: str, place: SecretPlace, index: IdentityIndex) -> str:
+    """Returns a `rule` of `aspen access who` without the names that commands generate for policies."""
+    if rule == "policy root":
+        return "has every right"
+    found = _EXPLANATION.match(rule)
+    if found is None:
+        return rule
+    policies, pattern = found.groups()
+    words = " and ".join(dict.fromkeys(_source(policy, index) for policy in policies.split(", ")))
+    values = place.path("") + "/"
+    folder = pattern.removeprefix(values).removesuffix("*")
+    is_folder_above = pattern.startswith(values) and pattern.endswith("/*") and folder != place.name
+    return f"{words}, through the folder {place.top}{folder}" if is_folder_above else words
+
+
+def _source(policy: str, index: IdentityIndex) -> str:
+    if policy == ADMINISTRATORS:
+        return "is an administrator"
+    match first_grant(policy).split("-", 1):
+        case ["grant", id_] if name := index.name_of(index.one("merged", id_) or id_):
+            return f"shared with @{name}" if index.named(GROUP, name) == id_ else "shared with them"
+        case ["user", name]:
+            return f"shared with the Unix account {name}"
+        case ["group", name]:
+            return f"shared with the Unix group {name}"
+        case ["export", name]:
+            return f"mounts the export {name}"
+    return f"allowed by the policy {policy}"
