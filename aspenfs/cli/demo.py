@@ -43,7 +43,8 @@ def demo() -> None:
     to try. Ctrl-C removes everything.
 
     They listen only on loopback, keep about 600 MB in a temporary directory ($TMPDIR), and touch no other
-    node or login. Where FUSE cannot be used, they run without mounts.
+    node or login. Where FUSE cannot be used, they run without mounts. To reach their pages from outside a
+    container, start it with --network host.
     """
     for number in _ENDING:
         signal.signal(number, _interrupt)
@@ -88,7 +89,7 @@ class _DemoCluster:
         self._addresses = _free_addresses([(one, use) for one in _MEMBERS for use in ("listen", "http")])
         self._has_mounts = True
         self._has_git = shutil.which("git") is not None
-        self._key: Path | None = top / "state/unseal.key"  # None if this host cannot hold secrets
+        self._key = top / "state/unseal.key"
         self._password = ""
         self._pool = ThreadPoolExecutor(4)
         self._is_ending = False
@@ -131,8 +132,7 @@ class _DemoCluster:
             self._add_member("a", "init", "demo")
         self._open_secrets()
         self._together(partial(self._join, "b"), partial(self._join, "c"), self._add_values, self._add_forge)
-        if self._key:
-            self._run("aspen", "secrets", "allow", "userpass:ann", "secret/app/")
+        self._run("aspen", "secrets", "allow", "userpass:ann", "secret/app/")
 
     def _place(self, name: str) -> str:
         return name if self._has_mounts else "--no-mount"
@@ -140,7 +140,7 @@ class _DemoCluster:
     def _add_member(self, name: str, *command: str) -> None:
         options = [f"{use}={self._addresses[name, use]}" for use in ("listen", "http")]
         # With allow_other, a member would have a socket outside the temporary directory.
-        options += [f"unseal={self._key or ''}", "noallow_other"]
+        options += [f"unseal={self._key}", "noallow_other"]
         own = f"--name={name}", f"--state-dir=state/{name}", "-o", join_options(options)
         self._run("aspen", *command, self._place(name), *own)
 
@@ -148,14 +148,8 @@ class _DemoCluster:
         self._add_member(name, "join", self._run("aspen", "ticket", "create", "--quiet"))
 
     def _open_secrets(self) -> None:
-        try:
-            self._run("aspen", "secrets", "init")
-        except Failure as failure:  # on a host with swap, most users may not lock enough memory
-            click.echo(f"The demo goes on without secrets and sign-in: {failure.message}")
-            self._key = None
-            self._run("aspen", "restart", "-o", "unseal=")
-        else:
-            self._run("aspen", "secrets", "opener", "add", "demo", str(self._key))
+        self._run("aspen", "secrets", "init")
+        self._run("aspen", "secrets", "opener", "add", "demo", str(self._key))
 
     def remove(self) -> None:
         """Kills the members, also those that were started again from another terminal, and deletes all."""
@@ -181,10 +175,9 @@ class _DemoCluster:
         self._run("aspen", "kv", "put", "app/db/host", "db1.example.net\n")
         self._run("aspen", "topic", "create", "jobs")
         self._run("aspen", "topic", "publish", "jobs", "resize a.jpg", "resize b.jpg", "send the invoices")
-        if self._key:
-            self._run("aspen", "secrets", "put", "secret/app/db", "user=app", "password=changeme")
-            self._run("aspen", "secrets", "patch", "secret/app/db", "password=hunter2")
-            self._run("aspen", "secrets", "put", "secret/app/mail", "value=an-example-token")
+        self._run("aspen", "secrets", "put", "secret/app/db", "user=app", "password=changeme")
+        self._run("aspen", "secrets", "patch", "secret/app/db", "password=hunter2")
+        self._run("aspen", "secrets", "put", "secret/app/mail", "value=an-example-token")
 
     def _add_people(self) -> None:
         added = self._run("aspen", "account", "add", "demo", "--admin", "--json")
@@ -192,8 +185,7 @@ class _DemoCluster:
         self._run("aspen", "account", "add", "ann")
 
     def _add_forge(self) -> None:
-        if self._key:
-            self._add_people()
+        self._add_people()
         if not self._has_git:
             click.echo("The demo goes on without a repository: git is not installed")
             return
@@ -251,7 +243,7 @@ class _DemoCluster:
             ],
             "Bring it back, and read what it has missed": [again, read(leader)],
             "Look at the samples": [
-                *[on(third, "cat {}/secrets/secret/app/db", "secrets get secret/app/db")] * bool(self._key),
+                on(third, "cat {}/secrets/secret/app/db", "secrets get secret/app/db"),
                 *[on(third, "", "patch diff app 1")] * self._has_git,
                 on(third, "", "topic consume jobs --group workers --count 1"),
             ],
@@ -259,9 +251,8 @@ class _DemoCluster:
         lines = ["", f"The cluster is ready, and {leader} is its leader."]
         if self._has_mounts:
             lines.append(f"  mounts:  {' '.join(str(self.top / name) for name in _MEMBERS)}")
-        if self._password:
-            address = self._addresses[second, "http"]
-            lines.append(f"  pages:   http://{address}/ (user demo, password {self._password})")
+        address = self._addresses[second, "http"]
+        lines.append(f"  pages:   http://{address}/ (user demo, password {self._password})")
         for title, commands in steps.items():
             lines += ["", f"{title}:", *(f"    {command}" for command in commands)]
         # An exported ASPEN_STATE_DIR would outlast the demo, and put a real node's state into /tmp.
