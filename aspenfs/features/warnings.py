@@ -27,16 +27,29 @@ def format_counts(counts: Mapping[str, int]) -> str:
 
 
 class RecentLosses:
-    """Picks the loss counters that have changed recently.
+    """Picks the loss counters that have risen within the last day. Such counters never fall.
 
-    Such counters never fall, so a warning ends a day after this node first reported the counter's value.
+    The time of a rise is stored beside its counter. Releases up to 0.6.0 store none, so a rise of theirs
+    counts only if this daemon has seen it happen.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._since_ns: dict[tuple[str, int], int] = {}
+        # By the names of the last call: the counter, and when this daemon saw it rise, if it has.
+        self._seen: dict[str, tuple[int, int | None]] = {}
 
-    def among(self, counts: Mapping[str, int]) -> dict[str, int]:
-        now_ns = self._clock.monotonic_ns()
-        self._since_ns = {pair: self._since_ns.get(pair, now_ns) for pair in counts.items() if pair[1]}
-        return dict(pair for pair, since_ns in self._since_ns.items() if now_ns - since_ns < RECENT_NS)
+    def among(self, counts: Mapping[str, int], stored_ns: Mapping[str, int] | None = None) -> dict[str, int]:
+        """Returns the recent ones of `counts`. `stored_ns` has the stored time of each last rise, or 0."""
+        now_ns = self._clock.time_ns()
+        seen = {}
+        recent = {}
+        for name, count in counts.items():
+            former_count, seen_ns = self._seen.get(name, (count, None))
+            if count > former_count:
+                seen_ns = now_ns
+            seen[name] = count, seen_ns
+            risen_ns = (stored_ns or {}).get(name) or seen_ns
+            if count and risen_ns is not None and now_ns - risen_ns < RECENT_NS:
+                recent[name] = count
+        self._seen = seen
+        return recent

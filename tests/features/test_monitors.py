@@ -18,6 +18,7 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.service.monitor import TopicsMonitor
+from aspenfs.features.warnings import RECENT_NS
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
 from tests.support.cluster.member_store import Member
@@ -86,7 +87,9 @@ async def test_a_loss_to_retention_is_a_warning_for_a_day(node: Node, topics: To
         await node.after(0)
         [cause] = causes(monitor)
         assert cause.endswith(f"from: t/a ({lost}), t/b ({lost}), t/c ({lost}), and 2 more")
+        assert causes(TopicsMonitor(topics, node.clock)) == [cause], "a restart keeps a recent loss"
         await node.after(rows.DAY_MS)
+        assert causes(TopicsMonitor(topics, node.clock)) == [], "a restart brings no old loss back"
         assert (causes(monitor), labelled(monitor, 'group="e"')["group_skipped_total"]) == ([], lost)
 
 
@@ -189,4 +192,21 @@ def test_a_gap_in_the_events_of_a_hook_is_a_warning() -> None:
         "standbys": [],
         "no_standbys": {},
     }
-    assert causes(HooksMonitor(lambda: [hook], FakeClock())) == ["hooks have had gaps in their events: h (2)"]
+    clock = FakeClock()
+    recent = HooksMonitor(lambda: [hook], clock, last_gap_ns=lambda _: clock.time_ns())
+    assert causes(recent) == ["hooks have had gaps in their events: h (2)"]
+    old = HooksMonitor(lambda: [hook], clock, last_gap_ns=lambda _: clock.time_ns() - RECENT_NS)
+    assert causes(old) == []
+
+    of_older_release = HooksMonitor(lambda: [hook], clock)
+    assert causes(of_older_release) == []
+    hook["gaps"] = 3
+    assert causes(of_older_release) == ["hooks have had gaps in their events: h (3)"]
+
+
+def test_a_rate_limit_of_the_receiver_is_no_failure() -> None:
+    hook = {"name": "h", "state": "retrying", "dead": 0, "gaps": 0, "lag_ms": 0, "no_standbys": {}}
+    monitor = HooksMonitor(lambda: [hook], FakeClock())
+    for error, expected in ("HTTP 429", []), ("HTTP 500", ["the deliveries of hooks fail: h"]):
+        hook["error"] = error
+        assert causes(monitor) == expected

@@ -263,7 +263,8 @@ class BackupStatus:
         return self._schedules.counted(self._last_ns) if self._schedules else self._last_ns
 
     def _late(self, plan: schedule.BackupSchedule | None) -> list[conditions.Finding]:
-        now_ns, advice = self._clock.time_ns(), "fix that; `aspen backup schedule --run` tries it again"
+        now_ns = self._clock.time_ns()
+        advice = "fix that; `aspen backup schedule --run` tries it again, and --off ends the schedule"
         if plan is not None and plan.failure:
             return [
                 conditions.BACKUP_FAILED(

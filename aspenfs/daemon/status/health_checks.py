@@ -27,7 +27,10 @@ from aspenfs.host import conditions, disk
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.seams import Clock
 
-_DAMAGED: Final = "run `aspen check` to see which files they belong to, and restore those"
+_DAMAGED: Final = (
+    "run `aspen check` to see which files they belong to, and restore those, or delete them with their "
+    "copies in snapshots and trash"
+)
 _KEPT_S_MIN, _KEPT_S_MAX = 2.0, 60.0  # how long the findings of a check are used again
 _CPU_SHARE: Final = 1 / 2000  # that one check may take of a node at rest
 

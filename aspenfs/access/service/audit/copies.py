@@ -45,7 +45,10 @@ async def copy_records(
                 if name not in problems:
                     log.warning("%s", text)
                 problems[name] = conditions.AUDIT_DEVICE_FAILING(
-                    text, "fix the file; `aspen audit tail` has all records", subject=conditions.HOST
+                    text,
+                    f"fix the file, or do without it: `aspen secrets delete sys/audit/{name}`; "
+                    "`aspen audit tail` has all records",
+                    subject=conditions.HOST,
                 )
 
 

@@ -108,6 +108,8 @@ class AutoUnseal:
                 f"`aspen secrets opener add NAME {self._path}`; if "
                 "there were secrets before, restore a backup instead"
             )
+        if self._seal.file_failure != _NO_MAJORITY:
+            advice += "; `aspen restart -o unseal=` does without the file"
         return conditions.UNSEAL_FAILED(
             f"the secrets are sealed: unseal={self._path} has failed: {self._seal.file_failure}", advice
         )

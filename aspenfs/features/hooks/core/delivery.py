@@ -157,8 +157,9 @@ class DeliveryRecorder:
             then.append(
                 put(rows.numbered(DEAD, name, number), msgpack.packb(entry | {"event": delivery.body}))
             )
-        gaps = before.gaps + (event.type == GAP and not delivery.letter)
-        return replace(after, failing="", failures=0, dead=others + bool(error), gaps=gaps), then
+        if event.type == GAP and not delivery.letter:
+            after = replace(after, gaps=before.gaps + 1, last_gap_ns=time_ns)
+        return replace(after, failing="", failures=0, dead=others + bool(error)), then
 
 
 def one_line(text: str) -> str:

@@ -39,6 +39,7 @@ class HookProgress:
     failures: int = 0  # of that event
     error: str = ""  # of the last attempt
     is_refused: bool = False  # its receiver has paused it
+    last_gap_ns: int = 0  # when `gaps` last rose; releases up to 0.6.0 drop it
 
     @property
     def attempts(self) -> int:

@@ -10,36 +10,53 @@ from aspenfs.seams import Clock
 LAGGING_S: Final = 30
 
 
+def _is_failing(hook: Mapping[str, Any]) -> bool:
+    # A chat's rate limit is routine, and a warning would go to that same chat. If it lasts, the hook lags.
+    is_throttled = hook.get("error") == "HTTP 429"
+    return hook["state"] == "retrying" and not is_throttled
+
+
 class HooksMonitor:
     def __init__(
         self,
         described: Callable[[], Sequence[Mapping[str, Any]]],
         clock: Clock,
         left_behind: Callable[[], list[conditions.Finding]] = list,
+        last_gap_ns: Callable[[str], int] = lambda _: 0,
     ) -> None:
         """Takes in `described` a function that returns `HookScheduler.describe` of each hook."""
         self._described, self._recent = described, RecentLosses(clock)
         self._left_behind = left_behind
+        self._last_gap_ns = last_gap_ns
 
     def warnings(self) -> list[conditions.Finding]:
         hooks = {hook["name"]: hook for hook in self._described()}
         dead = {name: hook["dead"] for name, hook in hooks.items()}
-        gaps = self._recent.among({name: hook["gaps"] for name, hook in hooks.items()})
+        gaps = self._recent.among(
+            {name: hook["gaps"] for name, hook in hooks.items()},
+            {name: self._last_gap_ns(name) for name in hooks},
+        )
         lags_s = {name: hook["lag_ms"] // 1000 for name, hook in hooks.items()}
         found = self._left_behind() if hooks else []
         if names := ranked_names(dead):
-            advice = f"`aspen hook dead {names[0]}` shows why; then `aspen hook redrive` or `discard`"
+            advice = (
+                f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, "
+                f"and `aspen hook discard {names[0]}` gives them up"
+            )
             found.append(
                 conditions.HOOK_DEAD_LETTERS(
                     f"hooks have dead letters: {format_counts(dead)}", advice, subject=conditions.HOST
                 )
             )
-        if names := [name for name, hook in hooks.items() if hook["state"] == "retrying"]:
+        if names := [name for name, hook in hooks.items() if _is_failing(hook)]:
             cause = f"the deliveries of hooks fail: {first_few(names)}"
             advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry works"
             found.append(conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST))
         if gaps:
-            advice = "those events are no longer kept: bring the receivers up to date by other means"
+            advice = (
+                "those events are no longer kept: bring the receivers up to date by other means; "
+                "this warning clears a day after the last gap"
+            )
             found.append(
                 conditions.HOOK_GAPS(
                     f"hooks have had gaps in their events: {format_counts(gaps)}",

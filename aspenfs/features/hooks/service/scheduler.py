@@ -221,7 +221,7 @@ class HookScheduler:
                 found.append(
                     conditions.HOOK_STRANDED(
                         f"no node can run the hook {name}",
-                        "`aspen hook list` gives the reasons",
+                        f"`aspen hook list` gives the reasons; fix one, or `aspen hook remove {name}`",
                         subject=conditions.HOST,
                     )
                 )

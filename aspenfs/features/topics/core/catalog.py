@@ -82,6 +82,16 @@ class TopicCatalog:
         notes = self.store.get(rows.notes_key(rows.group_key(spans[0].topic_id, group)))
         return max(0, missed - rows.unpack_notes(notes.value if notes else None)[0])
 
+    def last_skip_ns(self, topic: str, group: str) -> int:
+        """Returns when retention last took unacknowledged messages from a group, or 0 if that is unknown."""
+        state, spans = self.group(topic, group)
+        row = self.store.get(rows.last_skip_key(rows.group_key(spans[0].topic_id, group)))
+        if row is None:
+            return 0
+        skipped, time_ns = rows.unpack(row.value)
+        is_current = skipped == state.skipped  # an older leader raises the counter without this row
+        return int(time_ns) if is_current else 0
+
     def read(self, topic: str, partition: int, offset: int, limit: int = 1) -> list[StoredMessage]:
         """Returns up to `limit` messages of a partition from `offset` on, or from the oldest if retention has
         removed that one.

@@ -46,6 +46,7 @@ class PendingTxn:
         self._relied_on = {rows.CLOCK: clock.mod_revision if clock else 0}
         self._read: dict[bytes, bytes | None] = {}
         self._rows: dict[bytes, bytes | TopicState | ConsumerGroup | None] = {}
+        self._skipped_before: dict[bytes, int] = {}  # the stored counter of each group that was read, by key
         self._ranges: list[Operation] = []
         self._appended: dict[tuple[int, int], list[tuple[int, int, tuple[Any, ...]]]] = {}
 
@@ -82,6 +83,7 @@ class PendingTxn:
         found: bytes | ConsumerGroup | None = self._row(key)
         if isinstance(found, bytes):
             found = self._rows[key] = rows.unpack_group(found)
+            self._skipped_before[key] = found.skipped
             found.reported, held = rows.unpack_notes(self.get(rows.notes_key(key)))
             found.overdue = rows.unpack_overdue(self.get(rows.overdue_key(key)))
             for index, lane in enumerate(found.lanes):
@@ -145,6 +147,12 @@ class PendingTxn:
         self.set(rows.UNUSED + upload, None if count + delta else rows.pack(self.now_ms))
         return int(size)
 
+    def _note_last_skip(self, key: bytes, group: ConsumerGroup | None) -> None:
+        if group is None:
+            self.set(rows.last_skip_key(key), None)
+        elif group.skipped > self._skipped_before.get(key, 0):
+            self.set(rows.last_skip_key(key), rows.pack(group.skipped, self._time_ns))
+
     def transaction(self) -> tuple[list[Compare], list[Operation]]:
         self._note_tokens()
         operations = [put(rows.CLOCK, rows.pack(self.now_ms, self._token))]
@@ -153,6 +161,7 @@ class PendingTxn:
                 group = value if isinstance(value, ConsumerGroup) else None
                 self.set(rows.notes_key(key), rows.pack_notes(group) if group else None)
                 self.set(rows.overdue_key(key), rows.pack_overdue(group) if group else None)
+                self._note_last_skip(key, group)
         for key, value in self._rows.items():
             if isinstance(value, TopicState):
                 value = rows.pack_topic(value)

@@ -79,6 +79,13 @@ def overdue_key(group: bytes) -> bytes:
     return notes_key(group) + b"/overdue"
 
 
+def last_skip_key(group: bytes) -> bytes:
+    """Returns the key of the row with `ConsumerGroup.skipped` and the wall clock of its last rise, which
+    releases up to 0.6.0 do not read.
+    """
+    return notes_key(group) + b"/skipped"
+
+
 def segment_key(topic_id: int, partition: int, last: int) -> bytes:
     return SEGMENT + pack_u64(topic_id) + partition.to_bytes(2, "big") + pack_u64(last)
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.catalog import TopicCatalog
+from aspenfs.features.topics.core.model import dead_topic
 from aspenfs.features.warnings import RecentLosses, format_counts, ranked_names
 from aspenfs.host import conditions
 from aspenfs.seams import Clock
@@ -21,18 +22,24 @@ class TopicsMonitor:
     def warnings(self) -> list[conditions.Finding]:
         groups = {f"{topic}/{one['group']}": one for topic in self._names() for one in self._groups(topic)}
         dead = {name: group["dead"] for name, group in groups.items()}
-        skipped = self._recent.among({name: group["skipped"] for name, group in groups.items()})
+        skipped = self._recently_skipped(groups)
         found = []
         if names := ranked_names(dead):
-            worst = names[0].replace("/", " ")
-            advice = f"read them with `aspen topic dead {worst}`; `aspen topic redrive {worst}` tries again"
+            topic, group = names[0].split("/")
+            advice = (
+                f"read them with `aspen topic dead {topic} {group}`; `aspen topic redrive {topic} {group}` "
+                f"tries again, and `aspen topic delete {dead_topic(topic, group)} --yes` gives them up"
+            )
             found.append(
                 conditions.TOPIC_DEAD_LETTERS(
                     f"groups have dead letters: {format_counts(dead)}", advice, subject=conditions.HOST
                 )
             )
         if names := ranked_names(skipped):
-            advice = f"add consumers, or keep more: `aspen topic set {groups[names[0]]['topic']}`"
+            advice = (
+                f"add consumers, or raise the limits with `aspen topic set {groups[names[0]]['topic']}`; "
+                "this warning clears a day after the last loss"
+            )
             found.append(
                 conditions.TOPIC_MESSAGES_SKIPPED(
                     f"retention took unacknowledged messages from: {format_counts(skipped)}",
@@ -41,6 +48,14 @@ class TopicsMonitor:
                 )
             )
         return found
+
+    def _recently_skipped(self, groups: dict[str, dict[str, Any]]) -> dict[str, int]:
+        times_ns = {}
+        for name, group in groups.items():
+            if group["skipped"]:
+                with suppress(*_UNREADABLE):
+                    times_ns[name] = self._catalog.last_skip_ns(group["topic"], group["group"])
+        return self._recent.among({name: group["skipped"] for name, group in groups.items()}, times_ns)
 
     def series(self) -> dict[str, float]:
         found: dict[str, float] = {}
