@@ -41,6 +41,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "join": ("aspenfs.cli.join", "join", "Make this host a member of a cluster, and mount it."),
     "leader": ("aspenfs.cli.leader", "leader", "The Raft leader: transfer."),
     "member": ("aspenfs.cli.member", "member", "The members: list, promote, demote, remove."),
+    "mute": ("aspenfs.cli.mute", "mute", "Keep an accepted warning from hooks and alerts."),
     "recover": ("aspenfs.cli.recover", "recover", "Continue as a new cluster after the quorum is lost."),
     "requests": ("aspenfs.cli.top", "requests", "Follow the log of requests, with callers and latencies."),
     "restart": (
@@ -56,6 +57,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "status": ("aspenfs.cli.status", "status", "Show the health of the cluster, and how to fix it."),
     "ticket": ("aspenfs.cli.ticket", "ticket", "Tickets for new members: create, list, revoke."),
     "top": ("aspenfs.cli.top", "top", "Show the busiest callers, and rates and latencies, live."),
+    "unmute": ("aspenfs.cli.mute", "unmute", "End the mute of a warning."),
     "version": (__name__, "version", "Print the installed version."),
 }
 for _record in records():
@@ -70,7 +72,19 @@ SECTIONS = {
     "Messages and events": ("topic", "watch", "hook"),
     "People and access": ("account", "login", "logout", "identity", "access", "audit"),
     "Clients": ("export", "client", "attach"),
-    "Run the cluster": ("config", "member", "leader", "top", "requests", "restart", "stop", "ca", "chunks"),
+    "Run the cluster": (
+        "config",
+        "member",
+        "leader",
+        "mute",
+        "unmute",
+        "top",
+        "requests",
+        "restart",
+        "stop",
+        "ca",
+        "chunks",
+    ),
     "Back up and repair": ("backup", "restore", "pruning", "check", "recover"),
     "This installation": ("help", "version", "completion", "install-system"),
 }

@@ -42,6 +42,7 @@ from aspenfs.daemon.status.cluster import ClusterFacts, ClusterStatus, StateFact
 from aspenfs.daemon.status.condition_list import ConditionList, status_fields
 from aspenfs.daemon.status.damaged_rows import DamagedRows
 from aspenfs.daemon.status.health_checks import HealthChecks
+from aspenfs.daemon.status.mutes import Mutes
 from aspenfs.events.core import cluster_events
 from aspenfs.host import identity, installed
 from aspenfs.host.conditions import PROBLEM
@@ -98,8 +99,13 @@ class ClusterParts:
             damaged=self.damaged,
             has_network=self.has_network,
         )
+        self.mutes = Mutes(store, self._present_names, clock.time_ns)
         self.conditions = ConditionList(
-            store.node_id, partial(name_of, self.members), self.health_checks.findings, clock.time_ns
+            store.node_id,
+            partial(name_of, self.members),
+            self.health_checks.findings,
+            clock.time_ns,
+            self.mutes.mark,
         )
         self.reports = MemberReports(
             peers, clock, self.health_checks, installed.release(), conditions=self.conditions.own
@@ -178,6 +184,9 @@ class ClusterParts:
     def node_names(self) -> dict[int, str]:
         return {node: member.name for node, member in self.members.table().items()}
 
+    def _present_names(self) -> dict[int, str]:
+        return {node: name_of(self.members, node) for node in self.members.configuration.members}
+
     def is_member(self, node_id: int) -> bool:
         now = self._store.consensus.configuration
         return any(node_id in some for some in (now.voters, now.outgoing, now.learners, now.learners_next))
@@ -222,7 +231,12 @@ class ClusterParts:
             self._clock,
             SystemEntropy(),
         )
-        return {"state.digest": self._digest, "state.compare": self._compare, **control.handlers}
+        return {
+            "state.digest": self._digest,
+            "state.compare": self._compare,
+            **control.handlers,
+            **self.mutes.handlers(),
+        }
 
     async def _digest(self, call: Call) -> Mapping[str, Any]:
         """Returns the digest of the applied state, which is equal on all nodes at the same index."""

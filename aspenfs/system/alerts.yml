@@ -1,10 +1,15 @@
 # Alert rules for Prometheus, on what nodes serve with -o metrics=HOST:PORT. The scrape job is called "aspenfs".
 # What each one means, and what to do: docs/monitoring.md.
+# The clauses with aspen_warning_muted and aspen_condition_muted leave out what `aspen mute` has accepted.
 groups:
   - name: aspenfs
     rules:
       - alert: AspenDown
-        expr: up{job="aspenfs"} == 0
+        expr: >-
+          up{job="aspenfs"} == 0 unless ignoring (member) (
+            last_over_time(aspen_member_info[30d])
+            and ignoring (instance, name, severity) aspen_condition_muted{name="learner_unreachable"}
+          )
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -40,7 +45,10 @@ groups:
         annotations:
           summary: "The states of members differ, as {{ $labels.instance }} sees it"
       - alert: AspenMemberUnreachable
-        expr: aspen_members_unreachable > 0
+        expr: >-
+          aspen_members_unreachable
+          - (count without (name, member, severity) (aspen_condition_muted{name="learner_unreachable"})
+             or 0 * aspen_members_unreachable) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -64,13 +72,17 @@ groups:
         annotations:
           summary: "unseal= has failed on {{ $labels.instance }}: nobody can read secrets there"
       - alert: AspenSealed
-        expr: aspen_secrets_sealed == 1 unless aspen_secrets_unseal_failed == 1
+        expr: >-
+          aspen_secrets_sealed == 1 unless aspen_secrets_unseal_failed == 1
+          unless ignoring (name) aspen_warning_muted{name="secrets_sealed"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The secrets are sealed on {{ $labels.instance }}"
       - alert: AspenCertificatesUnrenewed
-        expr: aspen_secrets_certificates_unrenewed > 0
+        expr: >-
+          aspen_secrets_certificates_unrenewed > 0
+          unless ignoring (name) aspen_warning_muted{name="renewal_failing"}
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} certificates expire unrenewed: see `aspen status` on {{ $labels.instance }}"
@@ -81,55 +93,78 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot listen on {{ $value }} of its addresses"
       - alert: AspenNextStartWouldFail
-        expr: aspen_next_start_failures > 0 or aspen_secrets_unseal_file_unusable > 0
+        expr: >-
+          (aspen_next_start_failures > 0 unless ignoring (name) aspen_warning_muted{name="next_start_at_risk"})
+          or (aspen_secrets_unseal_file_unusable > 0
+              unless ignoring (name) aspen_warning_muted{name="unseal_file_outdated"})
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Something would fail at the next start of {{ $labels.instance }}"
       - alert: AspenCertificateExpiring
-        expr: aspen_certificates_expiring > 0
+        expr: >-
+          aspen_certificates_expiring > 0
+          unless ignoring (name) aspen_warning_muted{name="certificate_expiring"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The certificate of HTTPS or etcd's API on {{ $labels.instance }} expires soon, or has expired"
       - alert: AspenIssuerExpiring
-        expr: max without (instance) (aspen_secrets_issuers_expiring) > 0
+        expr: >-
+          max without (instance) (
+            aspen_secrets_issuers_expiring unless ignoring (name) aspen_warning_muted{name="issuers_expiring"}
+          ) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The default issuers of {{ $value }} PKI engines expire soon"
       - alert: AspenTokensExpiring
-        expr: max without (instance) (aspen_secrets_tokens_expiring) > 0
+        expr: >-
+          max without (instance) (
+            aspen_secrets_tokens_expiring unless ignoring (name) aspen_warning_muted{name="tokens_expiring"}
+          ) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} long-lived tokens expire soon"
       - alert: AspenBackupOverdue
-        expr: aspen_backup_overdue > 0
+        expr: >-
+          aspen_backup_overdue > 0 unless (
+            count without (name, member, severity) (aspen_condition{name=~"backup_(failed|overdue|old|unscheduled|missing)"})
+            == count without (name, member, severity) (aspen_condition_muted{name=~"backup_(failed|overdue|old|unscheduled|missing)"})
+          )
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "A backup has failed or is late, as {{ $labels.instance }} sees it"
       - alert: AspenNoBackup
-        expr: max without (instance) (aspen_backup_last_timestamp_seconds) == 0
+        expr: >-
+          max without (instance) (aspen_backup_last_timestamp_seconds) == 0
+          unless ignoring (instance, name) aspen_warning_muted{name="backup_old"}
         for: 8d
         labels: {severity: warning}
         annotations:
           summary: "No member knows of a backup of this cluster"
       - alert: AspenUploadsStalled
-        expr: aspen_objects_upload_stalled_seconds > 600
+        expr: >-
+          aspen_objects_upload_stalled_seconds > 600
+          unless ignoring (name) aspen_warning_muted{name="uploads_stalled"}
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has uploaded no object for {{ $value | humanizeDuration }}, and chunks wait"
       - alert: AspenSnapshotOverdue
-        expr: min without (instance) (aspen_snapshots_overdue) > 0
+        expr: >-
+          min without (instance) (aspen_snapshots_overdue) > 0
+          unless ignoring (instance, name) aspen_warning_muted{name="snapshot_overdue"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The schedule has not taken a snapshot that is due"
       # Every node serves the same series of topics and hooks, so these rules drop the label "instance".
       - alert: AspenGroupDeadLetters
-        expr: max without (instance) (aspen_topics_group_dead_letters) > 0
+        expr: >-
+          max without (instance) (aspen_topics_group_dead_letters) > 0
+          unless ignoring (instance, topic, group, name) aspen_warning_muted{name="topic_dead_letters"}
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -140,6 +175,7 @@ groups:
           max without (instance) (aspen_topics_group_skipped_total)
           - (max without (instance) (last_over_time(aspen_topics_group_skipped_total[1d] offset 1h))
              or 0 * max without (instance) (aspen_topics_group_skipped_total)) > 0
+          unless ignoring (instance, topic, group, name) aspen_warning_muted{name="topic_messages_skipped"}
         labels: {severity: critical}
         annotations:
           summary: "Retention took {{ $value }} messages of {{ $labels.topic }} from the group {{ $labels.group }}"
@@ -150,7 +186,9 @@ groups:
         annotations:
           summary: "The group {{ $labels.group }} of {{ $labels.topic }} is {{ $value | humanizeDuration }} behind"
       - alert: AspenHookDeadLetters
-        expr: max without (instance) (aspen_cluster_hook_dead_letters) > 0
+        expr: >-
+          max without (instance) (aspen_cluster_hook_dead_letters) > 0
+          unless ignoring (instance, hook, name) aspen_warning_muted{name="hook_dead_letters"}
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -160,11 +198,14 @@ groups:
           max without (instance) (aspen_cluster_hook_gaps_total)
           - (max without (instance) (last_over_time(aspen_cluster_hook_gaps_total[1d] offset 1h))
              or 0 * max without (instance) (aspen_cluster_hook_gaps_total)) > 0
+          unless ignoring (instance, hook, name) aspen_warning_muted{name="hook_gaps"}
         labels: {severity: critical}
         annotations:
           summary: "Events left the journal before the hook {{ $labels.hook }} had them"
       - alert: AspenHookLagging
-        expr: min without (instance) (aspen_cluster_hook_lag_seconds) > 600
+        expr: >-
+          min without (instance) (aspen_cluster_hook_lag_seconds) > 600
+          unless ignoring (instance, hook, name) aspen_warning_muted{name="hook_lagging"}
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -174,12 +215,15 @@ groups:
           max without (instance) (
             aspen_cluster_hook_standbys and aspen_cluster_hook_active == 1 and ignoring (hook) aspen_members > 1
           ) == 0
+          unless ignoring (instance, hook, name) aspen_warning_muted{name="hook_without_standby"}
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "No other node could take the hook {{ $labels.hook }} over"
       - alert: AspenHttpClientsWait
-        expr: increase(aspen_http_waits_total[5m]) > 0
+        expr: >-
+          increase(aspen_http_waits_total[5m]) > 0
+          unless ignoring (address, name) aspen_warning_muted{name="http_crowded"}
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -196,7 +240,7 @@ groups:
         annotations:
           summary: "`aspen status` on {{ $labels.instance }} names {{ $value }} problems"
       - alert: AspenCondition
-        expr: max without (instance) (aspen_condition) > 0
+        expr: max without (instance) (aspen_condition unless aspen_condition_muted) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -14,8 +14,9 @@ def blocks() -> Iterator[str]:
         reaches, normally within five seconds. A client reports its own. Only `aspen status` on the host
         itself finds `daemon_unreachable` and `mount_failed`.
 
-        A condition has the fields `name`, `member` (null for the whole cluster), `severity`, `since`, `cause`
-        and `advice`. `since` is when a running daemon first found it.
+        A condition has the fields `name`, `member` (null for the whole cluster), `severity`, `since`,
+        `cause`, `advice` and [`muted`](../monitoring.md#mute-a-warning).
+        `since` is when a running daemon first found it.
 
         A cause may name a file, repository, topic, hook or account. Then `cluster/` and the events have only
         the meaning below. `aspen status` has the details, and so has the cluster's page if your policies

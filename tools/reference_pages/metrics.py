@@ -22,11 +22,13 @@ _LABELS = {  # by the beginning of a name; the last one that fits
     "http_": "{address}",
     "http_request_duration": "{api}",
     "http_responses": "{api,code}",
+    "member_info": "{member}",
     "secrets_certificate_": "{id,uid}",
     "ssh_": "{command}",
     "task_": "{task}",
     "topics_group_": "{topic,group}",
     "topics_topic_": "{topic}",
+    "warning_muted": "{name}",
 }
 _NOTES = {
     "the node": "A mount with `nokeeper` has neither `aspen_takeovers` nor `aspen_crashes`.",

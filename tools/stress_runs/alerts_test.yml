@@ -110,3 +110,62 @@ tests:
         exp_samples:
           - {labels: '{alertname="AspenCondition", name="objects_lost"}', value: 1}
           - {labels: '{alertname="AspenObjectsLost", name="objects_lost"}', value: 1}
+
+  - name: a muted warning fires no alert, and hides none of another member
+    interval: 1m
+    input_series:
+      - {series: 'aspen_secrets_sealed{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="secrets_sealed"}', values: 1x60}
+      - {series: 'aspen_secrets_certificates_unrenewed{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="renewal_failing"}', values: 1x60}
+      - {series: 'aspen_next_start_failures{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="next_start_at_risk"}', values: 1x60}
+      - {series: 'aspen_secrets_unseal_file_unusable{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="unseal_file_outdated"}', values: 1x60}
+      - {series: 'aspen_certificates_expiring{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="certificate_expiring"}', values: 1x60}
+      - {series: 'aspen_secrets_issuers_expiring{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="issuers_expiring"}', values: 1x60}
+      - {series: 'aspen_secrets_tokens_expiring{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="tokens_expiring"}', values: 1x60}
+      - {series: 'aspen_objects_upload_stalled_seconds{job="aspenfs", instance="a"}', values: 700x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="uploads_stalled"}', values: 1x60}
+      - {series: 'aspen_snapshots_overdue{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="snapshot_overdue"}', values: 1x60}
+      - {series: 'aspen_topics_group_dead_letters{job="aspenfs", instance="a", topic="t", group="g"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="topic_dead_letters"}', values: 1x60}
+      - {series: 'aspen_topics_group_skipped_total{job="aspenfs", instance="a", topic="t", group="g"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="topic_messages_skipped"}', values: 1x60}
+      - {series: 'aspen_cluster_hook_dead_letters{job="aspenfs", instance="a", hook="h"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="hook_dead_letters"}', values: 1x60}
+      - {series: 'aspen_cluster_hook_gaps_total{job="aspenfs", instance="a", hook="h"}', values: 1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="hook_gaps"}', values: 1x60}
+      - {series: 'aspen_cluster_hook_lag_seconds{job="aspenfs", instance="a", hook="h"}', values: 700x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="hook_lagging"}', values: 1x60}
+      - {series: 'aspen_http_waits_total{job="aspenfs", instance="a", address="tcp"}', values: 0+1x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="http_crowded"}', values: 1x60}
+      - {series: 'aspen_cluster_hook_standbys{job="aspenfs", instance="a", hook="h"}', values: 0x60}
+      - {series: 'aspen_warning_muted{job="aspenfs", instance="a", name="hook_without_standby"}', values: 1x60}
+      - {series: 'aspen_cluster_hook_active{job="aspenfs", instance="a", hook="h"}', values: 1x60}
+      - {series: 'aspen_members{job="aspenfs", instance="a"}', values: 4x60}
+      - {series: 'aspen_backup_overdue{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="backup_old", severity="warning"}', values: 1x60}
+      - {series: 'aspen_condition_muted{job="aspenfs", instance="a", name="backup_old", severity="warning"}', values: 1x60}
+      - {series: 'aspen_members_unreachable{job="aspenfs", instance="a"}', values: 1x60}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="learner_unreachable", member="off", severity="warning"}', values: 1x60}
+      - {series: 'aspen_condition_muted{job="aspenfs", instance="a", name="learner_unreachable", member="off", severity="warning"}', values: 1x60}
+      - {series: 'up{job="aspenfs", instance="off"}', values: 1 0x60}
+      - {series: 'aspen_member_info{job="aspenfs", instance="off", member="off"}', values: 1 stale}
+      - {series: 'up{job="aspenfs", instance="failed"}', values: 1 0x60}
+      - {series: 'aspen_member_info{job="aspenfs", instance="failed", member="failed"}', values: 1 stale}
+      - {series: 'aspen_secrets_sealed{job="aspenfs", instance="b"}', values: 1x60}
+      - {series: 'aspen_members_unreachable{job="aspenfs", instance="b"}', values: 1x60}
+      - {series: 'aspen_backup_overdue{job="aspenfs", instance="b"}', values: 1x60}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS)
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="AspenDown", instance="failed"}', value: 1}
+          - {labels: '{alertname="AspenSealed", instance="b"}', value: 1}
+          - {labels: '{alertname="AspenMemberUnreachable", instance="b"}', value: 1}
+          - {labels: '{alertname="AspenBackupOverdue", instance="b"}', value: 1}

@@ -337,7 +337,8 @@ def _lost_learner(row: Row, label: str) -> conditions.Finding:
     return conditions.LEARNER_UNREACHABLE(
         f"the learner {name} is unreachable at {where}: it gets nothing, and is not promoted",
         "start it, or fix the network; if it is found elsewhere, mount it with -o advertise=HOST:PORT; if "
-        f"it is permanently lost: aspen member remove {name}",
+        f"it is permanently lost: aspen member remove {name}; if it is often off: "
+        f"aspen mute learner_unreachable --member {name}",
         members=[name],
     )
 

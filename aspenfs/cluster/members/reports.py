@@ -40,7 +40,8 @@ logger = logging.getLogger(__name__)
 KIND: Final = "member.report"
 _ANSWER_S: Final = 2.0  # a clock that was read longer ago tells nothing
 _CONDITIONS_MAX: Final = 3 * REPORT_PROBLEMS_MAX
-_CONDITION_TYPES: Final = [*Condition.__annotations__.values()]
+_SENT_FIELDS: Final = Condition._fields.index("node") + 1
+_CONDITION_TYPES: Final = [*Condition.__annotations__.values()][:_SENT_FIELDS]
 _KEPT_S: Final = 3 * (REPORT_S + _ANSWER_S)
 
 
@@ -115,7 +116,7 @@ class MemberReports:
     async def _answer(self, sender: NodeId, body: Any) -> dict[str, Any]:
         problems = [[*map(_bounded, problem)] for problem in self._own()[:REPORT_PROBLEMS_MAX]]
         conditions = [
-            [*one._replace(cause=_bounded(one.cause), advice=_bounded(one.advice))]
+            [*one._replace(cause=_bounded(one.cause), advice=_bounded(one.advice))][:_SENT_FIELDS]
             for one in sorted(self._conditions(), key=lambda one: not one.node)[:_CONDITIONS_MAX]
         ]
         reached = list(self._requests.reached_at().items())

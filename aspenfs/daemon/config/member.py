@@ -28,7 +28,7 @@ class MemberSettings:
         self._options, self._store, self._parts, self._schedules = options, store, parts, schedules
         self._state = Path(options.state_dir)
         self.host = self._mount, self._backup, self._logins
-        self.cluster = self._members, self._chunks
+        self.cluster = self._members, self._chunks, parts.mutes.settings
 
     async def _mount(self) -> list[Setting]:
         """Returns the options. One that is not given has the value that holds in its place."""

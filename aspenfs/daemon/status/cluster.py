@@ -6,7 +6,7 @@ The facts come from `cluster/members/overview.py` and `cluster/consensus/replica
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
@@ -22,10 +22,15 @@ from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.transfer.client import StateTransferProgress
 from aspenfs.daemon.status.condition_list import ConditionList, status_fields
-from aspenfs.host.conditions import CHUNKS_UNAVAILABLE, Condition
+from aspenfs.host.conditions import CHUNKS_UNAVAILABLE, TWO_VOTERS, Condition
 from aspenfs.host.display import member_for_display, utc
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine import levels
+
+_TWO_VOTERS: Final = TWO_VOTERS(
+    "the cluster has two voters, so the failure of either stops it",
+    "add a third member, which can be a small one without a mount; or accept it with `aspen mute two_voters`",
+)
 
 
 class ChunkFacts(NamedTuple):
@@ -102,7 +107,10 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         problems.append(problem)
     if chunk_store.unavailable:
         problems.append(_unavailable(chunk_store.unavailable))
-    found = facts.conditions.update(problems + reach.warnings, reports)
+    warnings = list(reach.warnings)
+    if len(consensus.configuration.voters) == 2:
+        warnings.append(_TWO_VOTERS)
+    found = facts.conditions.update(problems + warnings, reports)
     shown = [member_for_display(row) for row in rows if row["state"] != "removed"]
     fields: dict[str, Any] = {
         "node": facts.node,
@@ -190,5 +198,6 @@ def _middle(rate: RateBounds) -> int:
 def _unavailable(count: int) -> ClusterProblem:
     return CHUNKS_UNAVAILABLE(
         f"{count} chunks of files are on no node that is reached: reading those files gives EIO",
-        "start the nodes that are down: one of them has the chunks",
+        "start the nodes that are down: one of them has the chunks. If those are lost, `aspen check` names "
+        "the files: restore them from a backup, or delete them with their copies in snapshots and trash",
     )

@@ -57,7 +57,9 @@ class ConditionList:
         name: Callable[[int], str],
         checks: Callable[[], Sequence[tuple[str, str]]],
         time_ns: Callable[[], int],
+        mark_muted: Callable[[Iterable[Condition]], list[Condition]] = list,
     ) -> None:
+        self._mark_muted = mark_muted
         self._node = node
         self._name = name
         self._checks = checks
@@ -84,7 +86,7 @@ class ConditionList:
                 reported += (one for one in report.conditions if one.node == node)
         first_hand = {(one.name, one.member) for one in reported}
         own = [one for one in self.own() if one.node or (one.name, one.member) not in first_hand]
-        self.latest = _ranked(own + reported)
+        self.latest = _ranked(self._mark_muted(own + reported))
         return self.latest
 
 
@@ -115,7 +117,10 @@ def status_fields(conditions: Sequence[Condition], own: int = 0) -> dict[str, li
 
 def series(conditions: Iterable[Condition]) -> Mapping[str, int]:
     quoted = json.JSONEncoder(ensure_ascii=False).encode
-    return Counter(
-        f'condition{{name="{one.name}",member={quoted(one.member)},severity="{one.severity}"}}'
-        for one in conditions
-    )
+    found = Counter[str]()
+    for one in conditions:
+        labels = f'{{name="{one.name}",member={quoted(one.member)},severity="{one.severity}"}}'
+        found[f"condition{labels}"] += 1
+        if one.is_muted:
+            found[f"condition_muted{labels}"] += 1
+    return found

@@ -2,9 +2,12 @@
 
 The row RAISED holds the conditions whose start is logged, so a new leader repeats no notice. There is one
 event for each name and member. It has only what everybody may see, since hooks send it to other systems.
+
+A muted warning counts as absent. One that was raised before gets its `condition.clear`, marked as `muted`, or
+its receivers would keep an alarm that nothing ends.
 """
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgpack
@@ -35,7 +38,7 @@ class ConditionLog:
         """Forgets what was about to be logged, because this node does not lead or keeps no journal."""
         self._changed_ns.clear()
 
-    async def log_changes(self, conditions: Iterable[Condition], seen: ObservedCluster, now_ns: int) -> None:
+    async def log_changes(self, conditions: Sequence[Condition], seen: ObservedCluster, now_ns: int) -> None:
         head, row = self._store.get(HEAD), self._store.get(RAISED)
         if head is None:
             self.reset()
@@ -43,16 +46,18 @@ class ConditionLog:
         # A leader of an older release leaves the row behind when it stops the journal.
         rows = msgpack.unpackb(row.value) if row and row.mod_revision > head.create_revision else ()
         raised = {(one["name"], one["member"] or ""): one for one in rows}
-        current = {(one.name, one.member): one for one in conditions}
+        current = {(one.name, one.member): one for one in conditions if not one.is_muted}
+        muted = {(one.name, one.member) for one in conditions if one.is_muted}
         silent = {member.name for member in seen.members.values() if not member.is_up}
-        changed = [key for key in raised if key not in current and key[1] not in silent]
+        # A member that is down reports nothing, which does not mean that its conditions have ended.
+        changed = [key for key in raised if key not in current and (key in muted or key[1] not in silent)]
         changed += [key for key in current if key not in raised][: _RAISED_MAX - len(raised)]
         self._changed_ns = {key: self._changed_ns.get(key, now_ns) for key in changed}
         notices = []
         for key in [key for key in changed if now_ns - self._changed_ns[key] >= SETTLE_NS][:_NOTICES_MAX]:
             del self._changed_ns[key]
             if key in raised:
-                notices.append(("condition.clear", raised.pop(key)))
+                notices.append(("condition.clear", raised.pop(key) | {"muted": key in muted}))
             else:
                 raised[key] = _data(current[key])
                 notices.append(("condition.raise", raised[key]))

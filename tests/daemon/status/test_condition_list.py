@@ -58,3 +58,9 @@ async def test_a_condition_has_two_events_whoever_leads_and_does_not_end_with_it
     assert [await lead(failing), await lead(failing)] == ["condition.raise", None]
     assert await lead([], is_up=False) is None
     assert [await lead([]), await lead([])] == ["condition.clear", None]
+
+    muted = [failing[0]._replace(is_muted=True)]
+    assert await lead(muted) is None
+    assert await lead(failing) == "condition.raise"
+    assert await lead(muted, is_up=False) == "condition.clear"
+    assert msgpack.unpackb(store.get(journal.NOTICE + b"\0").value)[1]["muted"]

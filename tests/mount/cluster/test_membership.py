@@ -151,8 +151,8 @@ def test_a_member_that_advertises_a_wrong_address_serves_and_is_mended_by_a_moun
     stranger._started()
     assert "it cannot be dialled" in said
     stranger.stop()
-    problem = f"the learner n4 is unreachable at {nowhere}"
-    cluster.wait_for(lambda: problem in str(cluster.wait_leader().call("status")["problems"]))
+    warning = f"the learner n4 is unreachable at {nowhere}"
+    cluster.wait_for(lambda: warning in str(cluster.wait_leader().call("status")["warnings"]))
     stranger.start(f"listen={cluster.network.listen(stranger.number)},advertise={here}")
     cluster.wait_for(lambda: members(cluster[1])["n4"] == "voter")
     cluster[1].insist("member", "remove", "n4")

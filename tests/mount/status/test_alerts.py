@@ -37,6 +37,7 @@ def test_a_scraper_gets_every_metric_of_the_alert_rules_and_help_for_all() -> No
             client.call("topic.publish", topic="t", messages=[{"payload": b""}] * 3)
             client.call("hook.put", name="h", text='events = ["forge.*"]\ntopic.name = "t"')
             client.call("hook.list")
+            client.call("mute.set", name="topic_messages_skipped")
             assert wait_for(lambda: "t/g (2)" in str(client.call("status").result["warnings"]), 60)
             assert 'group="g"' not in str(client.call("status").result), "a message has a largest size"
         scraper.request("GET", "/metrics")

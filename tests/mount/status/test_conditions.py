@@ -114,6 +114,26 @@ def probes(site, address):
     return [int(site.there.run(*curl, f"{address}/{path}").stdout) for path in ("readyz", "health")]
 
 
+def test_a_muted_warning_stays_listed_and_keeps_its_gauges_on_every_member(site):
+    site.cluster.extend()
+    here = site.here
+    site.there.aspen("mute", "two_voters", "--for", "1h", "--reason", "a third host is ordered")
+    assert b"a third host is ordered" in here.aspen("mute")
+    assert b"aspen unmute two_voters" in here.aspen("config", "--json")
+    assert b"mute.set" in site.there.aspen("audit", "search", "--json")
+    text = here.aspen("status").decode()
+    assert re.search(r"1 muted warning\n.*  - the cluster has two voters.*\[muted\]", text, re.DOTALL), text
+    assert ">muted<" in page(site.web, "/cluster", site.stranger)
+    metrics = here.sh("cat cluster/metrics")
+    for family in "aspen_condition", "aspen_condition_muted":
+        assert f'{family}{{name="two_voters",member="",severity="warning"}} 1' in metrics
+    assert "\naspen_warnings 0" not in metrics
+    assert "only warnings" in here.refused("mute", "disk_full")
+
+    here.aspen("unmute", "two_voters")
+    assert b"  * the cluster has two voters" in here.aspen("status")
+
+
 # Each case causes its condition and yields. It gets the commands of the advice, applies it, and yields again.
 
 
@@ -130,6 +150,25 @@ def sealed(site, volume):
     raised, cleared = events(site, "secrets_sealed")[-2:]
     assert (raised["type"], raised["data"]["member"]) == ("condition.raise", "n2")
     assert (cleared["data"], cleared["data"]["cause"]) == (raised["data"], shown[0]["cause"])
+
+
+def quota_is_full(site, volume):
+    site.there.sh(f"mkdir files/{PRIVATE}-limited; aspen quota set files/{PRIVATE}-limited --bytes 1000")
+    site.there.sh(f"head -c 950 /dev/zero > files/{PRIVATE}-limited/data")
+    assert wait_for(lambda: PRIVATE in str(listed(site.here, "quota_full")), WAIT_S)
+    commands = yield
+    site.there.aspen(*commands[0][:-1], "2000")
+    yield
+
+
+def job_never_succeeds(site, volume):
+    site.there.call("topic.create", topic=PRIVATE)
+    site.there.call("topic.create_group", topic=PRIVATE, group="g", max_deliveries=1)
+    site.there.aspen("topic", "publish", PRIVATE, "broken")
+    site.there.aspen("topic", "consume", PRIVATE, "--group", "g", "--exec", "false", check=False)
+    commands = yield
+    site.there.aspen(*commands[-1])
+    yield
 
 
 def mirror_is_gone(site, volume):
@@ -283,6 +322,8 @@ def objects_are_deleted(site, volume):
     ("case", "name", "member", "severity", "detail"),
     [
         (sealed, "secrets_sealed", "n2", "warning", None),
+        (quota_is_full, "quota_full", None, "warning", f"{PRIVATE}-limited has used 95%"),
+        (job_never_succeeds, "topic_dead_letters", None, "warning", f"{PRIVATE}/g"),
         (mirror_is_gone, "mirror_failing", "n2", "warning", f"mirror of {PRIVATE}"),
         (receiver_refuses, "hook_failing", None, "warning", f"fail: {PRIVATE}"),
         (repository_is_renamed, "hook_left_behind", None, "warning", f"now {PRIVATE}2"),

@@ -27,7 +27,7 @@ BEGUN: Final = "begun"  # the result in the record that precedes an act of root
 # A new method of these families is recorded, unless `_READING` has its verb.
 _ADMINISTRATION: Final = re.compile(
     r"backup|kv\.(compact|erase|guard)|tracker\.policy|topic\.(configure|create|delete|redrive|seek).*"
-    r"|(account|ca|chunks|client|export|forge|hook|leader|member|pruning|quota|snapshot|ticket|trash)\..+"
+    r"|(account|ca|chunks|client|export|forge|hook|leader|member|mute|pruning|quota|snapshot|ticket|trash)\..+"
 )
 _READING: Final = re.compile(
     r".+\.(check|dead|diff|dry_run|fsck|get|history|line|list|mountpoint|show|status)"
