@@ -9,7 +9,7 @@ from typing import Any, Final
 
 Record = dict[str, Any]
 
-_READS: Final = ("read", "list")
+READS: Final = ("read", "list")
 _OF_ONE_READ: Final = frozenset(
     {"record", "time", "pid", "revision", "chain", "encrypted_path", "count", "first_time"}
 )
@@ -17,7 +17,7 @@ _OF_ONE_READ: Final = frozenset(
 
 def repeat_key(record: Mapping[str, Any]) -> Hashable | None:
     """Returns what the repetitions of a read have in common, or None for a record that stays by itself."""
-    if record["operation"] not in _READS or "left_out" in record:
+    if record["operation"] not in READS or "left_out" in record:
         return None
     return repr([field for field in record.items() if field[0] not in _OF_ONE_READ])
 

@@ -24,6 +24,7 @@ from aspenfs.limits import MIB
 PAGE_BYTES: Final = 1 * MIB
 _READ_BYTES_MAX: Final = 8 * MIB  # after which a page opens no further file
 _TIME: Final = re.compile(rb'"time":"([ -!#-~]*)"')
+_READS: Final = b'read"', b'list"'
 _ENCRYPTED: Final = re.compile(rb'","encrypted_path":"([^"]+)"')
 
 
@@ -73,15 +74,20 @@ class AuditQuery(NamedTuple):
 
 
 def read_page(
-    directory: Path, query: AuditQuery, before: int, count: int, joins: bool = False
+    directory: Path,
+    query: AuditQuery,
+    before: int,
+    count: int,
+    joins: bool = False,
+    only_changes: bool = False,
 ) -> dict[str, Any]:
     """Returns the answer to one request (`search.py`). It blocks, and raises OSError."""
     account = find_account(query.account)
     uid = account.uid if account else int(query.account) if query.account.isdecimal() else None
     try:
-        answer = _Page(query, uid, count, joins).read(directory, before)
+        answer = _Page(query, uid, count, joins, only_changes).read(directory, before)
     except FileNotFoundError:  # a file has left the trail, or was condensed, since it was listed
-        answer = _Page(query, uid, count, joins).read(directory, before)
+        answer = _Page(query, uid, count, joins, only_changes).read(directory, before)
     return answer | {"has_account": account is not None}
 
 
@@ -124,11 +130,14 @@ class _Extent(NamedTuple):
 class _Page:
     """Collects at most `count` records. With `joins`, repeated reads are one record."""
 
-    def __init__(self, query: AuditQuery, uid: int | None, count: int, joins: bool) -> None:
+    def __init__(
+        self, query: AuditQuery, uid: int | None, count: int, joins: bool, only_changes: bool
+    ) -> None:
         self._query = query
         self._uid = uid
         self._count = count
         self._joins = joins
+        self._only_changes = only_changes
         self._found = JoinedReads()
         self._found_bytes = 0
         # The found record that counts further lines with this `_sameness`, which then need no parsing.
@@ -165,6 +174,8 @@ class _Page:
         """Adds a file's records. Returns the number of the last one if that has filled the page, else 0."""
         encrypted = _encrypted_paths(whole)
         for line in reversed(self._candidates(whole)):
+            if self._only_changes and line.partition(b'"operation":"')[2].startswith(_READS):
+                continue
             try:
                 if self._repeated and self._counts_repetition(line):
                     continue

@@ -85,6 +85,7 @@ def test_each_read_stays_counted_and_all_that_differs_stays_a_record(place):
         after = found(place)
         assert [one | {"chain": ""} for one in after[:8]] == [one | {"chain": ""} for one in before[:8]]
         assert sum(one.get("count", 1) for one in after) == len(before) == 1008
+    assert len(read_page(place.directory, AuditQuery(), ALL, ALL, only_changes=True)["records"]) == 2
     joined = after[8]
     assert (joined["first_time"], joined["time"]) == (before[8]["time"], before[7 + joined["count"]]["time"])
     assert len(list(place.directory.rglob("*.jsonl"))) == 2
