@@ -121,6 +121,7 @@ CLOCK_SAMPLES_MAX = 12  # samples kept of the last minute
 CLOCK_MINUTES_MAX = 10  # earlier minutes whose best sample is kept, so slow round trips cannot hide drift
 CLOCK_CLEAN_S = 60  # a clock must run correctly for this long before leases rely on it again
 CLOCK_LEAP_MS = 1  # a jump of boot time against running time by this much means that the machine slept
+WRITE_BACK_WAIT_S = 600  # for which mapped pages wait for a quorum: longer than a reboot of the others
 PROPOSAL_TIMEOUT_MS = 10_000  # a proposal or read that has no majority by then fails with NoQuorum
 UNSEAL_MAJORITY_S = 30  # a mount with unseal= waits this long for a majority; systemd gives a mount 90 s
 ACL_ANSWERS_S = 2  # a mount without `acl` waits this long to learn from peers whether the cluster uses it
