@@ -2,10 +2,12 @@
 into the mount. `tree/bare/own_head.py` and `tree/bare/replicated_index.py` show them to git.
 """
 
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgpack
 
+from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.refs import host_heads
 from aspenfs.features.forge.core.repository import Repository
@@ -30,6 +32,15 @@ class CheckedOut(NamedTuple):
 def are_replicated(repository: Repository) -> bool:
     """Whether the cluster's feature level allows these rows."""
     return repository.store.level >= levels.OWN_CHECKOUTS
+
+
+async def try_to_replicate(repository: Repository) -> bool:
+    """Raises the feature level for these rows, which a node alone does only on demand. Returns False while
+    a member is too old.
+    """
+    with suppress(errors.UpgradeNeeded):
+        await repository.store.require_level(levels.OWN_CHECKOUTS)
+    return are_replicated(repository)
 
 
 def head(repository: Repository, uid: int) -> bytes:

@@ -4,7 +4,6 @@ Git keeps both in the one file HEAD. A checkout sets only the user's own, which 
 see, on every host. Clones and other programs see the default branch, and setting that ends all own HEADs.
 """
 
-from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
@@ -16,7 +15,6 @@ from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost
-from aspenfs.state_machine import levels
 from aspenfs.vfs.tree import Caller
 
 # Subcommands of git. `git daemon` and `git http-backend` run the serving ones under the name git.
@@ -57,8 +55,7 @@ class OwnHeads:
             return False
         await _check_value(repository, value)
         if value != repository.refs.get(b"HEAD"):
-            with suppress(errors.UpgradeNeeded):  # a node alone raises its level only on demand
-                await repository.store.require_level(levels.OWN_CHECKOUTS)
+            await checkouts.try_to_replicate(repository)
         if checkouts.are_replicated(repository):
             await checkouts.set_head(repository, caller.uid, value)
         elif value.startswith(SYMBOLIC):

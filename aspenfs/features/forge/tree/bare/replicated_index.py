@@ -41,7 +41,7 @@ class ReplicatedIndex:
         # Git keeps the entry of an unchanged file, though the mount may have another device number by now.
         is_entry_kept = content[_FIRST_STAT] in _content(former)
         is_in_mount = self._is_in_mount(content, is_device_current=not is_entry_kept)
-        if is_in_mount and checkouts.are_replicated(self._repository):
+        if is_in_mount and await checkouts.try_to_replicate(self._repository):
             await self._store(_describe(content, index.time_ns))
         if is_in_mount is not None:
             await self._host.indexes.set_in_mount(self._repository.id, self._uid, is_in_mount)
