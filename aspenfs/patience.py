@@ -2,7 +2,8 @@
 
 No system call is ever repeated for that: only the wait that has timed out begins again, where that is safe.
 The tasks that a request starts inherit its patience, since they write what it has buffered. Commands, HTTP
-requests and clients' calls have none.
+requests and clients' calls have none. The write-back of mapped pages has it on every mount
+(`fuse/write_backs.py`).
 """
 
 from collections.abc import Callable

@@ -113,16 +113,22 @@ class Slots:
 
     # --- handing over ---
 
-    def is_drained(self, *, of_reads: bool, reads_left: int = 0) -> bool:
+    def is_drained(self, *, of_reads: bool, reads_left: int = 0, of_write_backs: bool = True) -> bool:
         """Whether all changes, and with `of_reads` all reads and syncs, are answered, except the requests
-        that are always left to the successor, and `reads_left` reads or opens for reading.
+        that are always left to the successor, and `reads_left` reads or opens for reading. The write-backs of
+        mapped pages count only with `of_write_backs`.
         """
         reads = [
             self._only_reads(number, header)
             for number, header in self._requests()
             if header.opcode not in _LEFT_TO_SUCCESSOR
+            and (of_write_backs or not self._is_write_back(number, header))
         ]
         return all(reads) and (not of_reads or len(reads) <= reads_left)
+
+    def _is_write_back(self, number: int, header: tap.FuseInHeader) -> bool:
+        flags, _ = _WRITE_FLAGS.unpack_from(self._memory, self._offset(number) + tap.ARGUMENTS)
+        return header.opcode == _WRITE and bool(flags & _WRITE_CACHE)
 
     def _only_reads(self, number: int, header: tap.FuseInHeader) -> bool:
         if header.opcode != _OPEN:
