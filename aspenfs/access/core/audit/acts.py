@@ -44,7 +44,8 @@ _FOLDERS: Final = {"forge": "forge", "tracker": "forge", "topic": "topics", "exp
 _ACCESS_CONTROL: Final = re.compile(
     r"(identity|auth/unix|sys/(auth|policy|policies/acl|seal|(leases/)?revoke[^/]*))(/.*)?"
     r"|auth/token/(accessors|lookup-accessor|revoke.*)"
-    r"|auth/.+/(roles?|users|certs|crls)(/[^/]+(/policies|/password|/second-factor|/secret-id(-accessor)?/destroy)?)?"
+    r"|auth/.+/(roles?|users|certs|crls)"
+    r"(/[^/]+(/policies|/password|/invitation|/second-factor|/secret-id(-accessor)?/destroy)?)?"
 )
 _GIVES_CREDENTIALS: Final = re.compile(r"auth/(token/create.*|.+/(login(/.*)?|(custom-)?secret-id|role-id))")
 

@@ -15,7 +15,6 @@ from aspenfs import errors
 from aspenfs.access.core.audit.records import OK
 from aspenfs.access.core.audit.summary import looks_back
 from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.logins.account_names import AccountName
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.audit.paths import RECORDS_PATH
@@ -52,7 +51,7 @@ async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str, c
     values = {
         "file": mountpoint and f"{mountpoint}/secrets/{file}",
         "readers": await _readers(site, visit, place, IdentityIndex(core.store)) if may_ask else None,
-        "reads": await _reads(site, visit, place, core) if may_audit else None,
+        "reads": await _reads(site, visit, place) if may_audit else None,
         "may_share": sharing.may_share(who),
         "has_versions": place.has_versions,
         "typed": visit.concealed.add(visit.form.get("name", visit.query.get("name", ""))),
@@ -72,7 +71,7 @@ async def _readers(site: Site, visit: Visit, place: SecretPlace, index: Identity
     return visit.paged(rows) | {"notes": result["notes"]}
 
 
-async def _reads(site: Site, visit: Visit, place: SecretPlace, core: AccessCore) -> JSON:
+async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
     """Returns the last read and the last refusal of each caller, with their numbers."""
     since = "" if visit.query.get("reads") == "all" else (datetime.now(UTC) - _LATELY).date().isoformat()
     try:
@@ -87,12 +86,12 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace, core: AccessCore)
         records += map(json.loads, page)
         await trio.lowlevel.checkpoint()
     wanted = [("read", place.path(place.name), one) for one in (OK, errors.AccessDenied.__name__)]
-    accounts = await _account_names(core, {one["uid"] for one in records if one["uid"]})
+    accounts = await site.account_names(records)
     for one in sorted(records, key=lambda one: one["time"], reverse=True):
         if (one["operation"], one["path"], one["result"]) in wanted:
             name = one.get("entity") or one.get("holder") or one.get("client") or one["token"]
             name = name or accounts.get((one["member"], one["uid"]))
-            name = name or {None: "anonymous", 0: "root"}.get(one["uid"], f"uid {one['uid']}")
+            name = name or ("anonymous" if one["uid"] is None else f"uid {one['uid']}")
             first = one | {"name": result["known_as"].get(name, name), "count": 0}
             last.setdefault((name, one["result"] == OK), first)["count"] += one.get("count", 1)
     notes = [f"the records of {member} are missing: {cause}" for member, cause in result["missing"].items()]
@@ -103,14 +102,3 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace, core: AccessCore)
         )
     notes += filter(None, [looks_back(result)])
     return visit.paged(list(last.values())) | {"notes": notes + result["notes"]}
-
-
-async def _account_names(core: AccessCore, uids: set[int]) -> dict[tuple[str, int], str]:
-    """Returns the names of Unix accounts by member and uid, as the list of readers has them."""
-    asked = [AccountName(is_group=False, name="", number=uid) for uid in uids]
-    answers = await core.node.ask_members(asked) if asked else {}
-    return {
-        (member, account.number): name
-        for member, found in answers.items()
-        for account, (name, _) in zip(asked, found or (), strict=False)
-    }

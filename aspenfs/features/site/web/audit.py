@@ -37,7 +37,12 @@ async def _answer(site: Site, visit: Visit) -> WebPage:
     found = [json.loads(text) for page in items for text in page]
     found.sort(key=lambda one: (one["time"], one["record"]), reverse=True)
     after = found[ROWS - 1]["time"] if len(found) > ROWS else ""
-    rows = [summary(one, result["known_as"])._asdict() for one in found if one["time"] >= after]
+    accounts = await site.account_names(found)
+    rows = [
+        summary(one, result["known_as"], accounts.get((one["member"], one["uid"]), ""))._asdict()
+        for one in found
+        if one["time"] >= after
+    ]
     return WebPage(
         "audit.html", {"result": result, "rows": rows, "after": after, "looks_back": looks_back(result)}
     )
