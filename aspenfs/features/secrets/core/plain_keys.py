@@ -31,6 +31,7 @@ from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.symlinks import MODE, as_regular_file
+from aspenfs.state_machine.txn import holds_for
 from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
@@ -122,7 +123,8 @@ class PlainKeys:
                 return await self._change(operations, [*unchanged, *same_key, *fences])
             except errors.Conflict:
                 were_locks_reclaimed = await fence() != fences
-                if not were_locks_reclaimed and self._store.get(key) == held:
+                is_same_key = all(holds_for(self._store.get(key), one) for one in same_key)
+                if is_same_key and not were_locks_reclaimed:
                     raise
 
     async def set_mode(self, path: str, mode: int, seen: int) -> int:

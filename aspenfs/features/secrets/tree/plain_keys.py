@@ -36,7 +36,7 @@ from aspenfs.features.secrets.tree.key_names import (
     target_of,
 )
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
-from aspenfs.state_machine.attribution import BY
+from aspenfs.state_machine.attribution import BY, PERMISSIONS_BY
 from aspenfs.state_machine.endings import CONTINUES, DISPLACES, LEAVES
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.swap_files import SWAP, swap_mark
@@ -47,7 +47,20 @@ from aspenfs.vfs.tree import OpenFile
 
 # The attributes of kv/ that only keep times, locks and history.
 _PLAIN: Final = frozenset(
-    {"mtime", "ctime", "atime", "origin", "opened", "lock", "writer", BY, CONTINUES, DISPLACES, LEAVES}
+    {
+        "mtime",
+        "ctime",
+        "atime",
+        "origin",
+        "opened",
+        "lock",
+        "writer",
+        BY,
+        PERMISSIONS_BY,
+        CONTINUES,
+        DISPLACES,
+        LEAVES,
+    }
 )
 
 
