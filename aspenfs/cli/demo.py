@@ -247,6 +247,10 @@ class _DemoCluster:
                 *[on(third, "", "patch diff app 1")] * self._has_git,
                 on(third, "", "topic consume jobs --group workers --count 1"),
             ],
+            "See who has changed what, and how to undo it": [
+                on(third, "", "changes"),
+                on(third, "", "changes kv/greeting --diff --undo"),
+            ],
         }
         lines = ["", f"The cluster is ready, and {leader} is its leader."]
         if self._has_mounts:

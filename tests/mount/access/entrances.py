@@ -386,7 +386,12 @@ ENTRANCES = [
             "events/service/event_stream",
             watch("events.watch", prefix="kv/changes/"),
         ),
-        ("aspen changes", "any uid", "changes/service/listing", call("changes.list", path="kv/open")),
+        (
+            "aspen changes",
+            "any uid",
+            "changes/service/listing forge/api",
+            call("changes.list", path="kv/open"),
+        ),
         (
             "changes by HTTP",
             "any token",

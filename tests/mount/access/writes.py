@@ -92,7 +92,10 @@ def check_writers(person):
     """Each change must be one more line of `aspen changes`, and name the person."""
     site = person.site
     site.cluster[1].sh(f"echo v | tee {KEY} {SECRET}; chmod 666 {KEY}")
-    site.admin.write("sys/policy/deletes", policy=rule("keys/*", "create", "delete"))
+    site.admin.write(
+        "sys/policy/deletes",
+        policy=rule("keys/*", "create", "delete") + rule("etcd/*", "create", "update", "delete"),
+    )
     site.admin.write(f"identity/entity/id/{person.id}", policies="work,deletes")
     counts = {KEY: 1, SECRET: 1}
     for entrance, path, writer in writes(person):

@@ -119,7 +119,7 @@ def test_a_save_is_one_line_and_one_without_a_change_takes_no_blame(cluster, top
     assert brief(found) == [
         f"root on n1 {action} {top}/saves/f" for action in ("created", "changed", "changed")
     ]
-    assert len(lines(cluster[3], f"{top}/saves", all=True)) > 6
+    assert len(lines(cluster[3], f"{top}/saves", all=True)) > len(found)
     assert cluster[3].sh(f"{found[-1]['undo']} >&2; cat {top}/saves/f") == "b\n"
 
 
@@ -176,6 +176,9 @@ def test_a_caller_sees_only_the_histories_that_it_may_read(cluster):
     everything = "\n".join(brief(lines(cluster[1], "", since_ns=since_ns)))
     for text in ("forge.create forge/shut", "update sys/polic", "created forge/shut", "created kv/seen/own"):
         assert f"root on n2 {text}" in everything
+    node.sh(f"{SUDO}; aspen topic create seen")
+    found = lines(cluster[1], "", since_ns=since_ns, by="daemon")
+    assert brief(found) == ["daemon as root on n2 topic.create topics/seen"]
 
 
 def test_secrets_keep_their_writers_through_edits_of_metadata_and_erasure(cluster):

@@ -202,10 +202,10 @@ def test_the_menu_shows_only_what_a_person_may_use(team):
         return set(person.get("/forge").texts("*[@aria-label='Site']/a"))
 
     assert menu(Visitor(team.url)) == {"Repositories"}
-    assert menu(team.person({})) == {"Cluster"}
+    assert menu(team.person({})) == {"Cluster", "Changes"}
     for title, rights in MENUS.items():
-        assert menu(team.person(rights)) == {"Cluster", title}
-    assert menu(team.person({"forge/*": "read"})) == {"Repositories", "For me", "Cluster"}
+        assert menu(team.person(rights)) == {"Cluster", "Changes", title}
+    assert menu(team.person({"forge/*": "read"})) == {"Repositories", "For me", "Cluster", "Changes"}
     assert team.person(OTHER).get("/").response.url.endswith("/secrets/secret/")
     team.mount.aspen("forge", "create", "open", "--reader", "anonymous")
-    assert menu(team.person({})) == {"Repositories", "Cluster"}
+    assert menu(team.person({})) == {"Repositories", "Cluster", "Changes"}

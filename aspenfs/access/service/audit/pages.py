@@ -8,6 +8,7 @@ the first and the last line are read.
 import json
 import re
 from collections.abc import Hashable, Mapping, Sequence
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -18,7 +19,7 @@ from aspenfs.access.core.audit.repeats import JoinedReads, Record, first_time
 from aspenfs.access.core.identity.labels import ANONYMOUS
 from aspenfs.access.service.audit import condensed
 from aspenfs.access.service.audit.condensed import CONDENSED, DAMAGE, WAITING, numbered
-from aspenfs.host.accounts import find_account
+from aspenfs.host.accounts import find_account, user_name
 from aspenfs.limits import MIB
 
 PAGE_BYTES: Final = 1 * MIB
@@ -138,6 +139,7 @@ class _Page:
         self._count = count
         self._joins = joins
         self._only_changes = only_changes
+        self._user_name = cache(user_name)
         self._found = JoinedReads()
         self._found_bytes = 0
         # The found record that counts further lines with this `_sameness`, which then need no parsing.
@@ -184,6 +186,9 @@ class _Page:
                 if record["record"] >= before or not self._query.selects(record, self._uid):
                     continue
                 record["encrypted_path"] = encrypted.get(record["path"], "")
+                if self._only_changes and record["uid"] is not None:
+                    record["account"] = self._user_name(record["uid"])
+                    record["login"] = self._user_name(record.get("login_uid", record["uid"]))
                 if self._joins and (newer := self._found.join(record)):
                     self._repeated[_sameness(line.split(b",", 5))] = newer
                     continue

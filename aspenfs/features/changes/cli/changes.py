@@ -120,6 +120,8 @@ def _in_cluster(given: str) -> bytes:
     """Returns a path that begins with its tree. One in a mount need not exist any more."""
     if not given or given.partition("/")[0] in _TREES:
         return os.fsencode(given)
+    if given.partition("/")[0] == "secret":  # as `aspen secrets` takes it
+        return b"secrets/" + os.fsencode(given)
     whole = top = os.path.realpath(given)
     while not os.path.ismount(top):
         top = os.path.dirname(top)

@@ -88,8 +88,8 @@ def _temporary_life(changes: list[Change], at: int) -> list[Change]:
         return []
     backwards = map(changes.__getitem__, range(at, -1, -1))
     life = list(takewhile(lambda one: one.time_ns >= rename.created_ns, backwards))
-    # A key from before the list's time may be another writer's. An erased secret has no earlier lines.
-    is_whole = rename.kind == SECRET or any(one.action == CREATED for one in life)
+    # A key from before the list's time may be another writer's.
+    is_whole = any(one.action == CREATED for one in life)
     return life if is_whole and all(one.writer == rename.writer for one in life) else []
 
 

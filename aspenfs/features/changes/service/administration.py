@@ -80,14 +80,14 @@ def _change(record: Mapping[str, Any]) -> Change:
 
 
 def _writer(record: Mapping[str, Any]) -> Writer:
-    """A trail has the uids of its own host, and no names for them."""
     uid = record["uid"]
     person = record.get("entity") or record.get("holder") or ""
     if not person and record["token"]:
         person = f"token {record['token']}"
     writer = Writer() if uid is None else Writer.of_process(uid, record.get("login_uid"))
     return writer._replace(
-        account="root" if uid == 0 else "",
+        account=storable(record.get("account", "")),
+        login="" if writer.login_uid is None else storable(record.get("login", "")),
         person=storable(person),
         entity_id=record.get("entity_id", ""),
         host=storable(record["member"]),

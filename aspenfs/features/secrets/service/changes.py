@@ -140,6 +140,8 @@ class _MountHistories:
     async def _find_erased(self) -> None:
         rows = self._storage.walk(ERASURES, after=erasures_from(self._found.query.since_ns))
         while step := list(islice(rows, _STEP_ROWS)):
+            if self._found.is_enough(self._found.query.until_ns):  # only if memory runs short
+                return
             for entry in filter(None, await self._storage.get_many(step)):
                 erasure = Erasure.unpacked(entry.value)
                 if self._is_wanted(erasure.path) and not self._is_save(erasure):

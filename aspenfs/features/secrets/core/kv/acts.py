@@ -7,6 +7,7 @@ metadata any more, so it leaves a sealed `Erasure` for 30 days.
 import hashlib
 import json
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, Self
 
 from aspenfs.state_machine.attribution import Writer
@@ -17,6 +18,7 @@ ERASURE_KEPT_NS: Final = 30 * 86_400 * 10**9  # as long as the last value of a d
 WRITES: Final = ("create", "update", "patch", "import")
 REMOVALS: Final = ("delete", "rename", "destroy")
 SETTINGS: Final = "metadata"
+_WRITERS_KEPT: Final = 1024
 
 
 class SecretAct(NamedTuple):
@@ -27,6 +29,14 @@ class SecretAct(NamedTuple):
     @classmethod
     def of_fields(cls, fields: Sequence[Any]) -> Self:
         return cls(fields[0], fields[1], Writer.of_fields(fields[2]))
+
+    def as_json(self) -> str:
+        return f'["{self.operation}", {self.time_ns}, {_writer_json(self.writer)}]'
+
+
+@lru_cache(_WRITERS_KEPT)
+def _writer_json(writer: Writer) -> str:
+    return json.dumps(writer, separators=(",", ":"))
 
 
 def as_in_vault(act: SecretAct | None) -> dict[str, str] | None:

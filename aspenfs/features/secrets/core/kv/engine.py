@@ -301,6 +301,8 @@ def _show_version(version: VersionMetadata) -> dict[str, Any]:
 
 
 def _show_with_writers(version: VersionMetadata) -> dict[str, Any]:
+    if not version.acts:  # as before feature level 8
+        return _show_version(version)
     writers = {"created_by": as_in_vault(version.created_by), "deleted_by": as_in_vault(version.deleted_by)}
     return _show_version(version) | writers
 
@@ -334,7 +336,7 @@ def _show_metadata(metadata: SecretMetadata) -> JSON:
         "current_version": metadata.current,
         "oldest_version": metadata.oldest,
         "custom_metadata": metadata.custom or None,
-        "last_updated_by": as_in_vault(metadata.last_act),
+        **({"last_updated_by": as_in_vault(metadata.last_act)} if metadata.last_act else {}),
         "versions": {
             str(number): _show_with_writers(version) for number, version in metadata.versions.items()
         },
