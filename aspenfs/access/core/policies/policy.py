@@ -288,8 +288,8 @@ class Acl:
         additions = self._additions_at(path, listing=listing)
         giving = [one for one in additions if one.rule.allows & _BITS[operation]]
         if giving and not _is_free(rule, operation):
-            widest = min(giving, key=lambda one: one.rule.has_conditions)
-            return _explanation(widest.rule, [widest.policy], operation)
+            shown = min(giving, key=lambda one: one.rule.has_conditions).rule
+            return _explanation(shown, {one.policy for one in giving if one.rule == shown}, operation)
         if rule is not None:
             deciding = rule.allows & (DENY | _BITS[operation])
             names = {name for name, bits in self._sources[rule.path] if bits & deciding or not deciding}

@@ -147,8 +147,8 @@ class EditorPage:
         rows = {row.name: row for row in self._stored_rows({})}
         for row in self._rows:
             if row.is_touched:
-                # No text has this digest, so the row counts as touched whatever is in it.
-                rows[row.name] = replace(row, is_new=False, filled="outdated")
+                # No text has this digest: a row with a value from before the conflict counts as touched.
+                rows[row.name] = replace(row, is_new=False, filled="outdated" if row.filled else "")
         self._rows = list(rows.values())
 
     async def _write(self, fields: JSON) -> str:
