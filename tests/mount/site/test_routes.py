@@ -76,8 +76,9 @@ ROUTES = [
         Route(
             SECRET, f"GET {DATA}", READS, f"</textarea>{MARKUP}", {"action": action}, {"secret/*": "create"}
         )
-        for action in ("reveal", f"reveal:{FIELD}", "edit")
+        for action in ("reveal", f"reveal:{FIELD}")
     ),
+    Route(SECRET, f"GET {DATA}", READS, f"</textarea>{MARKUP}", {"action": "edit"}, WRITES),
     Route(f"{SECRET}?tab=edit", f"GET {DATA}", READS, also={"secret/data/*": "create update"}),
     Route(f"{SECRET}?tab=edit", f"PUT {DATA}", WRITES, form={"name.0": "a", "text.0": ""}, also=READS),
     Route(f"{SECRET}?tab=paste", f"PUT {DATA}", WRITES, form={"text": "b=1"}, also=READS),
