@@ -90,7 +90,7 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
     for one in sorted(records, key=lambda one: one["time"], reverse=True):
         if (one["operation"], one["path"], one["result"]) in wanted:
             name = one.get("entity") or one.get("holder") or one.get("client") or one["token"]
-            name = name or accounts.get((one["member"], one["uid"]))
+            name = name or accounts.get((one["member"], one["uid"]), "")
             name = name or ("anonymous" if one["uid"] is None else f"uid {one['uid']}")
             first = one | {"name": result["known_as"].get(name, name), "count": 0}
             last.setdefault((name, one["result"] == OK), first)["count"] += one.get("count", 1)
