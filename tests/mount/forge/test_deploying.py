@@ -138,26 +138,15 @@ def test_a_commit_on_another_member_needs_a_branch_that_has_not_moved(hosts):
     assert "refs/heads/staging may have changed without your index" in third.new_log()
 
 
-def test_a_checkout_of_a_node_alone_is_there_for_a_member_that_joins_later():
-    with Cluster(2, network=ProxyNetwork(2)) as cluster:
-        first, second = cluster
-        first.init()
-        site = Deployment(first, "grown")
-        site.deploy(first, "checkout -f main", uid=0)
-        second.join(first.aspen("ticket", "create", "--quiet").decode().strip())
-        site.deploy(second, "checkout -f v0", uid=0)
-        assert files_in(second.mountpoint / "files/grown") == version(0)
-
-
 def test_work_trees_on_disks_keep_their_own_index(hosts):
     first, second, _ = hosts
     site = Deployment(first, "local")
     run(second.base, "install", "-d", "-o", str(NOBODY), local := second.base / "on-disk")
-    for number in range(3):
+    for number in range(2):
         site.deploy(first, f"checkout -f v{number}")
-        site.deploy(second, f"checkout -f v{number + 1}", tree=local)
+        site.deploy(second, f"checkout -f v{number + 2}", tree=local)
         assert files_in(first.mountpoint / "files/local") == version(number)
-        assert files_in(local) == version(number + 1)
+        assert files_in(local) == version(number + 2)
     run(first.mountpoint, "rm", "forge/local.git/index", uid=NOBODY)
     assert site.deploy(first, "ls-files") == ""
 

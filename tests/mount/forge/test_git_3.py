@@ -48,6 +48,9 @@ def server():
         (programs / "git").write_text(WRAPPER.format(defaults=programs / "defaults", git=shutil.which("git")))
         (programs / "git").chmod(0o755)
         mount.environment["PATH"] = f"{programs}{os.pathsep}{mount.environment['PATH']}"
+        # git-lfs gets past the wrapper, and drops its variables.
+        (programs / ".gitconfig").write_text(DEFAULTS)
+        mount.environment["HOME"] = str(programs)
         server = Server(mount)
         mount.start(server.options)
         server.init_secrets()
@@ -85,9 +88,11 @@ def test_pushes_pages_merges_and_maintenance_work(server, tmp_path):
 def test_an_import_and_a_mirror_keep_the_default_branch_and_large_files(server, tmp_path):
     with_lfs = "git lfs install --local; git lfs track '*.psd'; echo logo > a.psd; git add .; git commit -m a"
     shell(server, tmp_path, f"GIT_DEFAULT_HASH=sha1 {NEW_PROJECT}; git branch main; {with_lfs}")
-    imported = server.mount.aspen("forge", "import", str(tmp_path), "imported", "--json")
+    shell(server, tmp_path, "git clone --bare . bare.git; cp -r .git/lfs bare.git/")
+    source = str(tmp_path / "bare.git")
+    imported = server.mount.aspen("forge", "import", source, "imported", "--json")
     assert json.loads(imported)["report"] == []
-    server.mount.aspen("forge", "mirror", "mirrored", str(tmp_path))
+    server.mount.aspen("forge", "mirror", "mirrored", source)
     for name in ("imported", "mirrored"):
         assert (server.mount.mountpoint / "forge" / name / "HEAD/a.psd").read_text() == "logo\n"
 

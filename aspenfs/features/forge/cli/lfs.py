@@ -44,9 +44,7 @@ def copy_objects(
             with tempfile.TemporaryDirectory(prefix="aspen-lfs-") as scratch:
                 git(scratch, "init", "--quiet", "--bare", "--template=", "--object-format=sha1")
                 git(scratch, "--git-dir=.", "fast-import", "--quiet", stdin=copying.commit_of(group))
-                fetch = ["git", "--git-dir", scratch, *copying.options(address), *copying.FETCH]
-                shown = 2 if os.isatty(2) else subprocess.DEVNULL  # its progress; errors go to stderr anyway
-                subprocess.run(fetch, cwd=scratch, env=git_variables(variables), stdout=shown, check=False)
+                _fetch(scratch, address, variables)
                 for pointer in group:
                     if _is_object(Path(scratch), pointer):
                         _store(Path(scratch), Path(path), pointer)
@@ -72,6 +70,16 @@ def copy_objects(
         return []
     advice = "keep the source; `git lfs push --all` from a clone that has them adds them"
     return [f"{copying.describe_missing(missing, cause)}; {advice}"]
+
+
+def _fetch(scratch: str, address: str, variables: Mapping[str, str]) -> None:
+    environment = git_variables(variables)
+    if copying.is_path(address):
+        Path(scratch, ".gitconfig").write_bytes(copying.config_for_paths(os.path.expanduser(b"~")))
+        environment["HOME"] = scratch
+    fetch = ["git", "--git-dir", scratch, *copying.options(address), *copying.FETCH]
+    shown = 2 if os.isatty(2) else subprocess.DEVNULL  # its progress; errors go to stderr anyway
+    subprocess.run(fetch, cwd=scratch, env=environment, stdout=shown, check=False)
 
 
 def _is_object(repository: Path, pointer: Pointer) -> bool:

@@ -1,5 +1,6 @@
 """Copies the LFS objects of a mirror, with the git-lfs of the daemon's user."""
 
+import os
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from aspenfs.state_machine import levels
 
 class LfsMirror:
     """Copies objects between a repository and `address`. `git(path, *arguments)` runs git as for the mirror.
+    It also takes another `home`.
 
     Both directions return a phrase about the objects that were not copied, or an empty string.
     """
@@ -85,8 +87,13 @@ class LfsMirror:
                 await file.write(await content.read(offset, CHUNK_BYTES_MAX))
 
     async def _run(self, path: Path, *arguments: str) -> None:
+        git = self._git
+        if copying.is_path(self._address):
+            home = os.path.expanduser(b"~")  # noqa: ASYNC240 – reads the environment
+            await trio.Path(path, ".gitconfig").write_bytes(copying.config_for_paths(home))
+            git = partial(git, home=str(path))
         try:
-            await self._git(path, *copying.options(self._address), *arguments)
+            await git(path, *copying.options(self._address), *arguments)
         except errors.NotSupported as error:
             raise errors.Unavailable(str(error)) from None
         except errors.Unavailable as error:

@@ -260,11 +260,11 @@ async def _list(path: Path, address: str) -> remotes.RemoteRefs:
     return await trio.to_thread.run_sync(remotes.read_listing, output)
 
 
-async def _git(path: Path, *arguments: str, timeout_s: int = LONG_S) -> bytes:
+async def _git(path: Path, *arguments: str, timeout_s: int = LONG_S, home: str = "") -> bytes:
     """Runs git with the configuration of the daemon's user, and returns stdout. Raises Unavailable on
     failure.
     """
-    home = os.path.expanduser("~")  # noqa: ASYNC240 – reads the environment
+    home = home or os.path.expanduser("~")  # noqa: ASYNC240 – reads the environment
     environment = {
         "HOME": home,
         "GIT_DIR": str(path),

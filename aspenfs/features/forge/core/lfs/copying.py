@@ -31,6 +31,21 @@ def options(address: str) -> list[str]:
     return [word for setting in settings for word in ("-c", setting)]
 
 
+def is_path(address: str) -> bool:
+    return address.startswith(("/", "file://"))
+
+
+def config_for_paths(home: bytes) -> bytes:
+    """Returns a .gitconfig with which git-lfs can use a bare repository by its path, also with git 3.0.
+
+    git-lfs runs git inside that repository without any variable GIT_*, so only another HOME can allow it.
+    The file includes the settings of the real `home`, such as safe.directory.
+    """
+    quoted = home.replace(b"\\", b"\\\\").replace(b'"', b'\\"')
+    included = b'[include]\npath = "%b/.config/git/config"\npath = "%b/.gitconfig"\n' % (quoted, quoted)
+    return included + b"[safe]\nbareRepository = all\n"
+
+
 def groups(wanted: Iterable[Pointer]) -> Iterator[list[Pointer]]:
     """Yields the pointers in groups to copy at once, without those whose objects are too large to store."""
     group, size = list[Pointer](), 0
