@@ -14,7 +14,9 @@ from aspenfs.access.core.audit.records import OK
 from aspenfs.state_machine.attribution import Writer, storable
 from aspenfs.stored.changes import ADMINISTRATION, Change, Findings
 
-SEARCH_S: Final = 5  # a member that hangs must not keep the other changes from the caller
+# A member that hangs must not keep the other changes from the caller. Without a quorum, the search itself
+# waits five seconds before it begins.
+SEARCH_S: Final = 8
 _DETAIL_CHARS_MAX: Final = 200
 # The paths of Vault's API that set rights, logins, engines and the seal. Logins and tokens' own use do not.
 _SETTINGS: Final = re.compile(
