@@ -26,10 +26,12 @@ from aspenfs.access.service.audit.search import AuditSearch
 from aspenfs.access.service.audit.trail import files
 from aspenfs.access.service.inquiry import Inquiry
 from aspenfs.access.service.rpc import audit_commands
+from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX
 from tests.access.service.audit.place import Place
 from tests.support.control.calling import REFUSED, Aspen
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.memory_trail import audited
+from tests.support.sizes import long_only
 
 READ = AuditRecord("read", "forge/db", version=1, uid=33, gid=33)
 ALL = 2**62
@@ -189,3 +191,17 @@ async def test_no_frequent_caller_hides_another(tmp_path):
     shown = newest_of_each(records[::-1], 3)
     assert [(one["uid"], one.get("count")) for one in shown] == [(1000, None), (33, None), (33, 1000)]
     assert result["looks_back_to"] == shown[0]["time"]
+
+
+@long_only
+def test_as_many_files_as_a_year_of_reads_fills_displace_no_record(place):
+    """A file condenses to the same size however many repetitions it has, so these are short."""
+    trail = place.open(files_max=2)
+    count = 365 * 86_400 * 400 // AUDIT_FILE_BYTES  # a record has under 400 bytes
+    for version in range(1, count + 1):
+        write(place, trail, READ._replace(operation="update", uid=1000, version=version), *[READ] * 180)
+        if version % 5 == 0:
+            condense_waiting(place.directory, ChainLink(), AUDIT_FILES_MAX * AUDIT_FILE_BYTES, 0)
+    assert len(condensed_files(place.directory)) >= count
+    assert [one["version"] for one in found(place, name="ann", account="1000")] == list(range(1, count + 1))
+    assert "none is missing" in Aspen(place.directory.parent)("audit verify")
