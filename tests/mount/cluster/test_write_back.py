@@ -23,6 +23,7 @@ from tests.support.waiting import pause, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
+HOSTS = cases("member", long=["client"])  # a client's calls take half a minute to time out
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(400)]
 
 # Locks and maps a file, and then prints the value of each line, or "failed".
@@ -61,13 +62,15 @@ def mapping(stack, path):
 
 @pytest.fixture
 def scene():
-    """Yields the member whose pause is the outage, a member and a client, and a stack for programs."""
+    """Yields the member whose pause is the outage, the `HOSTS`, and a stack for programs."""
     with ExitStack() as stack:
         cluster = stack.enter_context(Cluster(2, network=Loopback(2)))
-        open_secrets(cluster.start())
-        client = stack.enter_context(closing(ClientHost(1, cluster[1].network)))
-        client.attach(make_export(cluster[1], "all", "files"))
-        yield cluster[1], [cluster[2], client], stack
+        hosts = [cluster.start()[2]]
+        if "client" in HOSTS:
+            open_secrets(cluster)
+            client = stack.enter_context(closing(ClientHost(1, cluster[1].network)))
+            hosts.append(client.attach(make_export(cluster[1], "all", "files")))
+        yield cluster[1], hosts, stack
         cluster[1].resume()
 
 
@@ -94,10 +97,10 @@ def test_the_pages_of_an_idle_and_of_a_killed_program_are_stored_after_an_outage
     if event != "none":
         at_once(*(getattr(host, event) for host in hosts))
     other.resume()
-    assert [says(program, "stored()") for program in idle] == ["new"] * 2
+    assert [says(program, "stored()") for program in idle] == ["new"] * len(hosts)
     for program in killed:
         program.wait(WAIT_S)
-    assert other.sh("cat files/idle? files/killed?").split() == ["new"] * 4
+    assert other.sh("cat files/idle? files/killed?").split() == ["new"] * 2 * len(hosts)
 
 
 @long_only
