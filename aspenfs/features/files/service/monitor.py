@@ -10,6 +10,7 @@ from aspenfs.features.files.core.directory_paths import DirectoryPaths, find_dir
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.host import conditions
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.vfs.tasks import Tasks
 
 _FULL_PERCENT: Final = 90  # a write that does not fit is refused whole, so the usage rarely reaches 100%
@@ -22,7 +23,7 @@ class FilesMonitor:
         self._fullest_path = b""  # as it was last looked up
         self._is_looking_up = False
 
-    def warnings(self) -> list[conditions.Finding]:
+    def warnings(self) -> list[ClusterProblem]:
         return [*self._tree.trash_space.warnings(), *self._quota_warnings()]
 
     def series(self) -> dict[str, float]:
