@@ -27,7 +27,7 @@ class FilesMonitor:
         return [*self._tree.trash_space.warnings(), *self._quota_warnings()]
 
     def series(self) -> dict[str, float]:
-        found = dict(self._tree.trash_space.series())
+        found: dict[str, float] = {}
         with suppress(errors.Corrupt, errors.Diverged):  # the status reports these
             found["quotas_full"] = len(self._full_quotas())
         return found

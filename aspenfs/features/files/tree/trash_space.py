@@ -9,7 +9,7 @@ the same versions.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -19,7 +19,6 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.manager import ITEMS_A_STEP, Trash
 from aspenfs.features.files.core.trash.rows import TrashItem
 from aspenfs.host import conditions
-from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import CHUNK_SEGMENT_BYTES, MIB
 from aspenfs.vfs.tree import Usage
 
@@ -38,7 +37,7 @@ class Version(NamedTuple):
 
 
 class TrashSpace:
-    """The `Monitor` of files/. Call `relieve` every few seconds, on each member."""
+    """Watches one member's disk. Call `relieve` every few seconds."""
 
     def __init__(self, trash: Trash, usage: Callable[[], Usage]) -> None:
         self._trash = trash
@@ -122,9 +121,9 @@ class TrashSpace:
     def _is_paused(self) -> bool:
         return self._store.get(layout.PRUNING_PAUSED_KEY) is not None
 
-    # --- Monitor ---
+    # --- the status ---
 
-    def warnings(self) -> Sequence[ClusterProblem]:
+    def warnings(self) -> Sequence[conditions.Finding]:
         if not self._held_bytes or not self._lacking_bytes():
             return ()
         usage = self._usage()
@@ -145,9 +144,6 @@ class TrashSpace:
                 steps.append("nothing expires until `aspen pruning resume`")
         steps.append("`aspen trash list` shows what it holds, and `aspen trash empty PATH` deletes that")
         return "; ".join(steps)
-
-    def series(self) -> Mapping[str, float]:
-        return {}
 
 
 def _choose(names: Iterable[list[Version]], wanted_bytes: int) -> list[Version]:
