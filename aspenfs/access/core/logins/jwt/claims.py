@@ -84,6 +84,8 @@ def _email(claims: JSON) -> ProviderEmail | None:
     address = claims.get("email")
     if not isinstance(address, str) or not 0 < len(address) <= _EMAIL_CHARS_MAX or not address.isprintable():
         return None
+    if not set(address).isdisjoint(" <>"):  # it could pose as two, of which only the last is marked
+        return None
     return ProviderEmail(address, claims.get("email_verified") in (True, "true"))  # some send it as text
 
 

@@ -19,6 +19,7 @@ def test_an_entity_shows_the_address_of_its_last_login():
                 ({"email": ADDRESS, "email_verified": "false"}, [(ADDRESS, False)]),
                 ({"email": "\u202egro.elpmaxe"}, []),
                 ({"email": ADDRESS}, [(ADDRESS, False)]),
+                ({"email": f"{ADDRESS}> <other@example.org"}, []),
                 ({"email": [ADDRESS]}, []),
             ):
                 id_ = (await node.login(issuer.token(GITHUB | claims)))["entity_id"]
