@@ -1,4 +1,4 @@
-"""What secrets/ offers to other features: its files for a client, a KV mount's kind, and SSH authorities."""
+"""What secrets/ offers to other features: its files for a client, its changes, mounts and SSH authorities."""
 
 from typing import Final, Protocol
 
