@@ -103,10 +103,9 @@ class Rewriter:
         if not is_symlink(then):
             narrowed = self._within(owner, self._limits(key, value, directories))
             if narrowed != owner:
-                attributes[MODE] = stat.S_IMODE(narrowed.mode)
-                notes.append(
-                    f"its mode becomes {attributes[MODE]:04o}, so that the value gets no new readers"
-                )
+                mode = stat.S_IMODE(narrowed.mode)
+                attributes[MODE] = mode
+                notes.append(f"its mode becomes {mode:04o}, so that the value gets no new readers")
             path = path_of(key, is_directory=space.is_stored(key + b"/"))
             for_former_readers = self._reopen(path, narrowed, self._owner(then.attributes))
             reopen += for_former_readers or self._reopen(path, narrowed, owner)
