@@ -178,6 +178,7 @@ async def test_a_hook_behind_the_journal_gets_one_gap_and_goes_on(scene: Scene) 
     assert [event.type for event in await scene.deliveries(3)] == ["gap", "kv.write"]
     assert await scene.deliveries(3) == []
     assert scene.registry.progress("h").gaps == 1
+    assert scene.registry.progress("h").last_gap_ns
 
 
 @staged
