@@ -118,7 +118,7 @@
 
         - name: Save them in a new private file
           ansible.builtin.shell:
-            cmd: set -C; umask 077; cat > {{ aspen_keys_file | quote }} && sync
+            cmd: set -C; umask 077; cat > {{ aspen_keys_file | expanduser | quote }} && sync
             stdin: "{{ key_text.content | b64decode }}"
             stdin_add_newline: false
           delegate_to: localhost
@@ -150,7 +150,7 @@
   serial: 1
   tasks:
     - name: Join this host
-      when: inventory_hostname not in aspen_members
+      when: inventory_hostname not in aspen_members and not ansible_check_mode
       block:
         - name: Create a ticket
           ansible.builtin.command: aspen ticket create --setup --json
@@ -185,7 +185,9 @@
           always:
             - name: Report why the host has not joined
               ansible.builtin.fail:
-                msg: "{{ joined.stderr | default('The connection to the host was lost.') }}"
+                msg:
+                  - "{{ joined.stderr | default('The connection to the host was lost.') }}"
+                  - Correct that, and run the playbook again. It makes a new ticket.
 
 - name: Fill the cluster, and schedule its backups
   hosts: aspen[0]
@@ -218,11 +220,11 @@
     - name: Keep backups
       when: aspen_backup_disk | length > 0
       vars:
-        directory: "{{ aspen_backup_disk | normpath }}/{{ aspen_cluster }}"
+        directory: "{{ aspen_backup_disk.rstrip('/') }}/{{ aspen_cluster }}"
       block:
         # A rebuilt host has no record of the disk, and would write to its own.
         - name: Require that the disk for the backups is mounted
-          ansible.builtin.command: mountpoint --nofollow {{ aspen_backup_disk | normpath | quote }}
+          ansible.builtin.command: mountpoint --nofollow {{ aspen_backup_disk.rstrip('/') | quote }}
           changed_when: false
 
         - name: Read the schedule

@@ -5,6 +5,7 @@ aspen:
     b:
     c:
   vars:
+    ansible_user: root  # or a user who may use sudo
     aspen_cluster: demo
     aspen_mountpoint: /mnt/aspen
 

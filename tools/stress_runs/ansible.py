@@ -19,7 +19,8 @@ from tools.harness.dispatch import CLEANUP
 from tools.stress_runs import container
 from tools.stress_runs.production import UNIT, DiskHost
 
-PACKAGES = f"{container.PACKAGES},openssh-server,ansible-core,python3-apt,ca-certificates"
+# debootstrap cannot resolve the virtual package by which Ansible needs cffi.
+PACKAGES = f"{container.PACKAGES},openssh-server,ansible-core,python3-cffi-backend,python3-apt"
 NODES = {"a": 1, "b": 2, "c": 3, "control": 4}  # each host's number in the network
 PLAY_S = 900
 CREATE = "-e aspen_create=true"
@@ -159,7 +160,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def build_package() -> Path:
     folder = Path(CLEANUP.enter_context(tempfile.TemporaryDirectory(prefix="aspen-ansible-")))
-    subprocess.run([ROOT / "tools/package", "--output", folder], check=True)
+    subprocess.run([ROOT / "tools/package", "--uncompressed", "--output", folder], check=True)
     return next(folder.glob("*.deb"))
 
 
