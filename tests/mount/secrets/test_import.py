@@ -253,7 +253,7 @@ def test_a_mount_of_version_1_stays_one_for_commands_and_files(here: Mount, tmp_
     assert aspen("secrets ls old") == "a\na/\n"
     aspen("secrets allow 65534 old/a/")
     assert aspen("secrets policy show user-65534").startswith(
-        'path "old/a/*" { capabilities = ["read", "list"] }\n'
+        'path "old/a/*" { capabilities = ["read", "list"], additive = true }\n'
     )
     aspen("secrets rm old/a")
     assert "no such secret" in aspen("secrets rm old/a", REFUSED)

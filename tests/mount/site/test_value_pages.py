@@ -317,9 +317,9 @@ def test_a_pasted_file_that_sops_has_encrypted_is_refused(team, tmp_path):
     assert not (team.mount.mountpoint / "secrets/secret/encrypted").exists()
 
 
-@pytest.mark.parametrize("name", ["a*", "+/b", "{{identity.entity.name}}"])
-def test_a_name_that_is_a_pattern_is_not_shared(team, name):
-    assert "for a pattern" in team.admin.post(f"/secrets/secret/{name}?tab=access", {"name": "admin"}).text()
+@pytest.mark.parametrize("name", ["a*", "+/b", "a%20", "{{identity.entity.name}}"])
+def test_a_name_that_would_mean_other_secrets_is_not_shared(team, name):
+    assert "rename it" in team.admin.post(f"/secrets/secret/{name}?tab=access", {"name": "admin"}).text()
 
 
 @pytest.mark.parametrize(("top", "listed"), [("/secrets/secret", "secret/metadata"), ("/keys", "keys")])

@@ -1,9 +1,9 @@
 """Adds and removes the paths of `aspen secrets allow`, each request in one transaction.
 
 A *grant* is a rule of auth/unix and a policy of the same name. A user has one for each set of hosts:
-user-ann, user-ann.grant-2, and so on. So no request changes the hosts of a rule.
-Lines that somebody has added to such a policy stay as they are. What the first rule or
-its policy denies is copied into a new grant for other hosts, where it would not hold otherwise.
+user-ann, user-ann.grant-2, and so on. So no request changes the hosts of a rule. Lines that somebody has
+added to such a policy stay as they are. What the first rule or its policy denies is copied into a new grant
+for other hosts, where it would not hold otherwise.
 
 A request with `account` makes grants that are bound to that name (`account_names.py`), apart from older ones.
 """

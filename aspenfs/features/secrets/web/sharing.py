@@ -28,6 +28,8 @@ async def share(visit: Visit, place: SecretPlace) -> str:
     require_recent(visit)
     if _PATTERN.search(place.path(place.name)):
         raise errors.InvalidArgument("a policy would take this name for a pattern: rename it first")
+    if place.name != place.name.rstrip():  # the API trims each path, and would share another secret
+        raise errors.InvalidArgument("a name that ends with white space cannot be shared: rename it first")
     name = f"{place.name}*" if place.is_folder else place.name
     stops = visit.form.get("action") == "disallow"
     writes = not stops and visit.form.get("right") == "write"
