@@ -166,7 +166,7 @@ Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and
     default=TIMEOUT_SECONDS,
     show_default=True,
     callback=_clamp_timeout,
-    help="How long to wait for the daemon's answer.",
+    help="How long to wait for a silent daemon. Work that grows with the data may take longer.",
 )
 @click.option(
     "--version",

@@ -56,7 +56,7 @@ HELP: Final = {
     # --- log and state ---
     "newest_revision": "Newest revision on this node, committed or not.",
     "committed_revision": "Newest revision that this node knows to be committed.",
-    "applied_index": "Index of the last log entry that is written to the state file.",
+    "applied_index": "Index of the last log entry in the state file. At rest it lags by up to 30 s.",
     "durable_index": "Index of the last log entry that is synced to this node's disk.",
     "state_durable": "Index of the last log entry whose effects in the state file survive a power loss.",
     "wal_first": "Index of the oldest entry in the log on disk.",
