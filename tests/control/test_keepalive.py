@@ -3,7 +3,6 @@
 from contextlib import contextmanager
 
 import pytest
-import trio
 
 from aspenfs import errors
 from aspenfs.cli import check
@@ -13,6 +12,7 @@ from aspenfs.control.protocol import ControlRequest
 from tests.support.control.controlled import Daemon, Raw, short_directory
 from tests.support.daemon.unmounted_node import opened
 from tests.support.forge.hosted import in_trio
+from tests.support.waiting import trio_pause
 
 TIMEOUT_S = 1.0
 
@@ -25,7 +25,7 @@ def frequent_keepalives(monkeypatch):
 async def work(call):
     if call.params.get("reports"):
         call.report("checking chunks", 37, 100)
-    await trio.sleep(call.params.get("seconds", 1.5 * TIMEOUT_S))
+    await trio_pause(call.params.get("seconds", 1.5 * TIMEOUT_S))
     return "done"
 
 

@@ -16,7 +16,7 @@ from aspenfs.host import recurring
 EXEMPT = {
     "it serves a connection, a request or a command, whose caller gets the error": """
         cluster/peers/channel:_write cluster/peers/channel:_watch_silence cluster/peers/server:_read
-        control/fast_path:run control/keepalive:beat control/notices:send daemon/status/requests:_top
+        control/fast_path:run control/keepalive:keep_sending control/notices:send daemon/status/requests:_top
         daemon/status/requests:_log events/web/events:_follow features/etcd/service/api:keep_checking
         features/etcd/service/callers:keep_checking features/etcd/service/locks:observe
         features/etcd/service/watches:watch features/forge/service/pack_cache:watch
