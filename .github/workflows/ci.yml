@@ -16,6 +16,8 @@ jobs:
           persist-credentials: false
       - name: Load the kernel modules that the tests need
         run: sudo modprobe -a fuse loop btrfs
+      - name: Let ordinary users make user namespaces, which Ubuntu forbids
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # The tests need mounts, loop devices, network namespaces, and a /tmp that is no overlay.
       - name: Run all tests on Debian 12
         run: >-
