@@ -79,8 +79,7 @@ class Turns:
     def take(self, read_inputs: Callable[[], InputState]) -> None:
         """Gets the lock, or raises Failure with the reason to wait."""
         if self._suspect:
-            self._require_untried()
-            self._suspect = None
+            self._forget_if_untried()
         if not self._lock():
             raise Failure("another host has its turn")
         self.observe(read_inputs)
@@ -120,14 +119,15 @@ class Turns:
             raise Failure(f"{shown(self._path)} has other content, which a turn would erase", advice=_ADVICE)
         return line
 
-    def _require_untried(self) -> None:
-        """Raises Failure unless the line's host has left its turn before it applied the change."""
+    def _forget_if_untried(self) -> None:
+        """Ends the suspicion if the line's host has left before it applied the change, or raises Failure."""
         turn = escape_bytes(self._seen)
         with open(self._path, "rb") as file, suppress(BlockingIOError):
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             content = file.read(_LINE_BYTES_MAX)
             fcntl.flock(file, fcntl.LOCK_UN)  # close(2) may return before its release, and `take` locks next
             if content == self._seen:  # which has no newline
+                self._suspect = None
                 return
             if content.strip() == self._seen:
                 raise Failure(
