@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import signal
 import subprocess
 import time
 from collections.abc import Iterator
@@ -14,9 +15,12 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
+from aspenfs.features.secrets.cli import secrets as commands
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 from tests.support.mount.mounting import BIN, Mount
 from tests.support.waiting import wait_for
+
+FULL = OSError(errno.ENOSPC, "No space left on device")
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +94,7 @@ def test_a_rekey_takes_effect_only_with_a_new_file_of_its_shares(alone, aspen, s
     aspen(f"{rekey} -", USAGE, former)
     assert "2 shares are needed" in aspen(f"{rekey} {file}", REFUSED, shares[0])
     with monkeypatch.context() as patch:
-        patch.setattr("os.fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        patch.setattr("aspenfs.host.user_files.sync", Mock(side_effect=[None, FULL]))  # after the trial
         assert "keep the former shares" in aspen(f"{rekey} {file}", REFUSED, former)
     assert not file.exists()
 
@@ -99,6 +103,56 @@ def test_a_rekey_takes_effect_only_with_a_new_file_of_its_shares(alone, aspen, s
     shares[:] = file.read_text().splitlines(keepends=True)
     aspen("secrets seal")
     assert "are open" in aspen("secrets unseal", stdin=file.read_text())
+
+
+def test_output_on_a_full_disk_stops_the_command_before_its_request(alone, aspen, monkeypatch):
+    monkeypatch.setattr("os.fsync", Mock(side_effect=FULL))
+    before = aspen("secrets list auth/token/accessors")
+    assert "No space" in aspen(f"secrets write auth/token/create --output {alone.base}/full", REFUSED)
+    assert aspen("secrets list auth/token/accessors") == before
+    assert not (alone.base / "full").exists()
+
+
+def test_output_has_the_whole_answer_after_a_mistyped_field(alone, aspen):
+    file = alone.base / "mistyped"
+    assert "whole answer" in aspen(f"secrets write auth/token/create --field tokn --output {file}", REFUSED)
+    assert json.loads(file.read_text())["client_token"]
+
+
+def test_output_of_an_abandoned_rekey_spares_a_later_file_of_that_name(alone, aspen, monkeypatch):
+    file = alone.base / "abandoned"
+
+    def wait_at_the_prompt(*_):
+        file.unlink()
+        file.write_text("the shares of another run")
+
+    monkeypatch.setattr(commands, "_next_share", wait_at_the_prompt)
+    aspen(f"secrets rekey --output {file}", REFUSED)
+    assert file.read_text() == "the shares of another run"
+
+
+def test_output_that_a_killed_command_has_left_is_not_taken_for_shares(alone, aspen):
+    (alone.base / "left").touch()
+    assert "it is empty" in aspen(f"secrets init --output {alone.base}/left", REFUSED)
+
+
+def test_output_has_the_shares_in_force_after_a_late_ctrl_c(alone, aspen, shares, monkeypatch):
+    file = alone.base / "interrupted"
+    confirm = commands._confirm_rekey
+
+    def interrupted(*arguments):
+        signal.raise_signal(signal.SIGINT)
+        confirm(*arguments)
+
+    monkeypatch.setattr(commands, "_confirm_rekey", interrupted)
+    former = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    try:
+        aspen(f"secrets rekey --shares 2 --threshold 2 --output {file}", 130, "".join(shares))
+    finally:
+        signal.signal(signal.SIGINT, former)
+    aspen("secrets seal")
+    assert "are open" in aspen("secrets unseal", stdin=file.read_text())
+    shares[:] = file.read_text().splitlines(keepends=True)
 
 
 def test_a_token_is_saved_in_a_new_file(alone, aspen):

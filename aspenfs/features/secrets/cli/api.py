@@ -164,9 +164,20 @@ def write(
     Use --output for an answer that you get only once, such as a token, shares or a private key.
     """
     data = read_fields(fields)
+    advice = "the request has taken effect, but its answer is lost"
     with OutputFile(output) as destination:
+        destination.defer_signals()
         response = ask(settings, "update", path, data)
-        with destination.capture("the request has taken effect, but its answer is lost"):
+        answer = response["auth"] or response["data"]
+        is_field_missing = answer and field is not None and field not in answer
+        if output is not None and is_field_missing:  # a typo must not cost the only copy of a key
+            with destination.capture(advice):
+                show(response, None, as_json=True)
+            raise Failure(
+                f"there is no field {field!r}; there are {', '.join(answer)}",
+                advice=f"the request has taken effect, and {output} has its whole answer",
+            )
+        with destination.capture(advice):
             show(response, field, as_json, raw)
 
 
