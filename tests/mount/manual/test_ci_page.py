@@ -126,6 +126,15 @@ def test_the_recipe_builds_each_commit_once_and_outlasts_its_worker(server):
     type_session(node, 2)
     assert len(events("ci")) == 3
 
+    # As a writer, a build could approve and merge its own patch.
+    node.call("forge.set", name="team/app", writers=["*"])
+    push("echo third >> {builds}")
+    node.aspen("patch", "create", "team/app", "tests", "--as", "bin")
+    with worker(node):
+        assert wait_for(lambda: states()[5:], 60)
+    assert states()[5:] == ["error"]
+    assert "third" not in builds.read_text()
+
 
 def test_the_hooks_for_a_chat_and_for_another_server_are_valid(server):
     for command in re.findall(r"(?s)```sh\n(.*?)```", PAGE):
