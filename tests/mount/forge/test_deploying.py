@@ -1,8 +1,10 @@
 """Deploys from the forge, on changing hosts, equal a fresh clone, or the same commands on a disk."""
 
 import fcntl
+import os
 import random
 import re
+import time
 from functools import partial
 
 import pytest
@@ -149,6 +151,51 @@ def test_work_trees_on_disks_keep_their_own_index(hosts):
         assert files_in(local) == version(number + 2)
     run(first.mountpoint, "rm", "forge/local.git/index", uid=NOBODY)
     assert site.deploy(first, "ls-files") == ""
+
+
+def test_a_large_index_without_a_tree_follows_its_user(hosts):
+    first, second, _ = hosts
+    site = Deployment(first, "large")
+    site.deploy(first, "checkout -f main -- .")
+    # These entries make the index larger than a row, and need no files.
+    blob = site.bare(first, "rev-parse main:f")
+    chance = random.Random(SEED)
+    listing = first.base / "entries"
+    listing.write_text("".join(f"100644 {blob}\tz{chance.randbytes(100).hex()}\n" for _ in range(12_000)))
+    add = f'git "$@" update-index --index-info < {listing}'
+    assert not run(first.base, "sh", "-c", add, "sh", *site.options(first.mountpoint), uid=NOBODY).returncode
+    site.deploy(second, "clean -fd")
+    assert files_in(first.mountpoint / "files/large") == version(3)
+    assert len(site.deploy(second, "ls-files").split()) == 12_002
+
+
+def test_a_file_with_skip_worktree_keeps_its_changes_on_another_member(hosts):
+    first, second, _ = hosts
+    site = Deployment(first, "skipped")
+    site.deploy(first, "checkout -f main")
+    settings = first.mountpoint / "files/skipped/f"
+    settings.write_text("production")
+    site.deploy(first, "update-index --skip-worktree f")
+    for node in (first, second):
+        site.deploy(node, "reset --hard")
+        assert settings.read_text() == "production"
+
+
+def test_an_index_of_release_0_6_0_is_replicated_though_the_mount_has_a_new_device(hosts):
+    first, second, _ = hosts
+    site = Deployment(first, "rebooted")
+    site.deploy(first, "checkout -f v0", uid=0)
+    index = first.mountpoint / "forge/rebooted.git/index"
+    content = bytearray(index.read_bytes())
+    saved = next(path for path in first.state.glob("**/*-indexes/*-0") if path.read_bytes() == content)
+    index.unlink()
+    # That release has left only this file. Its first entry has the device of an earlier mount.
+    content[28:32] = os.makedev(0, 99_999).to_bytes(4)
+    saved.write_bytes(content)
+    os.utime(saved, (time.time() + 60,) * 2)  # or git would distrust the entries of such new files
+    site.deploy(first, "checkout -f v0", uid=0)
+    site.deploy(second, "checkout -f v1", uid=0)
+    assert files_in(first.mountpoint / "files/rebooted") == version(1)
 
 
 def test_a_pruned_checkout_stops_no_command_and_moves_no_branch(hosts):

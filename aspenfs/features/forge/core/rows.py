@@ -23,7 +23,7 @@ COLLECTION: Final = KEYSPACE + b"C"  # id -> the state of its garbage collection
 MIRROR: Final = KEYSPACE + b"M"  # id -> its mirroring
 GIT_CONFIG: Final = KEYSPACE + b"G"  # id, uid -> the user's own part of `config`
 OWN_HEAD: Final = KEYSPACE + b"H"  # id, uid -> what HEAD says to that user's git
-CHECKED_OUT: Final = KEYSPACE + b"W"  # id, uid -> CheckedOut
+CHECKED_OUT: Final = KEYSPACE + b"W"  # id, uid -> CheckedOut; with digest, offset -> part of its index
 # Git LFS: docs/dev/design/forge.md.
 LFS_OBJECT: Final = KEYSPACE + b"L"  # id, oid -> LfsObject
 LFS_PART: Final = KEYSPACE + b"Q"  # id, upload, number -> digests

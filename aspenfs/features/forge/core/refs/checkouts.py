@@ -1,9 +1,10 @@
-"""The two rows of a user's checkouts with `git --work-tree`: their own HEAD, and what they last checked out
+"""The rows of a user's checkouts with `git --work-tree`: their own HEAD, and what they last checked out
 into the mount. `tree/bare/own_head.py` and `tree/bare/replicated_index.py` show them to git.
 """
 
+import zlib
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -12,21 +13,24 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.refs import host_heads
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.txn_builder import retry_of
+from aspenfs.limits import KIB
 from aspenfs.state_machine import levels
-from aspenfs.state_machine.types import Operation, delete, delete_range, prefix_end, put
+from aspenfs.state_machine.types import Compare, Operation, delete_range, exists, prefix_end, put
+
+_PART_BYTES: Final = 256 * KIB  # of an index, in one row and one step of the loop
 
 
 class CheckedOut(NamedTuple):
-    """The content of a git index: the id of a `tree` in hex, or else the whole `index_file`. The other one
-    is empty. `time_ns` is when git wrote the index.
+    """The content of a git index: the id of a `tree` in hex, or else the `digest` of the whole file, whose
+    parts are further rows. The other one is empty. `time_ns` is when git wrote the index.
     """
 
     tree: bytes
-    index_file: bytes
+    digest: bytes
     time_ns: int
 
     def has_same_files(self, other: "CheckedOut") -> bool:
-        return self.tree == other.tree and self.index_file == other.index_file
+        return self.tree == other.tree and self.digest == other.digest
 
 
 def are_replicated(repository: Repository) -> bool:
@@ -68,15 +72,56 @@ def checked_out(repository: Repository, uid: int) -> CheckedOut | None:
     return CheckedOut(*msgpack.unpackb(row.value)) if row else None
 
 
-async def set_checked_out(repository: Repository, uid: int, new: CheckedOut) -> None:
+async def stored_index(repository: Repository, uid: int, digest: bytes) -> bytes:
+    """Returns a whole index. The caller must not await between `checked_out` and this call."""
+    start = _key(rows.CHECKED_OUT, repository, uid) + digest
+    parts = []
+    for _, row in repository.store.range(start, prefix_end(start)):
+        parts.append(zlib.decompress(row.value))
+        await repository.chunks.yield_to_loop()
+    return b"".join(parts)
+
+
+async def set_checked_out(repository: Repository, uid: int, new: CheckedOut, index: bytes) -> None:
+    """Records `new`, which describes `index`."""
     former = checked_out(repository, uid)
-    if former is None or not former.has_same_files(new):
-        await _store(repository, put(_key(rows.CHECKED_OUT, repository, uid), msgpack.packb(new)))
+    if former is not None and former.has_same_files(new):
+        return
+    key = _key(rows.CHECKED_OUT, repository, uid)
+    retry = retry_of("the index")
+    while retry.attempt():
+        if await _try_to_replace(repository, key, new, index if new.digest else b""):
+            return
+
+
+async def _try_to_replace(repository: Repository, key: bytes, new: CheckedOut, index: bytes) -> bool:
+    """Writes the parts of an index, and then the row that names them.
+
+    That last step deletes all other parts, even those that another host is still writing. So each step
+    requires the part before it, and the host that has lost its parts gets False.
+    """
+    start = key + (new.digest or new.tree)
+    has_earlier_parts: list[Compare] = []
+    for offset in range(0, len(index), _PART_BYTES):
+        part_key = start + offset.to_bytes(4, "big")
+        part = put(part_key, zlib.compress(index[offset : offset + _PART_BYTES], 1))
+        stored = await repository.store.txn([repository.still_exists(), *has_earlier_parts], [part])
+        if not stored.succeeded:
+            return False
+        has_earlier_parts = [exists(part_key)]
+        await repository.chunks.yield_to_loop()
+    operations = [
+        put(key, msgpack.packb(new)),
+        delete_range(key + b"\0", start),
+        delete_range(prefix_end(start), prefix_end(key)),
+    ]
+    return (await repository.store.txn([repository.still_exists(), *has_earlier_parts], operations)).succeeded
 
 
 async def forget_checked_out(repository: Repository, uid: int) -> None:
     if checked_out(repository, uid) is not None:
-        await _store(repository, delete(_key(rows.CHECKED_OUT, repository, uid)))
+        key = _key(rows.CHECKED_OUT, repository, uid)
+        await _store(repository, delete_range(key, prefix_end(key)))
 
 
 async def _store(repository: Repository, operation: Operation) -> None:

@@ -3,11 +3,14 @@
 Git deletes only the files that its index lists, and `git clean` all the others. So the index of a work tree
 that hosts share must be shared too. It is replicated as the id of its tree, from which another host makes it
 anew. After `git add`, a mixed reset or a checkout of paths, git knows no tree, so the index is stored whole.
+So is one with flags that a tree lacks, such as skip-worktree.
 
 The index of a work tree on a host's own disk stays on that host. The format is in gitformat-index(5).
 """
 
+import hashlib
 import logging
+import os
 import re
 from typing import Final
 
@@ -16,11 +19,11 @@ from aspenfs.features.forge.core.refs import checkouts
 from aspenfs.features.forge.core.refs.checkouts import CheckedOut
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile
-from aspenfs.limits import KIB
+from aspenfs.vfs.tree import Caller
 
 log = logging.getLogger(__name__)
 
-STORED_INDEX_BYTES_MAX: Final = 512 * KIB  # some 5,000 files, in one row
+_PLAIN_HEADER: Final = b"DIRC\0\0\0\2"  # git writes a later version if an entry has extended flags
 _ENTRY_COUNT: Final = slice(8, 12)
 _FIRST_STAT: Final = slice(12, 36)  # times, device and inode of the first entry's file
 _FIRST_DEVICE: Final = slice(28, 32)
@@ -30,9 +33,10 @@ _ROOT_TREE: Final = re.compile(rb"TREE.{4}\0\d+ \d+\n(.{20})", re.DOTALL)  # the
 class ReplicatedIndex:
     """The index of one user in one repository, during one call of git."""
 
-    def __init__(self, repository: Repository, uid: int, host: ForgeHost) -> None:
+    def __init__(self, repository: Repository, caller: Caller, host: ForgeHost) -> None:
         self._repository = repository
-        self._uid = uid
+        self._uid = caller.uid
+        self._thread = caller.pid
         self._host = host
 
     async def publish(self, index: LocalFile, former: LocalFile | None) -> None:
@@ -42,16 +46,10 @@ class ReplicatedIndex:
         is_entry_kept = content[_FIRST_STAT] in _content(former)
         is_in_mount = self._is_in_mount(content, is_device_current=not is_entry_kept)
         if is_in_mount and await checkouts.try_to_replicate(self._repository):
-            await self._store(_describe(content, index.time_ns))
+            new = _describe(content, index.time_ns)
+            await checkouts.set_checked_out(self._repository, self._uid, new, content)
         if is_in_mount is not None:
             await self._host.indexes.set_in_mount(self._repository.id, self._uid, is_in_mount)
-
-    async def _store(self, new: CheckedOut) -> None:
-        if len(new.index_file) <= STORED_INDEX_BYTES_MAX:
-            await checkouts.set_checked_out(self._repository, self._uid, new)
-        else:
-            self._log_unshared("it has staged changes, and is too large")
-            await checkouts.forget_checked_out(self._repository, self._uid)  # or it would replace this one
 
     async def replacement(self, own: LocalFile | None) -> tuple[bytes, int] | None:
         """Returns the content and time of the index that another host has published, unless `own` will do."""
@@ -62,7 +60,10 @@ class ReplicatedIndex:
         if wanted.has_same_files(_describe(content, 0)) or self._is_in_mount(content) is False:
             return None
         try:
-            made = wanted.index_file or await self._host.index_of(self._repository, wanted.tree)
+            if wanted.digest:
+                made = await checkouts.stored_index(self._repository, self._uid, wanted.digest)
+            else:
+                made = await self._host.index_of(self._repository, wanted.tree)
         except (errors.NotFound, errors.NotSupported, errors.TooLarge) as error:
             # Such an error lasts, so it would also stop the checkout that makes a new index.
             self._log_unshared(str(error))
@@ -78,9 +79,21 @@ class ReplicatedIndex:
         """Whether the work tree of an index is in the mount, or None if git has not looked at it yet."""
         noted = self._host.indexes.is_in_mount(self._repository.id, self._uid)
         device = int.from_bytes(content[_FIRST_DEVICE]) if any(content[_ENTRY_COUNT]) else 0
-        if device and (is_device_current or noted is None):
+        if device and noted is None and not is_device_current:
+            return self._was_in_mount(device)
+        if device and is_device_current:
             return self._host.is_replicated(device)
         return noted
+
+    def _was_in_mount(self, device: int) -> bool:
+        """Whether an index of release 0.6.0, which noted no place, is that of a work tree in the mount."""
+        if self._host.is_replicated(device):
+            return True
+        if os.major(device):
+            return False  # a disk
+        # FUSE may get another number at each mount. Git runs in its work tree, which has the present one.
+        present = self._host.callers.working_device(self._thread)
+        return present is not None and self._host.is_replicated(present)
 
     def _log_unshared(self, cause: str) -> None:
         log.info(
@@ -96,6 +109,6 @@ def _content(index: LocalFile | None) -> bytes:
 
 
 def _describe(content: bytes, time_ns: int) -> CheckedOut:
-    if root := _ROOT_TREE.search(content):
+    if content.startswith(_PLAIN_HEADER) and (root := _ROOT_TREE.search(content)):
         return CheckedOut(root[1].hex().encode(), b"", time_ns)
-    return CheckedOut(b"", content, time_ns)
+    return CheckedOut(b"", hashlib.sha256(content).digest(), time_ns)

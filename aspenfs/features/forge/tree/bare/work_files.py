@@ -83,7 +83,7 @@ class WorkFiles:
         self.table.add(_path(_INDEX, caller), index)
 
     def _replicated(self, caller: Caller) -> ReplicatedIndex:
-        return ReplicatedIndex(self._forge.by_id(self._id), caller.uid, self._host)
+        return ReplicatedIndex(self._forge.by_id(self._id), caller, self._host)
 
     def _new(self, caller: Caller, time_ns: int) -> LocalFile:
         owner = caller.uid, caller.gid, caller.pid
