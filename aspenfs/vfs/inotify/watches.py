@@ -85,6 +85,10 @@ class Watches:
         `by_clients` are names that the kernel has not changed itself. `has_gap` means that batches are lost.
         `later` are the batches of the next update, which go on arriving during this one. `since_s` is when
         the search for the last update began.
+
+        It drops the watches that have ended, and reads the entries of new ones. Then it applies the changes
+        of each revision, which a client fetches from its member. Last it compares the inodes whose changes
+        no event describes: all after a gap, and those that are derived from changed rows.
         """
         inos, new = set(map(self.ino, watched)), watched - self._shown.keys()
         fetched = await self.source.fetch(inos, set(map(self.ino, new)), since_s)
@@ -108,6 +112,7 @@ class Watches:
             self._apply(some, is_own=is_own)
         for count, (revision, events, is_own) in enumerate(batches, 1):
             changes = [one for event in events for one in self.source.changes(revision, event, inos)]
+            # A client's change has this mount as its origin too, but the kernel has raised no event for it.
             is_own = is_own and not any(self._place(*one[:2]) in by_clients for one in changes)
             self._apply(list(dict.fromkeys(changes)), is_own=is_own)
             if not count % PAGE_NAMES:
@@ -198,33 +203,53 @@ class Watches:
     # --- changes ---
 
     def _apply(self, changes: Sequence[Change], *, is_own: bool) -> None:
-        """Handles changes that happened at once. The kernel has raised the events of its own."""
-        key = self.source.rename_key
-        left = {key(one.old): one for one in changes if one.name and one.old and not _stays(one.old, one.new)}
-        left.pop(None, None)
-        sources, targets = set[Change](), set[Change]()
-        for one in changes if left else ():
-            if one.name and one.new and left.get(key(one.new), one) is not one:
-                sources.add(source := left.pop(key(one.new)))
-                targets.add(one)
-                self._move(source, one, is_own=is_own)
+        """Handles changes that happened at once. The kernel has raised the events of its own.
+
+        The store reports a rename as two changes, so these are paired first. Then each change updates the
+        kept entries, and gets the events that no move has covered.
+        """
+        sources, targets = self._pair_moves(changes, is_own=is_own)
         for one in changes:
-            place, old, new = self._place(*one[:2]), None if one in sources else one.old, one.new
-            self._has_removals |= not is_own and one.old is not None and not _stays(one.old, new)
+            place = self._place(one.ino, one.name)
+            old = None if one in sources else one.old  # a file that has moved away is not deleted
+            new = one.new
+            if not is_own and one.old is not None and not _stays(one.old, new):
+                self._has_removals = True
             if new is not None or one.name:  # `finish` handles a removed inode
                 for each in self._watched_places(place):
                     self._keep(each, new)
             if one in targets:
                 continue
-            if is_own:  # a key's draft is stored after the kernel's MODIFY
-                if self.tree.has_keys and new and new.content != (old.content if old else ()):
-                    self._edit(place, {"modify"})
-            elif old and new and (_stays(old, new) or not one.name):
-                self._edit(place, _differences(old, new))
-            elif new and not one.name and stat.S_ISREG(new.mode):  # a secret returns with its old inode
-                self._edit(place, {"modify", "close_write"})
-            elif one.name and place[0] in self._watched:
-                self._replace(place, old, new)
+            if not is_own:
+                self._report(place, old, new, is_name=one.name != ITSELF)
+            elif self.tree.has_keys and new and new.content != (old.content if old else ()):
+                self._edit(place, {"modify"})  # a key's draft is stored after the kernel's MODIFY
+
+    def _pair_moves(self, changes: Sequence[Change], *, is_own: bool) -> tuple[set[Change], set[Change]]:
+        """Handles each file that has left one name and got another. Returns the sources and the targets."""
+        key = self.source.rename_key
+        left = {key(one.old): one for one in changes if one.name and one.old and not _stays(one.old, one.new)}
+        left.pop(None, None)  # the renames of such files cannot be recognised
+        sources: set[Change] = set()
+        targets: set[Change] = set()
+        if not left:
+            return sources, targets
+        for one in changes:
+            if one.name and one.new and left.get(key(one.new), one) is not one:
+                source = left.pop(key(one.new))
+                sources.add(source)
+                targets.add(one)
+                self._move(source, one, is_own=is_own)
+        return sources, targets
+
+    def _report(self, place: Place, old: Entry | None, new: Entry | None, *, is_name: bool) -> None:
+        """Adds the events for a change that the kernel has not made, of a name or of an inode itself."""
+        if old and new and (_stays(old, new) or not is_name):
+            self._edit(place, _differences(old, new))
+        elif new and not is_name and stat.S_ISREG(new.mode):  # a secret returns with its old inode
+            self._edit(place, {"modify", "close_write"})
+        elif is_name and place[0] in self._watched:
+            self._replace(place, old, new)
 
     def _move(self, source: Change, target: Change, *, is_own: bool) -> None:
         old, new, entry = self._place(*source[:2]), self._place(*target[:2]), target.new

@@ -19,7 +19,7 @@ from aspenfs.host import conditions
 from aspenfs.state_machine.types import Compare
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel.names import Name
-from aspenfs.vfs.locks.check import LockCheck
+from aspenfs.vfs.locks.check import NO_CHECK, LockCheck
 from aspenfs.vfs.records import GuardRecord
 from aspenfs.vfs.tree import Caller, Tree
 
@@ -71,7 +71,7 @@ class LockGuards:
     def check_for(self, caller: Caller | None, tree: Tree, *directories: int) -> LockCheck:
         """Returns the check for a call that removes or replaces names in these directories of a tree."""
         if not self._handles or caller is None or not (tree.checks_paths or tree.has_values):
-            return tuple
+            return NO_CHECK
         above = {tree.root}
         for ino in directories:
             with suppress(errors.AspenError):  # the call reports it
@@ -107,7 +107,8 @@ class LockGuards:
     def _lost(self) -> Iterator[GuardRecord]:
         for fh, guard in self._guards.items():
             try:
-                (self._check(fh) or tuple)()
+                if check := self._check(fh):
+                    check()
             except errors.AspenError as error:  # the status reports a damaged state by itself
                 if isinstance(error, errors.LockLost):
                     yield guard

@@ -31,7 +31,7 @@ class OutdatedNames:
         self._inodes = inodes
         self._names = inodes.names
         self._coherence = inodes.coherence
-        self.unknown = Entry((0, b""), 0)  # stands for all names that a crashed daemon has given
+        self.unknown = Entry((0, b""), 0)  # it stands for all names that a crashed daemon has given
 
     def above(self, inode: int) -> list[Entry]:
         """Returns the names on the way to an inode that are known to be outdated, without a barrier."""
@@ -53,6 +53,10 @@ class OutdatedNames:
     ) -> list[Entry]:
         """Returns the outdated names through which a walk may have reached these inodes, after a barrier for
         its cached names and for the inode `read`. `more` lists further names to check.
+
+        Another host's rename may have returned before this node has applied it. The barrier waits for that,
+        and applying it marks the name as outdated. So this collects the names, passes one barrier in each of
+        their trees, and reads their states again. The result may list a name twice.
         """
         tree, locate = self._inodes.locate(reached[0])[0], self._inodes.locate
         if not symlinks and tree.is_current():  # the names need no barrier
@@ -63,14 +67,15 @@ class OutdatedNames:
             return [one for one in (*self._names.above(reached), *more) if one.state == OUTDATED]
         entries = (*self._names.above([*reached, *symlinks]), *more)
         outdated = [one for one in entries if one.state == OUTDATED]  # they may age during the barrier
-        if self._coherence.mode != STALE and not tree.is_remote:
+        if self._coherence.mode != STALE and not tree.is_remote:  # a client's member passes the barrier
+            # A symbolic link may have led the walk from one tree into another.
             by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
             for parent, name, child in _cached_steps(entries):
                 owner, ino = locate(parent)
                 by_tree.setdefault(owner, []).append((ino, name, locate(child)[1]))
             for owner, cached in by_tree.items():
                 reads = () if read is None or owner is not tree else (locate(read)[1],)
-                if not only_reads or self._coherence.reads_wait:
+                if not only_reads or self._coherence.reads_wait:  # `outage_reads` lets a read skip it
                     barrier = owner.before_path(cached, reads) or self._coherence.barrier()
                     await (self._coherence.for_read(barrier) if only_reads else barrier)
             outdated += [one for one in entries if one.state == OUTDATED]
@@ -102,8 +107,9 @@ class OutdatedNames:
         """Whether a recorded path to the name's directory now leads to another one that has the name."""
         entries = self._names.above([name[0]], with_dormant=self.follows_crash)
         steps = [(*one.name, one.inode) for one in entries]
+        # Maps each inode of the recorded paths to those that its path has led to, or leads to now.
         leads_to = {inode: {inode} for step in steps for inode in (step[0], step[2])}
-        for parent, part, child in reversed(steps):  # from the top down
+        for parent, part, child in reversed(steps):  # the highest name comes first
             for directory in list(leads_to[parent]):
                 if (attr := await self.look_up(directory, part)) is not None:
                     if stat.S_ISLNK(attr.mode):

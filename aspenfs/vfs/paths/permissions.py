@@ -17,7 +17,7 @@ from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel.ageing import SHORT_TICKS
 from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S
-from aspenfs.vfs.kernel.names import Name
+from aspenfs.vfs.kernel.names import Entry, Name
 from aspenfs.vfs.paths.calls import PathCall, Refusals
 from aspenfs.vfs.paths.outdated import OutdatedNames
 from aspenfs.vfs.permissions import chooses_times, seems_denied, shown_by
@@ -39,6 +39,7 @@ class PermissionChecks:
         self._coherence = inodes.coherence
         self._ageing = inodes.coherence.ageing
         self._changed = inodes.coherence.inodes
+        # Until these ticks, any inode may have new permissions, and a hidden caller's walk may be late.
         self._all_permissions_until = self._late_walks_until = 0
 
     def note_late_walk(self) -> None:
@@ -90,9 +91,13 @@ class PermissionChecks:
             _, uid, gid = shown_by(view, await tree.getattr(ino))
             if or_owner and caller.uid == uid:
                 return
-            any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH * (access == os.R_OK) | CAP_FOWNER * or_owner
+            any_of = CAP_DAC_OVERRIDE
+            if access == os.R_OK:
+                any_of |= CAP_DAC_READ_SEARCH
+            if or_owner:
+                any_of |= CAP_FOWNER
             overrides = self._host.callers.is_capable(caller.pid, any_of, uid, gid)
-            if overrides is None and is_certain:
+            if overrides is None and is_certain:  # the caller's capabilities are unknown
                 overrides = not await seems_denied(tree, ino, access, caller, view, in_any_group=True)
             if overrides is False:
                 raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
@@ -119,43 +124,18 @@ class PermissionChecks:
 
         A repeated call cannot be refused again, although the kernel may have discarded the replies with the
         new permissions. So it is denied here, wherever that is certain.
+
+        It checks the modes of the path and of what the request acts on, and then the sticky bit. Before a
+        refusal it drops the kernel's copies of the modes that deny (scenario `new_permissions`).
         """
         repeated = call if call and call.repeats(names) else None
-        # The kernel has judged what the walk has looked up, which leaves out the directory at its start.
-        # Those above that one do not concern the call.
-        judged = {*repeated.renewed.values()} if repeated and repeated.target else set()
-        if inode is not None and inode not in judged:
-            judged.clear()
-        parents = [parent for parent, _ in names]
-        wanted = dict.fromkeys(parents, os.W_OK | os.X_OK)
-        if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
-            wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
-        if inode is not None:
-            wanted[inode] = access
+        wanted = self._wanted_bits(inode, access, names)
         reached = [*wanted, *(call.symlinks if call else ())]
         entries = self._names.above(reached, with_dormant=self.is_walk_late(caller))
-        denied = []
-        for one, bits in ({entry.name[0]: os.X_OK for entry in entries} | wanted).items():
-            if (change := self._permissions_change(one)) is None:
-                continue
-            if repeated and (judged or change <= repeated.renewed_at.get(one, repeated.refused_at)):
-                if one in parents:
-                    await self._deny_by_mode(one, os.W_OK | os.X_OK, caller)
-                elif repeated.has_searched(one, since=0 if judged and one not in judged else change):
-                    await self._deny_by_mode(one, os.X_OK, caller)
-                continue
-            if await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
-                denied.append(one)
+        searched = {entry.name[0]: os.X_OK for entry in entries}
+        denied = await self._check_modes(searched | wanted, caller, repeated, inode, names)
         if removes:
-            for name in names:
-                if (child := await self._sticky_child(name, caller)) is None:
-                    continue
-                if repeated:
-                    if await self._lacks(CAP_FOWNER, child, caller):
-                        raise errors.NotPermitted(f"the sticky bit protects {name[1]!r}")
-                # Without timeouts the kernel has a former owner only if it has discarded a reply.
-                elif not self._coherence.is_uncached or self._permissions_change(child) is not None:
-                    denied += name[0], child
+            denied += await self._check_sticky_bits(names, caller, is_repeated=repeated is not None)
         if not denied:
             return
         error = await self._refusals.error(caller, f"the permissions of inode {denied[0]}")
@@ -164,12 +144,71 @@ class PermissionChecks:
         for entry in entries:  # a later call for the same target would pass for the repeated one
             self._names.contend(entry)
         call = self._refusals.note_refused(caller)
-        call.target, call.removed = self.target(inode, names), frozenset(names if removes else ())
+        call.target = self.target(inode, names)
+        call.removed = frozenset(names if removes else ())
         call.step("restart")
         raise error
 
+    def _wanted_bits(self, inode: int | None, access: int, names: Sequence[Name]) -> dict[int, int]:
+        """Maps each inode on which a request acts to the permission bits that it needs."""
+        wanted = {parent: os.W_OK | os.X_OK for parent, _ in names}
+        if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
+            wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
+        if inode is not None:
+            wanted[inode] = access
+        return wanted
+
+    async def _check_modes(
+        self,
+        wanted: dict[int, int],
+        caller: Caller,
+        repeated: PathCall | None,
+        inode: int | None,
+        names: Sequence[Name],
+    ) -> list[int]:
+        """Returns the inodes whose new permissions seem to deny the `wanted` bits, and call for a refusal.
+        Raises AccessDenied instead where a repeated call has had its refusal.
+        """
+        judged = _judged_by_kernel(repeated, inode)
+        parents = [parent for parent, _ in names]
+        denied = []
+        for one, bits in wanted.items():
+            if (change := self._permissions_change(one)) is None:
+                continue
+            if repeated and (judged or _has_walked_since(repeated, one, change)):
+                # Only a directory that the call changes or has searched denies it for certain. Any other may
+                # lie above the start of its walk. No LOOKUP renews that start, so any search of it counts.
+                may_be_start = judged and one not in judged
+                if one in parents:
+                    await self._deny_by_mode(one, os.W_OK | os.X_OK, caller)
+                elif repeated.has_searched(one, since=0 if may_be_start else change):
+                    await self._deny_by_mode(one, os.X_OK, caller)
+            elif await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
+                denied.append(one)
+        return denied
+
+    async def _check_sticky_bits(
+        self, names: Sequence[Name], caller: Caller, *, is_repeated: bool
+    ) -> list[int]:
+        """Returns the directory and the file of each name that the sticky bit seems to protect. A repeated
+        call gets NotPermitted instead, if its caller is known to lack CAP_FOWNER.
+        """
+        denied: list[int] = []
+        for name in names:
+            if (child := await self._sticky_child(name, caller)) is None:
+                continue
+            if is_repeated:
+                if await self._lacks(CAP_FOWNER, child, caller):
+                    raise errors.NotPermitted(f"the sticky bit protects {name[1]!r}")
+            # Without timeouts the kernel has a former owner only if it has discarded a reply.
+            elif not self._coherence.is_uncached or self._permissions_change(child) is not None:
+                denied += name[0], child
+        return denied
+
     async def _deny_by_mode(self, directory: int, bits: int, caller: Caller) -> None:
-        any_of = CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH * (bits == os.X_OK)
+        any_of = CAP_DAC_OVERRIDE
+        if bits == os.X_OK:
+            any_of |= CAP_DAC_READ_SEARCH
         is_denied = await seems_denied(*self._inodes.locate(directory), bits, caller, self._inodes.view)
         if is_denied and await self._lacks(any_of, directory, caller):
             raise errors.AccessDenied(f"another host has changed the permissions of inode {directory}")
@@ -231,47 +270,103 @@ class PermissionChecks:
         """Passes a barrier if the kernel may deny a call by the reply to this GETATTR. fstat(2) and walks
         must go on without a majority, so the wait is short and never fails. Raises Stale if the call is an
         open that would be denied by an inode which its path no longer names.
-        """
-        coherence, tasks, search = self._coherence, self._host.tasks, os.X_OK * stat.S_ISDIR(attr.mode)
-        inode, view = self._inodes.inode_of(tree, attr.ino), self._inodes.view
 
-        async def is_denied(bits: int) -> bool:
-            is_plain = search or attr.mode & 0o111 or not bits & os.X_OK
-            return bits != 0 and (not is_plain or await seems_denied(tree, attr.ino, bits, caller, view))
+        No request follows a denial, so this is the only chance to show a permission that was just granted.
+        A GETATTR does not name its purpose. So the mode is first tried with every bit, and only if it lacks
+        one, with the bits of the caller's system call, which are read from /proc.
+        """
+        coherence = self._coherence
+        inode = self._inodes.inode_of(tree, attr.ino)
+        search = _search_bit(attr)
+        if not coherence.reads_wait or coherence.cut_off:
+            return
+        # Without timeouts each walk must be current by itself, and no LOOKUP renews its first directory.
+        may_admit = search and caller.uid and coherence.gives_no_timeouts
+        if not (may_admit or await self._denies(tree, attr, _EVERY_BIT, caller)):
+            return
+        wanted = self._host.callers.wanted_access(caller.pid)
+        is_opening = bool(wanted)  # stat(2) needs no bit, and the needs of other calls are unknown
+        if wanted is not None and not (may_admit or await self._denies(tree, attr, wanted | search, caller)):
+            return
+        if may_lag:
+            await self._try_barrier(tree, attr.ino, inode)
+        if wanted is None:
+            wanted = await self._guess_access(tree, attr, inode, caller)
+        outdated = self._outdated.above(inode)
+        if not (wanted and outdated) or self._repeats_getattr(caller.pid, inode, attr, outdated):
+            return
+        if await self._denies(tree, attr, wanted | search, caller):
+            # Another host has changed the path, and the inode that it has led to would deny the call before
+            # any OPEN could be refused (scenario `former_mode`).
+            await self.renew_modes([one.name[0] for one in self._names.of(inode)], caller)
+            call = self._refusals.note_refused(caller, is_certain=is_opening)
+            if search:
+                call.denier = inode  # the first attempt may still look a name up in it; see `check_absent`
+            else:
+                self._refusals.note_request(call, frozenset([inode]), is_restarted=True)
+            raise await self._refusals.error(caller, repr(outdated[0].name[1]))
+
+    async def _denies(self, tree: Tree, attr: Attr, bits: int, caller: Caller) -> bool:
+        """Whether the kernel would probably deny the caller one of these bits."""
+        if not bits:
+            return False
+        if bits & os.X_OK and not (stat.S_ISDIR(attr.mode) or attr.mode & 0o111):
+            return True  # not even root may execute a file without any x bit
+        return await seems_denied(tree, attr.ino, bits, caller, self._inodes.view)
+
+    async def _try_barrier(self, tree: Tree, ino: int, inode: int) -> None:
+        """Waits for an inode's barrier, for SHARED_TIMEOUT_S at most, and ignores its failure."""
+        tasks = self._host.tasks
+        passed = tasks.event()
 
         async def pass_barrier() -> None:
             with suppress(errors.AspenError):
                 if tree.is_remote:
-                    await coherence.before_read(tree, attr.ino)
+                    await self._coherence.before_read(tree, ino)
                 else:
                     await self._outdated.find([inode], read=inode, only_reads=True)
             passed.set()
 
-        # Without timeouts each walk must be current by itself, and no LOOKUP renews its first directory.
-        may_admit = search and caller.uid and coherence.gives_no_timeouts
-        if not coherence.reads_wait or coherence.cut_off or not (may_admit or await is_denied(_EVERY_BIT)):
-            return
-        is_opening = bool(wanted := self._host.callers.wanted_access(caller.pid))
-        if wanted is not None and not (may_admit or await is_denied(wanted | search)):
-            return
-        if may_lag:
-            passed = tasks.event()
-            tasks.spawn(pass_barrier)
-            await tasks.wait(passed, SHARED_TIMEOUT_S)
-        if wanted is None and not (search or inode in self._inodes.open_counts):  # so it is not fstat(2)
-            wanted = os.R_OK | os.W_OK
-        elif wanted is None and search and await is_denied(os.R_OK):  # nor is this: it could not open it
-            wanted = search
-        outdated = self._outdated.above(inode)
-        is_repeated = self._refusals.was_refused(caller.pid)
-        if is_repeated and not search and (call := self._refusals.calls[caller.pid]).walked:
-            own = [one for one in outdated if one.inode == inode]  # a repeated walk has looked its file up
-            is_repeated = call.repeats((), own)
-        if wanted and outdated and not is_repeated and await is_denied(wanted | search):
-            await self.renew_modes([one.name[0] for one in self._names.of(inode)], caller)
-            call = self._refusals.note_refused(caller, is_certain=is_opening)
-            if search:
-                call.denier = inode
-            else:
-                self._refusals.note_request(call, frozenset([inode]), is_restarted=True)
-            raise await self._refusals.error(caller, repr(outdated[0].name[1]))
+        tasks.spawn(pass_barrier)
+        await tasks.wait(passed, SHARED_TIMEOUT_S)
+
+    async def _guess_access(self, tree: Tree, attr: Attr, inode: int, caller: Caller) -> int:
+        """Returns the bits that an unknown system call may need. That is 0 if it may be fstat(2), which the
+        kernel does not repeat, and which must therefore not be refused.
+        """
+        if stat.S_ISDIR(attr.mode):
+            cannot_open = await self._denies(tree, attr, os.R_OK, caller)
+            return os.X_OK if cannot_open else 0
+        return 0 if inode in self._inodes.open_counts else os.R_OK | os.W_OK
+
+    def _repeats_getattr(self, thread: int, inode: int, attr: Attr, outdated: Sequence[Entry]) -> bool:
+        """Whether a GETATTR belongs to a call that has been refused already."""
+        if not self._refusals.was_refused(thread):
+            return False
+        call = self._refusals.calls[thread]
+        if stat.S_ISDIR(attr.mode) or not call.walked:
+            return True
+        own = [one for one in outdated if one.inode == inode]  # a repeated walk has looked its file up
+        return call.repeats((), own)
+
+
+def _search_bit(attr: Attr) -> int:
+    """Returns the permission bit that a walk needs to pass an inode, or 0 if that is no directory."""
+    return os.X_OK if stat.S_ISDIR(attr.mode) else 0
+
+
+def _judged_by_kernel(repeated: PathCall | None, inode: int | None) -> set[int]:
+    """Returns the inodes that a walk has looked up after its refusal by `check_permissions`. The kernel has
+    judged those anew, which leaves out the directory at the walk's start.
+    """
+    if repeated is None or not repeated.target:
+        return set()
+    judged = set(repeated.renewed.values())
+    if inode is not None and inode not in judged:
+        return set()  # the repetition may have ended with EACCES, and this may be the thread's next call
+    return judged
+
+
+def _has_walked_since(repeated: PathCall, inode: int, change: int) -> bool:
+    """Whether a change came before a repeated call's LOOKUP of an inode, or without one, its refusal."""
+    return change <= repeated.renewed_at.get(inode, repeated.refused_at)

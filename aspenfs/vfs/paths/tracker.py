@@ -6,12 +6,14 @@ whole path again and repeats the call (`retry_estale` in fs/namei.c).
 
 For example, another host runs `mv new config`, and this kernel opens the inode that `config` had before.
 `PathTracker.call` finds the name outdated, and the repeated open(2) gets the new file.
-docs/dev/design/coherence.md, "Calls by path", has all rules.
+docs/dev/design/coherence.md, "Calls by path", has all rules. The scenarios that the comments in this
+package name are in tests/coherence/scenarios/paths/.
 """
 
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TypeVar
 
 from aspenfs import errors
@@ -31,6 +33,26 @@ from aspenfs.vfs.values.whole_values import LeftToSuccessorError
 Result = TypeVar("Result")
 
 
+@dataclass(slots=True, eq=False)
+class _FinalRequest:
+    """The arguments of `PathTracker.call`, and what was known of the walk before the path's barrier."""
+
+    caller: Caller
+    tree: Tree
+    inode: int | None
+    access: int
+    names: Sequence[Name]
+    removes: bool
+    only_reads: bool
+    reached: list[int]  # the walk has arrived at these: `inode`, and the directories of `names`
+    subjects: frozenset[int | Name]  # `inode` and `names` identify the request if it is repeated
+    checks_permissions: bool  # the caller is not root, and the kernel may have judged it by cached modes
+    moved: Sequence[Entry] = ()  # the kernel will move these entries after the reply
+    call: PathCall | None = None  # a thread has a record after a refusal or a symbolic link
+    symlinks: tuple[int, ...] = ()
+    is_walked: bool = False  # it repeats a refused request, after a walk that has looked its path up anew
+
+
 class PathTracker:
     """Checks the final request of each call by path. It uses the kernel's inode numbers."""
 
@@ -47,7 +69,7 @@ class PathTracker:
         self.renames = KernelRenames(inodes, host, self.refusals)
         self.calls = self.refusals.calls
         self.covers = inodes.coherence.checks_paths
-        self.permission_notices = 0  # on a client: the changes of permissions that its member has reported
+        self.permission_notices = 0  # a client counts the changes of permissions that its member reports
 
     def is_settled(self, thread: int) -> bool:
         """Whether a thread's path is current, provided that this node's state is."""
@@ -83,8 +105,16 @@ class PathTracker:
         `names`, so these must be current too. A request that `only_reads` may be served during an outage.
         `access` has the permission bits that it needs of `inode`. `removes` means that it takes `names`
         from their files.
+
+        The kernel repeats a call only once, so a second ESTALE would reach the program. The steps are:
+
+        1. `_resume_call` decides whether the request repeats one that was refused.
+        2. `_check_path` passes the barrier, and refuses the request for outdated names or permissions.
+        3. The operation runs. If it or the check raises Stale, `_expect_repetition` records that.
         """
-        reached = [parent for parent, _ in names] if inode is None else [inode, *(each[0] for each in names)]
+        reached = [parent for parent, _ in names]
+        if inode is not None:
+            reached.insert(0, inode)
         tree = self._inodes.locate(reached[0])[0]
         if not only_reads and tree.shows_store:
             await self._coherence.before_change()
@@ -92,64 +122,132 @@ class PathTracker:
             return await operation()
         if not caller.pid:
             self._coherence.note_hidden_caller()
-        request = frozenset[int | Name](filter(None, (inode, *names)))
-        if (call := self.calls.pop(caller.pid, None)) is not None:
-            self._ageing.drop(call)
-            self._end_if_other(call, request, inode, names, reached)
-        symlinks = call.symlinks if call else ()
-        # A repeated walk looks up all that it uses, which is nothing above a working directory.
-        is_walked = call and call.request & request and call.renewed and call.repeats(names)
-        moved = [entry for entry in map(self._names.get, names) if entry and entry.inode] if moves else []
-        checks_permissions = caller.uid and not self._coherence.is_uncached
-        notices = self.permission_notices if checks_permissions else None
+        subjects: frozenset[int | Name] = frozenset(filter(None, (inode, *names)))
+        checks_permissions = caller.uid != 0 and not self._coherence.is_uncached
+        request = _FinalRequest(
+            caller, tree, inode, access, names, removes, only_reads, reached, subjects, checks_permissions
+        )
+        if caller.pid in self.calls:
+            self._resume_call(request)
+        if moves:
+            request.moved = [entry for entry in map(self._names.get, names) if entry and entry.inode]
+        return await self._run_checked(request, operation)
+
+    def _resume_call(self, request: _FinalRequest) -> None:
+        """Moves the thread's record from `calls` to its request. The ledger keeps it until that has run."""
+        call = self.calls.pop(request.caller.pid)
+        self._ageing.drop(call)
+        self._end_if_other(call, request.subjects, request.inode, request.names, request.reached)
+        request.call = call
+        request.symlinks = call.symlinks
+        # A repeated walk looks up all that it uses, which is nothing above a working directory. So a name up
+        # there that becomes outdated meanwhile, as at a client's reconnection, must not refuse it again.
+        is_same_request = not call.request.isdisjoint(request.subjects)
+        request.is_walked = is_same_request and bool(call.renewed) and call.repeats(request.names)
+
+    async def _run_checked(
+        self, request: _FinalRequest, operation: Callable[[], Awaitable[Result]]
+    ) -> Result:
+        """Checks and runs a request. A client has no barrier of its own: it sends the cached path with the
+        request, and checks again if its member reports a change.
+        """
+        call = request.call
+        thread = request.caller.pid
+        notices = self.permission_notices if request.checks_permissions else None
         while True:
             try:
-                outdated = await self.outdated.find(reached, symlinks, inode, moved, only_reads=only_reads)
-                if self.outdated.follows_crash:
-                    outdated.append(self.outdated.unknown)
-                if inode and caller.pid:
-                    outdated += self._names.removed(inode)
-                if checks_permissions:
-                    is_doubted = self.permissions.has_new_permissions or (removes and not tree.is_remote)
-                else:  # each walk gets current modes, but the sticky bit may be judged by a former owner
-                    is_doubted = self.permissions.is_walk_late(caller) or (
-                        removes and self.permissions.has_new_permissions
-                    )
-                if is_doubted and caller.uid:
-                    await self.permissions.check_permissions(
-                        caller, call, inode, access, names, removes=removes
-                    )
-                    if tree.is_remote:  # a name that has become outdated meanwhile is not sent as cached
-                        outdated += await self.outdated.find(reached, symlinks, None, moved, only_reads=True)
-                if outdated and call and call.renewed:
-                    unused = self._former_paths(call, [*reached, *symlinks]).difference(moved)
-                    outdated = [one for one in outdated if one not in unused]
-                    if call.has_missed(self._names.above(reached), unused=unused):
-                        call.step("end")
-                if outdated and not (is_walked or (call and call.repeats(names, outdated))):
-                    raise await self.refusals.error(caller, repr(outdated[0].name[1]))
-                if not tree.is_remote:
+                await self._check_path(request)
+                if not request.tree.is_remote:
                     return await operation()
-                return await self.outdated.with_cached_path([*reached, *symlinks], operation, moved, notices)
+                reached = [*request.reached, *request.symlinks]
+                return await self.outdated.with_cached_path(reached, operation, request.moved, notices)
             except PathChanged:
-                notices = None  # the changes from before this call are recorded now, also those of names
-            except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
-                if caller.pid not in self.calls:
-                    self.refusals.note_request(self.refusals.note_refused(caller), request, is_restarted=True)
-                if inode is not None:
-                    self.refusals.threads.pop(caller.pid, None)  # a successor must check this request anew
-                    await self.expect_open(inode, caller.pid, is_last=True)
-                    if caller.pid in self.calls:
-                        self.refusals.threads[caller.pid] = self._ageing.now
+                # The member has not run the request. The changes of names and permissions from before this
+                # call are recorded now, so later notices need not send it back again.
+                notices = None
+            except errors.Stale:  # a refusal by the tree also uses up the one repetition
+                await self._expect_repetition(request)
                 raise
             except BaseException as error:
-                is_left = isinstance(error, LeftToSuccessorError) or not isinstance(error, Exception)
+                is_cancelled = not isinstance(error, Exception)
+                is_left = is_cancelled or isinstance(error, LeftToSuccessorError)
                 if is_left and call is not None:  # a successor gets this request, and must not refuse it
                     self.refusals.keep(call)
                 raise
             finally:
-                if call is not None and caller.pid not in self.calls:
-                    self.refusals.forget(caller.pid)
+                if call is not None and thread not in self.calls:
+                    self.refusals.forget(thread)
+
+    async def _check_path(self, request: _FinalRequest) -> None:
+        """Raises Stale if the walk may have used an outdated name (scenario `outdated_name`), or former
+        permissions (scenario `new_permissions`).
+        """
+        caller = request.caller
+        inode = request.inode
+        outdated = await self.outdated.find(
+            request.reached, request.symlinks, inode, request.moved, only_reads=request.only_reads
+        )
+        if self.outdated.follows_crash:
+            # The records of the kernel's names were lost with the daemon (scenario `after_crash`).
+            outdated.append(self.outdated.unknown)
+        if inode and caller.pid:
+            # Another thread has replaced the file, and other hosts see that before this kernel has moved its
+            # entries (scenario `local_replacement`).
+            outdated += self._names.removed(inode)
+        if caller.uid and self._doubts_admission(request):
+            await self.permissions.check_permissions(
+                caller, request.call, inode, request.access, request.names, removes=request.removes
+            )
+            if request.tree.is_remote:
+                # A name that has become outdated during that check is not sent to the member as cached.
+                outdated += await self.outdated.find(
+                    request.reached, request.symlinks, None, request.moved, only_reads=True
+                )
+        if outdated and request.call:
+            outdated = self._not_excused(request, request.call, outdated)
+        if outdated:
+            raise await self.refusals.error(caller, repr(outdated[0].name[1]))
+
+    def _doubts_admission(self, request: _FinalRequest) -> bool:
+        """Whether the kernel may have admitted a user's request by former modes or owners."""
+        permissions = self.permissions
+        if request.checks_permissions:
+            # A name may lead to another user's file by now, which matters to the sticky bit.
+            removes_on_member = request.removes and not request.tree.is_remote
+            return permissions.has_new_permissions or removes_on_member
+        if permissions.is_walk_late(request.caller):
+            return True
+        # Without timeouts each walk gets current modes, but the sticky bit may be judged by a former owner.
+        return request.removes and permissions.has_new_permissions
+
+    def _not_excused(self, request: _FinalRequest, call: PathCall, outdated: list[Entry]) -> list[Entry]:
+        """Returns the outdated names that refuse a request although its thread has a record. A repeated walk
+        that cannot have used any of them gets none.
+        """
+        if call.renewed:
+            # A moved directory is still recorded under its former path, which this walk has not taken.
+            former = self._former_paths(call, [*request.reached, *request.symlinks])
+            unused = former.difference(request.moved)
+            outdated = [one for one in outdated if one not in unused]
+            if call.has_missed(self._names.above(request.reached), unused=unused):
+                call.step("end")  # the repetition has ended with ENOENT, so this is a new call
+        if request.is_walked or call.repeats(request.names, outdated):
+            return []
+        return outdated
+
+    async def _expect_repetition(self, request: _FinalRequest) -> None:
+        """Records that a request gets ESTALE, and prepares its inode for the repeated call."""
+        thread = request.caller.pid
+        if thread not in self.calls:  # `check_permissions` records its own refusals
+            call = self.refusals.note_refused(request.caller)
+            self.refusals.note_request(call, request.subjects, is_restarted=True)
+        if request.inode is not None:
+            # After a crash during this wait the successor gets the same request, and must not take it for
+            # the repetition. So the ledger lacks the refusal until it is about to be sent.
+            self.refusals.threads.pop(thread, None)
+            await self.expect_open(request.inode, thread, is_last=True)
+            if thread in self.calls:
+                self.refusals.threads[thread] = self._ageing.now
 
     def _end_if_other(
         self,
@@ -241,7 +339,7 @@ class PathTracker:
         if (left.pop("follows crash", False) or "names" not in left) and not self._coherence.is_uncached:
             names.outdate(self.outdated.unknown, 0)
         self.refusals.take_over(calls if "names" in left else None, left.pop("requests", {}))
-        self._inodes.table("paths.left").clear()  # of release 0.4.0
+        self._inodes.table("paths.left").clear()  # release 0.4.0 has filled this table
         self.permissions.all_permissions_changed()
         kept, directories = left.pop("names", {}), dict(names.directories)
         replaced = [
@@ -254,11 +352,12 @@ class PathTracker:
             names.cache(entry, LONG_TICKS if is_long else WALK_TICKS)
             # `check_renamed` relies on the invalidation of a changed file's name, which may be unfinished.
             is_changed = numbers.get(step := (*name, inode)) and inode not in directories
-            with suppress(errors.AspenError):  # a damaged state: every cache is invalidated after its repair
+            # If the state is damaged, every cache is invalidated after its repair.
+            with suppress(errors.AspenError):
                 if is_changed or not tree.entry_is(parent, name[1], locate(inode)[1]):
                     self._coherence.kernel.invalidate_entry(*name)
                     names.changed(name)
-            if step in numbers:  # no invalidation, which would detach mounts inside
+            if step in numbers:  # an invalidation would detach the mounts inside, so it is only outdated
                 names.contend(entry)
                 names.outdate(entry, numbers[step])
         for inode, name in directories.items():

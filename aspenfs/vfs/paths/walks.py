@@ -5,19 +5,19 @@ the old one, and ENOENT would end the call. `WalkChecks.check_absent` answers ES
 """
 
 import stat
-from typing import Final
+from typing import Final, NoReturn
 
 from aspenfs import errors
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel.coherence import CacheTimeouts
-from aspenfs.vfs.kernel.names import OUTDATED, Name
+from aspenfs.vfs.kernel.names import OUTDATED, Entry, Name
 from aspenfs.vfs.paths.calls import PathCall, Refusals
 from aspenfs.vfs.paths.outdated import OutdatedNames
 from aspenfs.vfs.paths.permissions import PermissionChecks
 from aspenfs.vfs.tree import Attr, Caller
 from aspenfs.vfs.values.host import ValueHost
 
-_SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
+_SYMLINKS_MAX: Final = 40  # Linux follows no more in one path (MAXSYMLINKS in linux/namei.h)
 
 
 class WalkChecks:
@@ -44,9 +44,13 @@ class WalkChecks:
     ) -> CacheTimeouts:
         """Records an entry of a tree that checks paths, and returns its timeouts. `thread` is set for a reply
         to that thread's LOOKUP.
+
+        A name with a timeout is used without a request, so it gets one only if a later check can make up for
+        that (docs/dev/design/coherence.md, "Names"). This records the name, decides on its timeout, adds it
+        to the thread's repeated walk, and notes for `KernelRenames` when a directory's entry expires.
         """
         names, is_directory, call = self._names, stat.S_ISDIR(mode), self._refusals.calls.get(thread)
-        if self._coherence.alone and not is_directory:
+        if self._coherence.alone and not is_directory:  # no other host can change a file's name
             names.dropped(name)
             return timeouts
         is_revalidated = is_directory and names.directories.get(inode) == name
@@ -64,16 +68,17 @@ class WalkChecks:
         if call is not None and call.is_refused:
             if call.renew(name, inode):  # it must not become outdated before the repeated request
                 is_cached, call.renewed_at[inode] = False, self._ageing.changes
-            elif is_cached:
+            elif is_cached:  # the name gets a timeout now, so a later walk may pass it unseen
                 call.renewed.pop(name, None)
             self._refusals.note_walked(call, name, inode)
+        # A directory that is about to be renamed keeps its timeout (`KernelRenames._want_timeouts`).
         if not is_cached and entry.wanted_until <= self._ageing.now:
             timeouts = timeouts._replace(entry_timeout_s=0.0)
         if timeouts.entry_timeout_s:
             names.cache(entry)
         if is_directory:
             now_ns = self._host.clock.time_ns()
-            if is_revalidated and entry.expires_ns < now_ns:
+            if is_revalidated and entry.expires_ns < now_ns:  # other threads may have found it expired too
                 entry.expired_until_ns = now_ns
             entry.expires_ns = now_ns + int(timeouts.entry_timeout_s * 1e9)
         return timeouts
@@ -106,6 +111,8 @@ class WalkChecks:
         outdated = [one for one in outdated if caller.pid not in one.bypassers]
         if self._outdated.follows_crash:
             outdated.append(self._outdated.unknown)
+        # After a refused revalidation the kernel asks again in the same directory. Only a second refusal
+        # repeats the walk (scenario `absent_name`).
         is_second = call is not None and call.asks_again == name and not call.walked
         is_repeated = call and call.repeats([name], outdated) and not is_second
         if outdated and not is_repeated and await self._outdated.exists_elsewhere(name):
@@ -136,50 +143,86 @@ class WalkChecks:
         """Checks a LOOKUP that has found an inode. Raises Stale if its call keeps the file's outdated name
         from being invalidated, since a rename(2) between the two would succeed without any request.
         Returns True if it may have waited.
+
+        For example, two hosts claim a job by `mv job claimed`. The slower kernel still has `job`, and this
+        LOOKUP gives it the same file as `claimed`, so both would succeed (scenario `renamed_file`).
         """
-        names, call = self._names, self._refusals.calls.get(caller.pid)
-        former = [one for one in names.of(inode) if one.state == OUTDATED and one.name != name]
-        is_repeated = call and call.repeats([name], () if name in call.request else former)
-        is_known = self._inodes.knows(inode) or (call and name in call.request)  # or was, until its refusal
-        is_unknown = self._outdated.follows_crash and is_known and stat.S_ISREG(attr.mode)
-        is_unknown = is_unknown and (not names.of(inode) or self._host.callers.is_renaming(caller.pid))
-        if is_unknown and not (call and call.has_begun_anew(name)):
-            if self._host.callers.is_renaming(caller.pid) is not False:  # its source may be an unknown name
-                await self._permissions.renew_modes([name[0]], caller)
-                is_second = bool(call and name in call.request)
-                self._refusals.note_request(
-                    self._refusals.note_refused(caller), frozenset([name]), is_restarted=is_second
-                )
-                error = await self._refusals.error(caller, repr(name[1]))
-                if not caller.pid:  # if this was a revalidation, its walk goes on after that wait
-                    self._permissions.note_late_walk()
-                elif not is_second:
-                    self._changed.hold(name[0], caller.pid)  # for `before_getattr`
-                raise error
-        elif former and stat.S_ISDIR(attr.mode):
+        call = self._refusals.calls.get(caller.pid)
+        may_have_lost_name = self._may_have_unrecorded_name(name, inode, attr, caller)
+        if may_have_lost_name and not (call and call.has_begun_anew(name)):
+            if self._may_be_renaming(caller):  # its source may be that name
+                await self._refuse_after_crash(name, caller, call)
+            return False
+        former = [one for one in self._names.of(inode) if one.state == OUTDATED and one.name != name]
+        if not former:
+            return False
+        if stat.S_ISDIR(attr.mode):
+            # A directory has only one entry. If the kernel cannot move that, it repeats the call by itself.
             self._refusals.suspect_refusal(caller, name)
-        elif former and attr.nlink == 1 and not is_repeated:
-            for one in former:
-                if not one.change and names.get(one.name) is one:  # now it is certain
-                    names.outdate(one, self._ageing.next_change())
-                    names.invalidate(one.name)
-            if self._host.callers.is_renaming(caller.pid) is False:  # its lock would only hold that up
-                return False
-            if not await self._changed.wait_queued():
-                # After an error for a name that it has, the kernel only looks it up anew, with its locks.
-                # It can have any name, since it keeps an expired one for longer than its record lasts.
-                is_revalidation = not self._refusals.was_refused(caller.pid)
-                self._refusals.suspect_refusal(caller)
-                if caller.pid:
-                    call = self._refusals.calls[caller.pid]
-                    if is_revalidation:
-                        call.revalidated = frozenset((name, inode))
-                    else:
-                        call.request = frozenset((name, inode))
-                    self._changed.hold(name[0], caller.pid)  # for `before_getattr`
-                raise await self._refusals.error(caller, repr(former[0].name[1]))
-            return True
-        return False
+            return False
+        is_repeated = call and call.repeats([name], () if name in call.request else former)
+        if attr.nlink != 1 or is_repeated:  # with several links, both names may be right
+            return False
+        self._invalidate_doubted(former)
+        if not self._may_be_renaming(caller):  # its lock of the directory would only hold up the invalidation
+            return False
+        if not await self._changed.wait_queued():  # the invalidation seems to wait for this call's locks
+            self._note_blocking_lookup(name, inode, caller)
+            raise await self._refusals.error(caller, repr(former[0].name[1]))
+        return True
+
+    def _may_be_renaming(self, caller: Caller) -> bool:
+        """Whether the caller is in rename(2), or its system call is unknown."""
+        return self._host.callers.is_renaming(caller.pid) is not False
+
+    def _may_have_unrecorded_name(self, name: Name, inode: int, attr: Attr, caller: Caller) -> bool:
+        """Whether the kernel may have a file under another name, which a crashed daemon has given it."""
+        if not (self._outdated.follows_crash and stat.S_ISREG(attr.mode)):
+            return False
+        call = self._refusals.calls.get(caller.pid)
+        was_refused = call and name in call.request  # the kernel may have forgotten the file at that refusal
+        if not (self._inodes.knows(inode) or was_refused):
+            return False
+        # Such a name stays beside those that were looked up since, so a known rename(2) is always doubted.
+        return not self._names.of(inode) or bool(self._host.callers.is_renaming(caller.pid))
+
+    async def _refuse_after_crash(self, name: Name, caller: Caller, call: PathCall | None) -> NoReturn:
+        """Refuses a LOOKUP, so that a rename(2) looks its source up again. The first refusal may meet a
+        revalidation, and then only the second one of that name makes the kernel repeat the call.
+        """
+        await self._permissions.renew_modes([name[0]], caller)
+        is_second = bool(call and name in call.request)
+        refused = self._refusals.note_refused(caller)
+        self._refusals.note_request(refused, frozenset([name]), is_restarted=is_second)
+        error = await self._refusals.error(caller, repr(name[1]))
+        if not caller.pid:  # if this was a revalidation, its walk goes on after that wait
+            self._permissions.note_late_walk()
+        elif not is_second:
+            self._changed.hold(name[0], caller.pid)  # a repeated call then shows itself in `before_getattr`
+        raise error
+
+    def _invalidate_doubted(self, former: list[Entry]) -> None:
+        """Invalidates those former names of a file that only may have changed, as at a reconnection. Its one
+        link has been found under another name, so their change is certain now.
+        """
+        for one in former:
+            if not one.change and self._names.get(one.name) is one:
+                self._names.outdate(one, self._ageing.next_change())
+                self._names.invalidate(one.name)
+
+    def _note_blocking_lookup(self, name: Name, inode: int, caller: Caller) -> None:
+        """Records the refusal of a LOOKUP whose call holds up an invalidation."""
+        # After an error for a name that it has, the kernel only looks it up anew, with its locks. It can have
+        # any name, since it keeps an expired one for longer than its record lasts.
+        is_revalidation = not self._refusals.was_refused(caller.pid)
+        self._refusals.suspect_refusal(caller)
+        if caller.pid:
+            call = self._refusals.calls[caller.pid]
+            if is_revalidation:
+                call.revalidated = frozenset((name, inode))
+            else:
+                call.request = frozenset((name, inode))
+            self._changed.hold(name[0], caller.pid)  # a repeated call then shows itself in `before_getattr`
 
     async def before_getattr(self, inode: int, thread: int) -> None:
         """Recognises a repeated rename(2) by its check of a directory's mode. For names in the working
@@ -190,10 +233,8 @@ class WalkChecks:
             if not call.walked and any(isinstance(one, tuple) and one[0] == inode for one in request):
                 self._refusals.note_request(call, request, is_restarted=True)
             await self._refusals.before_walk(thread)
-        elif (
-            thread in self._refusals.calls and self._refusals.calls[thread].revalidated
-        ):  # an unknown caller may take locks too
-            await self._refusals.before_walk(thread)
+        elif thread in self._refusals.calls and self._refusals.calls[thread].revalidated:
+            await self._refusals.before_walk(thread)  # an unknown caller may take locks too
 
     async def check_gone(self, inode: int, caller: Caller) -> Attr | None:
         """Checks a GETATTR of an inode that is gone. Raises Stale, because the name that a walk has used can
@@ -213,9 +254,8 @@ class WalkChecks:
             if found.ino == ino if found else not await self._outdated.exists_elsewhere(name):
                 return found
         await self._permissions.renew_modes([one.name[0] for one in self._names.of(inode)], caller)
-        is_walk = self._outdated.follows_crash or bool(
-            self._names.above([inode])
-        )  # otherwise it is mostly fstat(2)
+        # If no recent walk can have led to the inode, the call is mostly fstat(2).
+        is_walk = self._outdated.follows_crash or bool(self._names.above([inode]))
         self._refusals.note_refused(caller, is_certain=is_walk).gone = inode
         if self._coherence.is_uncached:  # no name can make the repeated call fail, so it need not wait
             raise errors.Stale(f"another host has removed or replaced inode {inode}")

@@ -31,6 +31,7 @@ from aspenfs.vfs.tree import (
     Attr,
     Caller,
     SetAttr,
+    Tree,
 )
 from aspenfs.vfs.values.whole_values import WholeValues
 from aspenfs.vfs.values.writer import WriterHandle
@@ -69,6 +70,11 @@ class AttributeRequests:
             self._changed.end_getattr(inode, began)
 
     async def _getattr(self, inode: int, caller: Caller | None, fh: int) -> tuple[CacheTimeouts, Attr]:
+        """Reads the tree's attributes, and adapts those of a whole value to the caller.
+
+        Most GETATTRs pass no barrier. Two kinds need one, which only the attributes reveal, so these are read
+        again after it: the kernel may deny a call by the reply, or validate a cached listing.
+        """
         if self.values.storing_late:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
@@ -76,6 +82,7 @@ class AttributeRequests:
             await self.lookups.confirm(inode)
         if tree.shows_store:
             await self.coherence.strict_barrier(tree, ino)
+        # A request with a handle checks no permission, and `strict` has passed its barrier already.
         is_checked = not fh and self.paths.covers(tree) and self.coherence.mode != STRICT
         may_lag = is_checked and tree.may_lag(ino)
         try:
@@ -84,28 +91,43 @@ class AttributeRequests:
                 await self.paths.permissions.before_denial(tree, attr, caller, may_lag=may_lag)
                 attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
-            # A removed file is kept only for the connections and the daemon that knew it.
-            if (left := self.values.of_removed(inode)) is None and caller and self.paths.covers(tree):
-                left = await self.paths.walks.check_gone(inode, caller)
-            if left is None:
+            if (left := await self._attr_of_gone(tree, inode, caller)) is None:
                 raise
             return UNCACHED, left
         except errors.Stale:
-            if caller and not fh and self.paths.covers(tree):
-                self.paths.refusals.suspect_refusal(caller)  # it may be fstat(2), which is not repeated
+            self._suspect_refusal(tree, caller, fh)
             raise
         if tree.shows_store and self.forbids_attr_caching(attr.mode):
             await self.coherence.before_listing(tree, ino)
             attr = await tree.getattr_by(ino, caller)
         timeouts = UNCACHED if self._changed.is_held(inode) else self.inodes.timeouts(tree, ino)
         if caller and (tree.has_values or inode in self.values.views):
-            file = self.handles[fh].target if fh in self.handles else None
-            if (users := tree.user_inodes) and (
-                reply := await self.guests.getattr(users, inode, attr, caller, file)
-            ):
-                return reply
-            return await self.values.for_caller(inode, timeouts, attr, caller.pid, file)
+            return await self._reply_for_value(tree, inode, timeouts, attr, caller, fh)
         return timeouts, attr
+
+    async def _attr_of_gone(self, tree: Tree, inode: int, caller: Caller | None) -> Attr | None:
+        """Returns attributes for an inode that its tree lacks, or None for ENOENT. May raise Stale."""
+        left = self.values.of_removed(inode)
+        if left is None and caller and self.paths.covers(tree):
+            # A removed file is kept only for the connections and the daemon that knew it, and its path may
+            # lead to another file by now (scenario `gone_file`).
+            left = await self.paths.walks.check_gone(inode, caller)
+        return left
+
+    def _suspect_refusal(self, tree: Tree, caller: Caller | None, fh: int) -> None:
+        """Records ESTALE for a GETATTR. The kernel repeats a call by path, but this may be fstat(2)."""
+        if caller and not fh and self.paths.covers(tree):
+            self.paths.refusals.suspect_refusal(caller)
+
+    async def _reply_for_value(
+        self, tree: Tree, inode: int, timeouts: CacheTimeouts, attr: Attr, caller: Caller, fh: int
+    ) -> tuple[CacheTimeouts, Attr]:
+        """Gives the caller the size of the value that it has open, and a guest its own mode and owner."""
+        file = self.handles[fh].target if fh in self.handles else None
+        users = tree.user_inodes
+        if users and (reply := await self.guests.getattr(users, inode, attr, caller, file)):
+            return reply
+        return await self.values.for_caller(inode, timeouts, attr, caller.pid, file)
 
     def forbids_attr_caching(self, mode: int) -> bool:
         """Whether the attributes of an inode with this mode must not be cached. That applies to directories
@@ -182,7 +204,7 @@ class AttributeRequests:
         try:
             return await tree.getattr_by(ino, caller)
         except errors.NotFound:
-            return (await self.getattr(inode, caller))[1]  # which answers for a removed secret
+            return (await self.getattr(inode, caller))[1]  # `getattr` also answers for a removed secret
 
     def has_default_acl(self, inode: int) -> bool:
         """Whether a directory has an access control list that new entries inherit."""

@@ -55,7 +55,16 @@ class Lookups:
     async def lookup(
         self, parent: int, name: bytes, caller: Caller | None = None
     ) -> tuple[int, CacheTimeouts, Attr]:
-        directory, thread = self.names.directory_at((parent, name)), caller.pid if caller else 0
+        """Answers a LOOKUP: passes the barrier, finds the name in its tree, and records the reply.
+
+        The kernel also sends it to revalidate an expired name. After an error or another inode it drops that
+        name, and detaches all mounts on and below it. The branches for a lost majority, a damaged state and
+        an overlapping rename prevent that.
+        """
+        place = (parent, name)
+        thread = caller.pid if caller else 0
+        # This is read before any wait, to detect a rename of the directory that overlaps this request.
+        directory = self.names.directory_at(place)
         moves = directory.moves if directory else 0
         if self.values.storing_late:
             await self.values.wait_for_late()
@@ -65,6 +74,7 @@ class Lookups:
         if self.paths.calls:
             await self.paths.refusals.before_walk(thread)
         if tree.shows_store:
+            # Without a leader the barrier would most probably time out, so the local state is tried first.
             if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name, caller)):
                 return kept
             try:
@@ -77,62 +87,98 @@ class Lookups:
             if tree is self.inodes.root_tree:
                 tree, attr = await self.inodes.walk(tree, ino, name)
             elif tree.is_remote:
-                attr = await self._lookup_remote((parent, name), partial(tree.lookup_by, ino, name, caller))
+                attr = await self._lookup_remote(place, partial(tree.lookup_by, ino, name, caller))
             else:
                 attr = await tree.lookup_by(ino, name, caller)
                 if self.is_hidden(tree, attr.ino):
                     raise errors.NotFound(name)
         except errors.NotFound:
-            if name == SNAPSHOTS_NAME and parent == ROOT_INODE and tree is not self.inodes.root_tree:
-                with suppress(errors.NotFound):
-                    return self.entry(*await self.inodes.snapshots_of_subtree())
-            if directory is not None and (moved := await self._revalidated(tree, directory, moves)):
-                return moved
-            if self.coherence.timeouts(tree).negative_timeout_s:
-                self.names.absent((parent, name))
-            if caller is not None and self.paths.covers(tree):
-                await self.paths.walks.check_absent((parent, name), caller)
+            if reply := await self._not_found(tree, place, caller, directory, moves):
+                return reply
             raise
         except errors.Stale:
-            if caller is not None and self.paths.covers(tree):
-                self.paths.refusals.note_refused(caller, (parent, name))
+            self._note_refused(tree, caller, place)
             raise
         except errors.Diverged:
             if tree is not self.inodes.root_tree:
                 raise
-            # The tree exists even if the state is damaged, and GETATTR reports the damage before any lookup
-            # in it. An error now would detach all mounts inside the tree, see `_lookup_local`.
-            below = self.inodes.root_tree.trees[name]
-            inode, _, attr = self.entry(below, self.inodes.root_tree.attr._replace(ino=below.root))
-            return inode, UNCACHED, attr
-        if not tree.checks_paths or self.inodes.locate(parent)[0] is not tree:
-            inode, timeouts, attr = self.entry(tree, attr)
-            self.journals.given(parent, name, inode)
-            return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
+            return self._top_of_damaged(name)
+        if (
+            tree.checks_paths and self.inodes.locate(parent)[0] is tree
+        ):  # no host can change a tree's own name
+            return await self._found(tree, place, attr, caller, directory, moves)
+        inode, timeouts, attr = self.entry(tree, attr)
+        self.journals.given(parent, name, inode)
+        return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
+
+    async def _found(
+        self, tree: Tree, place: Name, attr: Attr, caller: Caller | None, directory: Entry | None, moves: int
+    ) -> tuple[int, CacheTimeouts, Attr]:
+        """Checks and records an entry of a tree that checks paths. `directory` is the one that the kernel had
+        under this name when the LOOKUP began, and `moves` counts its renames until then.
+        """
+        parent, name = place
+        thread = caller.pid if caller else 0
         inode = self.inodes.inode_of(tree, attr.ino)
-        is_exchanged = directory and directory.renaming is not None and directory.inode != inode
-        if directory and (directory.moves != moves or is_exchanged):
-            return await self._revalidated(tree, directory, moves) or await self.lookup(parent, name, caller)
-        if stat.S_ISDIR(attr.mode) and self.names.invalidate_former((parent, name), inode):
+        if directory:
+            # This kernel has renamed the directory meanwhile, or its RENAME is applied and not yet answered.
+            is_exchanged = directory.renaming is not None and directory.inode != inode
+            if directory.moves != moves or is_exchanged:
+                moved = await self._revalidated(tree, directory, moves)
+                return moved or await self.lookup(parent, name, caller)
+        if stat.S_ISDIR(attr.mode) and self.names.invalidate_former(place, inode):
+            # The directory has moved here from another parent. If the kernel still has the former entry after
+            # this wait, it may fail to move that, and then repeats the call by itself.
             await self._changed.wait_queued()
             if caller and self.paths.covers(tree):
-                self.paths.refusals.suspect_refusal(caller, (parent, name))
-            return await self.lookup(parent, name, caller)  # it may have changed meanwhile
-        is_late = False
+                self.paths.refusals.suspect_refusal(caller, place)
+            return await self.lookup(parent, name, caller)  # the name may have changed meanwhile
+        needs_getattr = False
         if caller and self.names.outdated:
-            checking = self.paths.walks.check_renamed((parent, name), inode, attr, caller)
-            is_late = await self.inodes.before_entry(inode, checking)
+            checking = self.paths.walks.check_renamed(place, inode, attr, caller)
+            needs_getattr = await self.inodes.before_entry(inode, checking)  # a wait may outdate `attr`
         timeouts = self.paths.walks.given(
-            (parent, name), inode, attr.mode, self.inodes.timeouts(tree, attr.ino), thread
+            place, inode, attr.mode, self.inodes.timeouts(tree, attr.ino), thread
         )
         is_changed = caller is not None and not self._changed.is_quiet(inode) and not self.coherence.alone
-        if (
-            is_changed and await self.inodes.before_entry(inode, self.paths.expect_open(inode, thread))
-        ) or is_late:
+        if is_changed:
+            # An invalidation may overtake this reply, and an OPEN would go on with a former size or mode.
+            needs_getattr |= await self.inodes.before_entry(inode, self.paths.expect_open(inode, thread))
+        if needs_getattr:
             timeouts = timeouts._replace(attr_timeout_s=0.0)
         self.inodes.remember(inode)
         self.journals.given(parent, name, inode)
         return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
+
+    async def _not_found(
+        self, tree: Tree, place: Name, caller: Caller | None, directory: Entry | None, moves: int
+    ) -> tuple[int, CacheTimeouts, Attr] | None:
+        """Returns the reply for a name that its tree lacks, or None for ENOENT. Raises Stale if the walk has
+        come through a replaced directory (scenario `absent_name`). The arguments are those of `_found`.
+        """
+        if place == (ROOT_INODE, SNAPSHOTS_NAME) and tree is not self.inodes.root_tree:
+            with suppress(errors.NotFound):  # the mount of a subtree has its snapshots at the top too
+                return self.entry(*await self.inodes.snapshots_of_subtree())
+        if directory is not None and (moved := await self._revalidated(tree, directory, moves)):
+            return moved
+        if self.coherence.timeouts(tree).negative_timeout_s:
+            self.names.absent(place)
+        if caller is not None and self.paths.covers(tree):
+            await self.paths.walks.check_absent(place, caller)
+        return None
+
+    def _note_refused(self, tree: Tree, caller: Caller | None, name: Name | None = None) -> None:
+        """Records a tree's own ESTALE, so that the repeated call is not refused again."""
+        if caller is not None and self.paths.covers(tree):
+            self.paths.refusals.note_refused(caller, name)
+
+    def _top_of_damaged(self, name: bytes) -> tuple[int, CacheTimeouts, Attr]:
+        """Returns the entry of a tree whose state is damaged. An error would detach all mounts inside it, and
+        GETATTR reports the damage before any lookup in it.
+        """
+        below = self.inodes.root_tree.trees[name]
+        inode, _, attr = self.entry(below, self.inodes.root_tree.attr._replace(ino=below.root))
+        return inode, UNCACHED, attr
 
     async def _revalidated(
         self, tree: Tree, directory: Entry, moves: int
@@ -238,6 +284,5 @@ class Lookups:
         try:
             return await tree.readlink(ino)
         except errors.Stale:
-            if caller is not None and self.paths.covers(tree):
-                self.paths.refusals.note_refused(caller)
+            self._note_refused(tree, caller)
             raise
