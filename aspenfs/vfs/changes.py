@@ -20,7 +20,7 @@ from aspenfs.vfs.tree import (
 )
 
 Result = TypeVar("Result")
-_CONDENSED_EVENTS_MIN: Final = 256  # of one revision; fewer are not worth `Tree.condensed`
+_CONDENSED_EVENTS_MIN: Final = 256  # a revision with fewer events is not worth `Tree.condensed`
 
 
 class MountChanges:
@@ -32,8 +32,9 @@ class MountChanges:
         self.names = inodes.names
         self.fronts = inodes.fronts
         self.handles = inodes.handles
-        self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
-        self._origins: list[object] = []
+        # Maps a keyspace of the store to the trees that get its changes. `follow` adds them for good.
+        self.concerned: dict[bytes, list[Tree]] = {}
+        self._origins: list[object] = []  # a transaction with one of these origins is this mount's own
         self._is_taking_over = False
 
     def follow(self, tree: Tree) -> None:
@@ -84,7 +85,7 @@ class MountChanges:
         if not tree.checks_paths:  # the fronts share no inodes of it
             return await operation()
         children = [await self._child(tree, *name) for name in names]
-        for parent, name in names:  # first: its events may come before its result
+        for parent, name in names:  # this comes first, since the events may precede the operation's result
             self.fronts.changed(tree, Invalidation(parent=parent, name=name), by)
         has_failed = True
         try:

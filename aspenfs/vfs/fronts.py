@@ -33,6 +33,7 @@ class Fronts:
     """
 
     def __init__(self) -> None:
+        # Maps a tree and its inode to the fronts that hold it, from the first `hold` to the last `release`.
         self.holders: dict[tuple[Tree, int], set[Front]] = {}
         self.are_used = False
         self.observers: list[Callable[[Tree, Invalidation, Front | None], None]] = []

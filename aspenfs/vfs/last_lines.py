@@ -21,7 +21,7 @@ from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.failures import CUT_LINE
 from aspenfs.vfs.values.whole_values import WholeValues
 
-_PROCESSES_MAX: Final = 64  # the latest that a line remembers
+_PROCESSES_MAX: Final = 64  # a line remembers only its latest processes
 _UNKNOWN: Final = 0  # stands for a process that cannot be seen, and so is never seen to close
 
 
@@ -55,7 +55,8 @@ def _with(process: int, others: tuple[int, ...]) -> tuple[int, ...]:
 class LastLines:
     def __init__(self, values: WholeValues) -> None:
         self._values, self._host, self._inodes = values, values.host, values.inodes
-        self.begun: dict[int, LineRecord] = self._inodes.table("begun lines")  # by handle
+        # Maps a handle to its unfinished line, from the write that begins the line until it ends or is lost.
+        self.begun: dict[int, LineRecord] = self._inodes.table("begun lines")
 
     async def write(self, file: LineWriter, inode: int, thread: int, uid: int, data: bytes) -> int:
         """Writes to the file, and records the writer if a line stays unfinished."""
@@ -134,4 +135,4 @@ class LastLines:
             self._report(line, error)
             self.begun.pop(file.handle, None)
             raise
-        self.begun.pop(file.handle, None)  # only now, so that the successor of a crash reports it
+        self.begun.pop(file.handle, None)  # it goes last, so that the successor of a crash reports it

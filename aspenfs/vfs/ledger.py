@@ -19,16 +19,17 @@ import msgpack
 
 from aspenfs.vfs.records import HandleRecord, decode, decode_items
 
-FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
+FORMAT: Final = 1  # this version covers the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
-REFUSED: Final = "paths.refused"  # that of the threads which have got ESTALE; its new keys do so too
+# The table of refused threads, whose new keys also count only with their reply.
+REFUSED: Final = "paths.refused"
 WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
 _ANSWERS_AT: Final = 4096
-GROWTH_BYTES_MIN: Final = 1 << 18  # between two compactions
-_FIRST_STEP_BYTES: Final = 1 << 16  # of a compaction; most need no second step
-_COPIED_PER_BYTE: Final = 8  # of each record that is appended during a compaction
+GROWTH_BYTES_MIN: Final = 1 << 18  # the log grows by at least this much between two compactions
+_FIRST_STEP_BYTES: Final = 1 << 16  # a compaction begins with this much, so most need no second step
+_COPIED_PER_BYTE: Final = 8  # a compaction copies this many bytes for each that is appended meanwhile
 _PIECE_ITEMS: Final = 256
-_WARM_BYTES: Final = 1 << 20  # of each half stay in memory, which saves page faults
+_WARM_BYTES: Final = 1 << 20  # this much of each half stays in memory, which saves page faults
 
 # The words. `fuse/tap.c` writes all but the first: the log's end at the last reply that was sent, and at the
 # one that is being sent, and the request which that one answers; then those of `prepared_read`.
@@ -132,13 +133,15 @@ class Ledger:
         self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
         self._end, self._limit = self._words[_END] or WORDS_BYTES, 0
         self._compaction: Iterator[int] | None = None
-        self._due_bytes = 0  # that the compaction should have written by now, and has not
-        self.known: dict[int, int] = {}
+        self._due_bytes = 0  # the compaction is behind by this much
+        self.known: dict[int, int] = {}  # this is `MountInodes.known`
+        # Maps a name to its table, which is inherited or made at its first use. None is ever removed.
         self._tables: dict[str, LoggedTable] = {}
-        self._unreplied: dict[int, Any] = {}  # the handles that `_read` has dropped
+        # Maps each handle that `_read` has dropped for lack of a reply to its record, until `keep_handles`.
+        self._unreplied: dict[int, Any] = {}
         self._read(self._words[_REPLIED if is_waiting(self._words[_REQUEST]) else _REPLYING])
         self._handles = self.table(HANDLES)
-        self.compact()  # without the records that `_read` has dropped
+        self.compact()  # the new log lacks the records that `_read` has dropped
 
     def table(self, name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
         """Implements `Tables`. Only the first call for a name may have `decode`."""
@@ -164,7 +167,7 @@ class Ledger:
     def forgot(self, inode: int, count: int) -> None:
         self._append((_FORGET, inode, count))
 
-    # The same as for any table, with fewer calls: every open and close passes here.
+    # `opened` and `released` do what any table does, with fewer calls: every open and close passes here.
 
     def opened(self, handle: int, record: HandleRecord) -> None:
         """Puts a new item into the table HANDLES."""

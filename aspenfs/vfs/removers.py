@@ -16,11 +16,11 @@ from typing import Final
 from aspenfs.host.callers import CALLERS, Process
 from aspenfs.vfs.tree import Caller
 
-WRITTEN_INODES_MAX: Final = 16_384  # then the one that was opened longest ago is forgotten
-WRITERS_MAX: Final = 16  # threads that are remembered for one inode
+WRITTEN_INODES_MAX: Final = 16_384  # beyond this, the inode that was opened longest ago is forgotten
+WRITERS_MAX: Final = 16  # this many threads are remembered for one inode
 REMOVER_ID_BYTES: Final = 7  # a trash item has the two flags in the eighth
-_CACHED_S: Final = 1.0  # too short for the id of a thread to be used again
-_SHELLS_MAX: Final = 2  # between `find` and its `rm`
+_CACHED_S: Final = 1.0  # this is too short for the id of a thread to be used again
+_SHELLS_MAX: Final = 2  # this many shells may stand between `find` and its `rm`
 
 _REMOVING: Final = frozenset((b"rm", b"rmdir", b"unlink"))
 _REPEATING: Final = frozenset((b"find", b"xargs", b"parallel", b"fd", b"fdfind", b"bfs"))
@@ -32,7 +32,9 @@ class RemovingProcesses:
 
     def __init__(self, mount: bytes, now_s: Callable[[], float]) -> None:
         self._mount, self._now_s = mount, now_s
-        self._writers: dict[int, tuple[int, ...]] = {}  # by inode: threads; both with the newest last
+        # Maps an inode to the threads that have created it or opened it for writing. Inodes and threads have
+        # the newest last, and only their limits remove the oldest.
+        self._writers: dict[int, tuple[int, ...]] = {}
         self._cached = 0, 0.0, (0, 0, False)  # a thread, until when, and the result of `_read`
 
     def note_writer(self, ino: int, caller: Caller) -> None:

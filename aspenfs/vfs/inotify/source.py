@@ -23,7 +23,7 @@ from aspenfs import errors
 from aspenfs.state_machine.types import Event
 
 ITSELF: Final = b""
-PAGE_NAMES: Final = 128  # that are listed before other tasks run
+PAGE_NAMES: Final = 128  # other tasks run after this many names are listed
 Place = tuple[int, bytes]  # a directory and a name in it, or any inode and ITSELF
 
 

@@ -19,7 +19,7 @@ from aspenfs.vfs.tree import Tree
 
 Kind = Literal["create", "delete", "move", "attrib", "modify", "close_write"]
 NOWHERE: Final[Place] = 0, b"unknown"  # the end of a move that no watcher sees
-_UNMERGED_MAX: Final = 256  # events of names; of more, only the last one for each name is sent
+_UNMERGED_MAX: Final = 256  # with more events of names than this, only the last one for each name is sent
 
 
 class InotifyEvent(NamedTuple):
@@ -53,13 +53,17 @@ class Watches:
         self.tree, self.source, self._inodes, self._step = tree, source, inodes, step
         self.pending = deque[InotifyEvent]()
         self.unclosed: dict[Place, float] = inodes.table(f"{tree.name} unclosed")
+        # This is the ledger's copy of `_shown`, by place. `record` updates it for the `_unrecorded` places.
         self._recorded: dict[Place, Entry] = inodes.table(f"{tree.name} watched", Entry._make)
+        # Maps a watched inode to its last known entries by name, from `_begin` until its watch ends.
         self._shown: dict[int, dict[bytes, Entry]] = {}
-        self._links: dict[int, set[Place]] = {}  # the watched names of each file
+        # In a tree that `has_links`, this maps a file's number to its names in `_shown`, while it has any.
+        self._links: dict[int, set[Place]] = {}
         self._unrecorded: set[Place] = set()
-        self._doubted: set[int] = set()  # inodes to compare
+        self._doubted: set[int] = set()  # these inodes are to be compared with the tree
         self._watched: Set[int] = set()
-        self._edits: dict[Place, set[Kind]] = {}  # since the last update
+        # Maps a place to the events that its content and attributes are owed, until `finish` queues them.
+        self._edits: dict[Place, set[Kind]] = {}
         self._has_removals = False
         for place, entry in self._recorded.items():
             self._keep(place, entry)

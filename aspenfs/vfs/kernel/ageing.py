@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 SHORT_TICKS: Final = 2
-WALK_TICKS: Final = 7  # longer than a walk can wait for a majority
-LONG_TICKS: Final = 3601  # outlasts a timeout of a single node
-_RECORDS_A_STEP: Final = 512  # about a millisecond
+WALK_TICKS: Final = 7  # this is longer than a walk can wait for a majority
+LONG_TICKS: Final = 3601  # this outlasts a timeout of a single node
+_RECORDS_A_STEP: Final = 512  # a step then takes about a millisecond
 
 
 @dataclass(slots=True, eq=False)
@@ -27,6 +27,8 @@ class Ageing:
 
     def __init__(self) -> None:
         self.now = self.changes = self._done = 0
+        # Maps a tick to the records that end then, each with its function. `keep` adds or moves a record, and
+        # `drop` or `step` removes it.
         self._due = defaultdict[int, dict[Record, Callable[[Any], None]]](dict)
 
     def keep(self, record: Record, ticks: int, end: Callable[[Any], None]) -> None:

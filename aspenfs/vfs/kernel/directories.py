@@ -17,7 +17,8 @@ from aspenfs.vfs.paths.tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
 
 HELD_NAMES_A_STEP: Final = 128
-_GENERATIONS_APART: Final = 1031  # of listings, between two daemons; a prime, since their number wraps
+# The generations of two daemons' listings begin this far apart. It is a prime, since their number wraps.
+_GENERATIONS_APART: Final = 1031
 
 
 class Directories:
@@ -33,8 +34,11 @@ class Directories:
     ) -> None:
         self.inodes, self.coherence, self._paths = inodes, coherence, paths
         self.listings, self._yield_to_loop = Listings(yield_to_loop, page_bytes=page_bytes), yield_to_loop
+        # Maps the handle of an open directory to its `Tree.open_directory`, from OPENDIR until its release.
+        # An inherited handle gets its entry in `opened`.
         self._handles: dict[int, OpenFile | None] = {}
-        self._records: dict[int, Any] = inodes.table("directories")  # `OpenFile.describe`, by handle
+        # Maps such a handle to its `OpenFile.describe`, if it has one, until its release.
+        self._records: dict[int, Any] = inodes.table("directories")
         self._last_handle = 0
 
     def take_over(self, generation: int, first_handle: int) -> None:
@@ -168,7 +172,7 @@ class Directories:
                         if entry is not None and self.inodes.knows(entry[0]):
                             yield inode, name
                 except errors.AspenError:
-                    break  # no directory, or none any more
+                    break  # the inode is no directory, or is gone
                 if self._yield_to_loop is not None:
                     await self._yield_to_loop()
                 if behind is None:

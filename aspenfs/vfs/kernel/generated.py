@@ -18,14 +18,18 @@ from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel.coherence import CacheTimeouts
 from aspenfs.vfs.tree import Attr, OpenFile
 
-_UNKNOWN_BYTES: Final = 1 << 30  # beyond a reader's position; 32-bit programs cannot open a file of 2 GiB
+# This size lies beyond a reader's position. It is no larger, since 32-bit programs cannot open 2 GiB.
+_UNKNOWN_BYTES: Final = 1 << 30
 
 
 class GeneratedFiles:
     def __init__(self, inodes: MountInodes) -> None:
         self._inodes, self._coherence = inodes, inodes.coherence
-        self.sizes: dict[int, int] = inodes.table("generated")  # by open inode; 0 if it is unknown
-        self._pages: dict[int, bytes] = {}  # by inode: the content that its pages may have
+        # Maps an inode to its first opener's size, or to 0 if that is unknown, until its last release.
+        self.sizes: dict[int, int] = inodes.table("generated")
+        # Maps an inode to the content that its pages may have, from its first open until an open or a stat(2)
+        # disagrees, or until its last release.
+        self._pages: dict[int, bytes] = {}
         self._raised: set[int] = set()  # inodes whose size nothing can have lowered since their first open
 
     async def opened(self, inode: int, file: OpenFile, *, truncates: bool) -> None:

@@ -31,8 +31,8 @@ from aspenfs.vfs.tree import Attr, Caller, OpenFile, UserInodes
 from aspenfs.vfs.values.whole_values import WholeValues
 
 _PRESENT_NS: Final = 10**9
-_ARRIVAL_NS: Final = 10**7  # for the replies to the others to reach the kernel
-_NEW_NS: Final = 10 * _ARRIVAL_NS  # for which the others' replies are kept for a newcomer
+_ARRIVAL_NS: Final = 10**7  # the replies to the other users get this long to reach the kernel
+_NEW_NS: Final = 10 * _ARRIVAL_NS  # for this long, the kernel keeps the others' replies for a newcomer
 _READ: Final = 0o4
 _FOREVER: Final = 1 << 63
 
@@ -45,7 +45,7 @@ class _User:
     bits: int
     present_until_ns: int
     new_until_ns: int = 0
-    arrival: Signal | None = None  # set when its first reply may be sent
+    arrival: Signal | None = None  # it is set when the user's first reply may be sent
 
     @property
     def is_arriving(self) -> bool:
@@ -59,6 +59,7 @@ class _User:
 class _Presence:
     """The users of one inode by uid. Root passes every check, and is not among them."""
 
+    # The inode's owner is there from the start, and a guest from its first GETATTR. None is removed.
     users: dict[int, _User] = field(default_factory=dict)
     ends_ns: int = 0
     kept: Attr | None = None  # the last reply that the kernel was to keep
@@ -99,8 +100,10 @@ class Guests:
 
     def __init__(self, inodes: MountInodes, values: WholeValues) -> None:
         self._inodes, self._values, self._host = inodes, values, values.host
+        # Maps an inode to its users, from a guest's GETATTR on. Each new entry removes those that have ended.
         self._present: dict[int, _Presence] = {}
-        self._listers: dict[int, UserRecord] = inodes.table("guests")  # by directory handle
+        # Maps the handle of a directory to the guest who has opened it, until its release.
+        self._listers: dict[int, UserRecord] = inodes.table("guests")
 
     def _presence(self, inode: int) -> _Presence | None:
         presence = self._present.get(inode)
@@ -138,7 +141,7 @@ class Guests:
 
     async def _admit(self, inode: int, mode: int, user: _User) -> None:
         """Waits until the kernel has attributes that admit a newcomer."""
-        if user.arrival is not None:  # for another thread of it
+        if user.arrival is not None:  # another thread of this user is being admitted
             await user.arrival.wait()
             return
         tasks, presence, is_certain = self._host.tasks, self._present[inode], False

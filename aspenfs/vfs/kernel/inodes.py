@@ -17,11 +17,11 @@ from aspenfs.vfs.tasks import Tasks
 
 # The holders besides threads. Holds of the first kind and of threads end by themselves.
 SETTLING, VALUE, READ = "settling", "value", "read"
-PAUSES_MAX: Final = 100  # of a wait for the kernel that the caller's own system call may be holding up
+PAUSES_MAX: Final = 100  # this bounds a wait for the kernel, which the caller's own system call may hold up
 _STEP_S: Final = 0.01  # holds are counted in steps, which stand still while the daemon stalls
-_BRIEF_STEPS: Final = 2  # for a request that is on its way
-_CALL_STEPS: Final = 10  # for a thread to wake up with its reply, and to send its next request
-_DUE_STEPS_MAX: Final = 100  # after which an invalidation is sent despite timed holds
+_BRIEF_STEPS: Final = 2  # a request that is on its way gets this long to arrive
+_CALL_STEPS: Final = 10  # a thread gets this long to wake up with its reply, and to send its next request
+_DUE_STEPS_MAX: Final = 100  # after this long, an invalidation is sent despite timed holds
 
 
 class KernelCache(Protocol):
@@ -70,7 +70,9 @@ class _Inode(Record):
     walkers: tuple[int, ...] = ()  # threads whose next GETATTR no invalidation has overtaken so far
     permissions: tuple[int, int] = 0, 0  # the number of their last change, and the tick until which it counts
     is_unasked: bool = False  # no GETATTR has come since that change
-    holds: dict[int | str, float] = field(default_factory=dict)  # by holder: the step at which it ends
+    # Maps a holder to the step at which its hold ends, from `hold` until `release`. VALUE and READ have no
+    # end.
+    holds: dict[int | str, float] = field(default_factory=dict)
     due: bool | None = None  # an invalidation is held back; True: of the pages too
     limit: float = math.inf  # the step from which no new GETATTR delays that
     settled: float = 0  # the step at which the replies to the earlier ones have had their effect
@@ -83,18 +85,24 @@ class KernelInodes:
         self, kernel: KernelCache, ageing: Ageing, pause: Callable[[], Awaitable[None]] | None, table: Tables
     ) -> None:
         self._kernel, self._ageing, self._pause = kernel, ageing, pause
+        # Maps an inode to its record, from a change or a hold until `_tidy` finds nothing left of either.
         self._records: dict[int, _Inode] = {}
-        self._unrecorded: set[int] = set()  # changed by `all_changed`; each gets its record when it is needed
+        # `all_changed` has changed these inodes. Each gets its record if that is needed within SHORT_TICKS.
+        self._unrecorded: set[int] = set()
         self._all, self.permissions_until = Record(), 0
-        # Written past their pages since the last open. A page that was read meanwhile lacks those bytes.
+        # These inodes were written past their pages since their last open. A page that was read meanwhile
+        # lacks those bytes.
         self.bypassed: set[int] = set()
-        # While the kernel writes to these it may keep former permissions. False: a change is not certain.
+        # While the kernel writes to these inodes it may keep former permissions. Each maps to whether a
+        # change is certain. An entry comes with new permissions, or for an open file with `all_changed`. It
+        # goes at FORGET, or when `check_mode` finds the file closed and the change aged.
         self.unsure_modes: dict[int, bool] = table("unsure modes")
-        self._timed: set[_Inode] = set()
-        self._getattrs: dict[int, list[int]] = {}  # under way: the steps at which they began
+        self._timed: set[_Inode] = set()  # `_count_steps` ends the holds of these records
+        # Maps an inode to the steps at which its GETATTRs began, while any is under way.
+        self._getattrs: dict[int, list[int]] = {}
         self._step, self._is_stepping = 0, False
         self._tasks: Tasks | None = None
-        self._has_requests: Callable[[], bool] = bool
+        self._has_requests: Callable[[], bool] = lambda: False
 
     def use(self, tasks: Tasks, has_requests: Callable[[], bool]) -> None:
         self._tasks, self._has_requests = tasks, has_requests

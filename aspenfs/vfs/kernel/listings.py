@@ -43,8 +43,8 @@ PLACE_BITS: Final = 47 + EQUAL_BITS
 _GENERATION: Final = (1 << GENERATION_BITS) - 1
 _HASH: Final = -1 << EQUAL_BITS  # the part of a place that the name determines
 _BUCKET_SHIFT: Final = PLACE_BITS - 8  # names are sorted in 256 parts: none takes long
-_STRETCH_COST: Final = 8  # names that take as much memory as a stretch without any
-_DIRECTORY_COST: Final = 8  # and as a directory
+_STRETCH_COST: Final = 8  # an empty stretch takes as much memory as this many names
+_DIRECTORY_COST: Final = 8  # so does the record of a directory
 DIRENT_BYTES: Final = 24  # struct fuse_dirent before the name, which is padded to a multiple of 8
 DOTS_BYTES: Final = 2 * 32
 
@@ -79,9 +79,10 @@ class _Stretch:
 
     def __init__(self, low: int, version: int | None) -> None:
         self.low = low
-        self.version = version  # of the directory; None: it changed meanwhile, or nobody can tell
+        # This is the directory's version, or None if it has none or has changed during the pass.
+        self.version = version
         self.ends = True  # no name of the directory lies behind it
-        self.used = DOTS_BYTES  # of the last page, if the kernel keeps it
+        self.used = DOTS_BYTES  # the names fill this much of the last page, if the kernel keeps them
         self.places = array("q")
         self.names: list[bytes] = []
 
@@ -127,7 +128,9 @@ class Listings:
         assert step <= stretch_max < names_max
         self._yield_to_loop = yield_to_loop
         self._names_max, self._stretch_max, self._step = names_max, stretch_max, step
-        self._directories: dict[tuple[TreeListings, int], _Directory] = {}  # the longest unused first
+        # Maps a tree and a directory in it to its stretches, from its first READDIR until `_trim` evicts it.
+        # The one that has been unused for longest comes first.
+        self._directories: dict[tuple[TreeListings, int], _Directory] = {}
         self._passes = self._generations = 0
         self.names_kept = 0
         self._page_bytes = page_bytes
@@ -297,7 +300,7 @@ class Listings:
             if not known.stretches:
                 del self._directories[key]
                 if known.gathering:
-                    self._directories[key] = known  # what it knows is needed yet
+                    self._directories[key] = known  # a pass under way still needs this record
                 else:
                     self.names_kept -= _DIRECTORY_COST
 

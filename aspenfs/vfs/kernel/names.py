@@ -22,7 +22,7 @@ from aspenfs.vfs.ledger import Tables
 Name = tuple[int, bytes]  # a directory, and a name in it
 
 CACHED: Final = "cached"  # the kernel may use it without a LOOKUP
-OUTDATED: Final = "outdated"  # likewise, but another host has changed it
+OUTDATED: Final = "outdated"  # the kernel may still use it, but another host has changed it
 UNCACHED: Final = "uncached"  # each walk looks it up; one that has done so may be under way
 ABSENT: Final = "absent"  # the kernel may report ENOENT without a LOOKUP
 DORMANT: Final = "dormant"  # a directory's name that no recent walk has used
@@ -40,13 +40,14 @@ class Entry(Record):
     contended_until: int = 0  # the tick until which it gets no timeout, because other hosts change it
     change: int = 0  # the number of the change that has made it OUTDATED; 0 if it only may have changed
     bypassers: frozenset[int] = frozenset()  # the threads that have since looked up the directory's new name
-    is_removed: bool = False  # by a call of this kernel, while it was cached
-    # Of a directory:
+    is_removed: bool = False  # a call of this kernel removes or has removed it, while it was cached
+    # Only a directory's entry uses the following fields.
     expires_ns: int = 0  # when the kernel's timeout ends; 0: unknown
     expired_until_ns: int = 0  # when it was last given a timeout after the earlier one had ended
     wanted_until: int = 0  # the tick until which a rename needs it to have a timeout
-    renaming: Signal | None = None  # is set when this kernel's RENAME of it ends
-    moves: int = 0  # counts those that have succeeded
+    # It exists during this kernel's RENAME of the directory, and is set at its end.
+    renaming: Signal | None = None
+    moves: int = 0  # this many of those RENAMEs have succeeded
 
 
 class KernelNames:
@@ -56,18 +57,23 @@ class KernelNames:
 
     def __init__(self, coherence: Coherence, knows: Callable[[int], bool], table: Tables) -> None:
         self._coherence, self._ageing, self._knows = coherence, coherence.ageing, knows
+        # Maps a name to its newest entry, from `given` until that has aged. A directory's entry stays for as
+        # long as it is in `directories`.
         self._by_name: dict[Name, Entry] = {}
+        # Maps an inode to its entries, also the replaced ones, until the last of them is removed.
         self._by_inode: dict[int, list[Entry]] = {}
         self.get, self._ended = self._by_name.get, self._end
         self.outdated: set[Entry] = set()
         self.is_full, self._absent_count, self._any_absent_until = False, 0, 0
-        # The ledger's tables. While the kernel has long timeouts, the last two have the ABSENT names if other
-        # nodes can join, and the names whose invalidation may be unfinished, each with its batch.
         self.directories: dict[int, Name] = table("paths.directories")
+        # Maps a directory to the number of its children in `directories`, while it has any.
         self.subdirectory_counts = Counter(parent for parent, _ in self.directories.values())
+        # Holds the ABSENT names of a single node that others can join, until they end.
         self._long_absent: dict[Name, None] = table("absent")
+        # While the kernel has long timeouts, this maps each invalidated name to its batch, until
+        # `forget_invalidated` finds that finished.
         self._invalidating: dict[Name, int] = table("invalidating")
-        self._batch = 0  # the earlier ones are finished with `_batch_mark`
+        self._batch = 0  # the earlier batches are finished when `_batch_mark` is
         self._batch_mark: int | None = None
         for inode, name in list(self.directories.items()):
             self._by_name[name] = entry = Entry(name, inode)
@@ -166,7 +172,8 @@ class KernelNames:
             self._any_absent_until = max(self._any_absent_until, self._ageing.now + SHORT_TICKS)
             return
         self._enter(self.given(name, 0), ABSENT, LONG_TICKS if coherence.alone else SHORT_TICKS)
-        self._absent_count += is_new
+        if is_new:
+            self._absent_count += 1
         if coherence.alone and coherence.has_network:
             self._long_absent[name] = None
 

@@ -24,7 +24,7 @@ from aspenfs.vfs.records import GuardRecord
 from aspenfs.vfs.tree import Caller, Tree
 
 _WARNINGS_MAX: Final = 10
-_DEPTH_MAX: Final = 2048  # of a path in a warning
+_DEPTH_MAX: Final = 2048  # a path in a warning has no more parts
 
 
 class LockGuards:
@@ -32,10 +32,14 @@ class LockGuards:
 
     def __init__(self, inodes: MountInodes) -> None:
         self._inodes, self._names = inodes, inodes.names
+        # The ledger gets a copy of `_opened_as` only at a handover.
         self._handed_over: dict[int, Name] = inodes.table("guards.names")
-        self._opened_as = dict(self._handed_over)  # by handle, like the next
+        # Maps a handle to the name of its file, if that was recorded at its open or lock, until its release.
+        self._opened_as = dict(self._handed_over)
+        # Maps a handle to its guard, from its first request for an exclusive lock until its release.
         self._guards: dict[int, GuardRecord] = inodes.table("guards.locks")
-        self._handles: dict[tuple[int, int], set[int]] = {}  # by user and directory
+        # Maps a uid and a directory to their handles in `_guards`, while there are any.
+        self._handles: dict[tuple[int, int], set[int]] = {}
         for fh, guard in self._guards.items():
             self._handles.setdefault(guard[:2], set()).add(fh)
 

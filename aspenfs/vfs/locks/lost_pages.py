@@ -17,10 +17,12 @@ class LostPages:
 
     def __init__(self, table: Tables, page_bytes: int) -> None:
         self._page_bytes = page_bytes
-        self._writing: dict[tuple[int, int, int], None] = table("pages.writing")  # inode, offset and size
+        # Holds the inode, offset and size of each write-back while it runs.
+        self._writing: dict[tuple[int, int, int], None] = table("pages.writing")
+        # Holds the inode and page number of each lost page. `inodes` has their files, until `forget`.
         self._pages: dict[tuple[int, int], None] = table("pages.lost")
         self.inodes = {inode for inode, _ in self._pages}
-        for written in self._writing:  # until the previous daemon's request is repeated
+        for written in self._writing:  # these count as lost until the previous daemon's request is repeated
             self._lose(*written)
         self._writing.clear()
 

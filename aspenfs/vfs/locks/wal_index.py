@@ -15,12 +15,13 @@ from aspenfs.vfs.locks.table import Lock, Table
 
 log = logging.getLogger(__name__)
 _BYTE: Final = 128
-_TRIES: Final = 60  # of the 100 that SQLite makes
+_TRIES: Final = 60  # SQLite tries 100 times, and this many refusals are logged as one that lasts
 REFUSAL: Final = "another host has this SQLite database open in WAL mode"
 
 
 class WalIndexes:
     def __init__(self, names: dict[int, Name]) -> None:
+        # `_names` is `Journals.names`. `_refused` has the inodes and owners of the latest refusals.
         self._names, self._refused = names, deque[tuple[int, int]](maxlen=100 * _TRIES)
         self.unchecked: set[tuple[int, int]] = set()  # the inodes and owners of requests under way
 

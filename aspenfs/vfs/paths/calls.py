@@ -20,20 +20,21 @@ from aspenfs.vfs.records import CallRecord, WalkRecord
 from aspenfs.vfs.tree import Caller
 from aspenfs.vfs.values.host import ValueHost
 
-_WALKED_MAX: Final = 128  # in the ledger; a thread with more has most probably gone on to other paths
+# The ledger records no more steps of a walk. A thread with more has most probably gone on to other paths.
+_WALKED_MAX: Final = 128
 
 
 class CallState(Enum):
     FIRST = auto()  # it is not refused, and has a record only for its symbolic links
     REFUSED = auto()  # a request has got ESTALE; if that was a revalidation, the first attempt goes on
     RESTARTED = auto()  # the first attempt has ended, so each LOOKUP belongs to the second
-    MAYBE_REFUSED = auto()  # like REFUSED, but the kernel may not repeat it, as with fstat(2)
+    MAYBE_REFUSED = auto()  # it has got ESTALE or may have, but may not be repeated, as with fstat(2)
     MAYBE_RESTARTED = auto()
     OVER = auto()  # the thread's requests belong to another call, which can be refused again
 
 
-# The next state, by event. Each refusal begins a new record. A record goes with its call's final request, or
-# after WALK_TICKS.
+# Maps each state and event to the next state. Each refusal begins a new record.
+# A record goes with its call's final request, or after WALK_TICKS.
 TRANSITIONS: Final = {
     CallState.FIRST: {"refuse": CallState.REFUSED, "suspect": CallState.MAYBE_REFUSED, "end": CallState.OVER},
     CallState.REFUSED: {"restart": CallState.RESTARTED, "end": CallState.OVER},
@@ -50,28 +51,35 @@ class PathCall(Record):
 
     thread: int
     state: CallState = CallState.FIRST
-    symlinks: tuple[int, ...] = ()  # that it has looked up
+    symlinks: tuple[int, ...] = ()  # the inodes of the symbolic links that the call has looked up
 
-    # The refusal.
+    # These fields describe the refusal.
     refused_at: int = 0  # the number of the last change before it, or 0 if that is unknown
     request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
-    refused: frozenset[Name | None] = frozenset([None])  # the names of refused LOOKUPs; None: another request
-    must_wait: bool = False  # for the invalidations that its locks may have held up
+    # Holds the names of the refused LOOKUPs. None stands for any other refusal.
+    refused: frozenset[Name | None] = frozenset([None])
+    must_wait: bool = False  # its next walk waits for the invalidations that its locks may have held up
 
-    # What the repeated walk has looked up.
-    renewed: dict[Name, int] = field(default_factory=dict)  # with the inode; 0: absent
-    renewed_at: dict[int, int] = field(default_factory=dict)  # by inode: the last change before its LOOKUP
+    # These fields record what the repeated walk has looked up.
+    # `renewed` maps each name to its inode, or to 0 if it is absent. An entry comes with the LOOKUP, and goes
+    # if a further one may give the name a timeout.
+    renewed: dict[Name, int] = field(default_factory=dict)
+    # Maps each of those inodes to the number of the last change before its LOOKUP. Entries stay.
+    renewed_at: dict[int, int] = field(default_factory=dict)
     absent: Name | None = None  # the last name, if it did not exist: only making it can follow
-    walked: set[int | Name] = field(default_factory=set)  # the names and inodes, also if cached again
+    # Holds all names and inodes of the walk, also those that are cached again.
+    walked: set[int | Name] = field(default_factory=set)
 
     # What the refusing check needs to recognise the repetition. After `check_permissions` that mostly
     # ends with EACCES in the kernel, so the next request may belong to another call.
-    target: frozenset[int | bytes] = frozenset()  # `check_permissions`: what the request acted on
-    removed: frozenset[Name] = frozenset()  # and what it removes; the repetition looks these names up last
-    gone: int = 0  # `check_gone`: the inode
-    denier: int = 0  # `before_denial`: the directory
-    revalidated: frozenset[int | Name] = frozenset()  # `check_renamed`: a LOOKUP that seemed a revalidation
-    asks_again: Name | None = None  # `check_absent`: a revalidation, after which the same attempt looks it up
+    target: frozenset[int | bytes] = frozenset()  # `check_permissions` has refused a request for these
+    removed: frozenset[Name] = frozenset()  # that request removes these; its repetition looks them up last
+    gone: int = 0  # `check_gone` has refused a GETATTR of this inode
+    denier: int = 0  # `before_denial` has refused a GETATTR of this directory
+    # `check_renamed` has refused a LOOKUP of this name and inode, which seemed to be a revalidation.
+    revalidated: frozenset[int | Name] = frozenset()
+    # `check_absent` has refused a revalidation of this name, so the same attempt will look it up again.
+    asks_again: Name | None = None
 
     def step(self, event: str) -> None:
         assert event in TRANSITIONS[self.state], f"a call cannot {event} in {self.state}"
@@ -161,8 +169,13 @@ class Refusals:
         self._coherence = inodes.coherence
         self._ageing = inodes.coherence.ageing
         self._changed = inodes.coherence.inodes
-        self.calls: dict[int, PathCall] = {}  # by thread
+        # Maps a thread to its call, from a refusal or the LOOKUP of a symbolic link until the call's final
+        # request, or for WALK_TICKS.
+        self.calls: dict[int, PathCall] = {}
+        # Maps a refused thread to the tick of its refusal, until its call has ended.
         self.threads: dict[int, int] = inodes.table(REFUSED)
+        # Maps a thread to the progress of its repeated walk, from `note_walked` until `forget` or the
+        # thread's next refusal.
         self.walks: dict[int, WalkRecord] = inodes.table("paths.renewed")
 
     def keep(self, call: PathCall) -> PathCall:

@@ -14,7 +14,7 @@ from aspenfs.vfs.paths.calls import Refusals
 from aspenfs.vfs.tree import Caller, Tree
 from aspenfs.vfs.values.host import ValueHost
 
-_RENAME_NS: Final = 50_000_000  # for which a directory's entry must be valid before and after its RENAME
+_RENAME_NS: Final = 50_000_000  # a directory's entry must be valid for this long before and after its RENAME
 
 
 class KernelRenames:

@@ -24,7 +24,7 @@ class DraftState(Enum):
 UNWRITTEN, WRITTEN, ABANDONED, FAILED, EDIT_FAILED, EDIT_REPORTED = DraftState
 DraftEvent = Literal["empty", "write", "end", "abandon", "sync", "fail", "fail edit", "report", "lock"]
 
-# By event: the states in which it may happen, and the next state.
+# Maps each event to the states in which it may happen, and the next state.
 TRANSITIONS: Final[dict[DraftEvent, tuple[tuple[DraftState, ...], DraftState]]] = {
     "empty": (tuple(DraftState), UNWRITTEN),  # O_TRUNC, or ftruncate(2) to 0
     "write": ((UNWRITTEN, ABANDONED), WRITTEN),

@@ -26,8 +26,10 @@ class Failures:
     """The failures of one mount. They are in the ledger, so the daemon's successor reports them too."""
 
     def __init__(self, table: Tables, clock: Clock) -> None:
+        # `_facts` has the count of failures and a description of the last one, which `publish` replaces.
         self._clock, self._facts = clock, table("values.failures")
-        # The inodes whose failure no fsync(2) has reported, and whether it stops a rename.
+        # Maps an inode whose draft was not stored to whether that stops a rename. An entry goes when fsync(2)
+        # reports it, when a later draft is stored, or as the oldest beyond LOST_INODES_MAX.
         self.inodes: dict[int, bool] = table("values.failed")
 
     def note(self, inode: int, *, stops_rename: bool = True) -> None:

@@ -18,7 +18,7 @@ class ValueHost(NamedTuple):
     check_store: Callable[[], Awaitable[None]] | None  # raises NoQuorum or NoSpace; a client has none
     is_paused: Callable[[], bool]  # whether the daemon reads no requests yet, or no more
     device: Callable[[], int | None]  # the mount's minor number
-    sees_locks: bool  # otherwise the kernel keeps locks to itself
+    sees_locks: bool  # if it is False, the kernel keeps locks to itself
     maps_direct_io: bool  # a file with direct I/O can have a shared mapping
     try_barrier: Callable[[Collection[int] | None], bool] | None = None  # passes one if that needs no waiting
     callers: Callers = CALLERS

@@ -37,9 +37,9 @@ from aspenfs.vfs.values.shared import SMALL_BYTES, OpenValue, Shared
 H = TypeVar("H", bound=OpenValue)
 
 CLAIM_NS: Final = 10**9
-WAIT_NS_MAX: Final = 2 * CLAIM_NS  # of one call, for all claims together
+WAIT_NS_MAX: Final = 2 * CLAIM_NS  # one call waits no longer for all claims together
 _WAIT_NS_MIN: Final = 10**7  # the clock may stand still
-_WALK_NS: Final = 10**8  # from the LOOKUP of a stat(2) to its GETATTR
+_WALK_NS: Final = 10**8  # the GETATTR of a stat(2) is expected this soon after its LOOKUP
 _WALKERS_MAX: Final = 64
 
 
@@ -59,8 +59,9 @@ class KernelView(Generic[H]):
     def __init__(self, inode: int, shared: Shared, now_ns: int) -> None:
         self.inode, self._shared, self._host, self._since_ns = inode, shared, shared.host, now_ns
         self.handles: list[H] = []
-        self.queue: list[object] = []
-        self._walkers: dict[int, int] = {}  # the threads that have looked the inode up, and when
+        self.queue: list[object] = []  # each call that has or awaits its `turn` has a token here
+        # Maps a thread to the time of its LOOKUP, until `end_walk`. The oldest go beyond _WALKERS_MAX.
+        self._walkers: dict[int, int] = {}
 
     # --- claims ---
 
@@ -262,7 +263,8 @@ class KernelView(Generic[H]):
     def drop_pages(self) -> None:
         """Drops the pages that an open file may use. The next open does that anyway."""
         inodes = self._shared.inodes
-        has_inherited = inodes.open_counts.get(self.inode, 0) > len(self.handles)  # from release 0.3.0
+        # A file that was opened under release 0.3.0 is not among `handles`.
+        has_inherited = inodes.open_counts.get(self.inode, 0) > len(self.handles)
         if has_inherited or any(one.reader and one.is_key for one in self.handles):
             inodes.coherence.inode_changed(self.inode, True)
 

@@ -30,6 +30,7 @@ CONTINUED = b"%+"
 PIECE_BYTES = NAME_BYTES_MAX - len(CONTINUED) - 2
 PIECE_RAW_BYTES_MIN = -(-PIECE_BYTES // 3)  # shorter components are never near the limit
 
+# Maps each component that cannot be a file's name to the name that stands for it.
 _WHOLE = {b"": EMPTY_NAME, b".": b"%2E", b"..": b"%2E%2E"}
 _WHOLE_NAMES = {name: component for component, name in _WHOLE.items()}
 _ESCAPED = re.compile(rb"(?:[^%/\x00]|%25|%00)+", re.DOTALL)

@@ -16,7 +16,7 @@ from typing import Any, Final
 from aspenfs.vfs.records import ReaderRecord, decode, filled
 from aspenfs.vfs.values.files import Value
 
-_RECORDED_BYTES_MAX: Final = 4096  # of a key's value in the ledger; a larger one is there as its checksum
+_RECORDED_BYTES_MAX: Final = 4096  # the ledger has only the checksum of a key's value that is larger
 
 
 class Reader:

@@ -16,9 +16,9 @@ from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.links import Links
 from aspenfs.vfs.values.reader import Reader
 
-USER_BYTES_MAX: Final = 256 * MIB  # of the large values and drafts that one user has open
-SMALL_BYTES: Final = 16 * KIB  # only the limit of open files bounds these
-_SIZES_MAX: Final = 1 << 16  # inodes; the next open of a forgotten one only costs more
+USER_BYTES_MAX: Final = 256 * MIB  # this bounds the large values and drafts that one user has open
+SMALL_BYTES: Final = 16 * KIB  # only the limit of open files bounds the values up to this size
+_SIZES_MAX: Final = 1 << 16  # the next open of an inode whose size is forgotten only costs more
 _CERTAIN_NS: Final = 10**9
 _TIMER_DELAY_S: Final = 0.05
 
@@ -51,7 +51,9 @@ class KernelSizes:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._first_certain_ns = 0
-        self._sizes: dict[int, tuple[int, int]] = {}  # by inode: the size, and when it becomes certain
+        # Maps an inode to its size, and the time at which that becomes certain, or 0 once it is. An entry
+        # comes with `note`, and all go together at _SIZES_MAX.
+        self._sizes: dict[int, tuple[int, int]] = {}
 
     def note(self, inode: int, size: int) -> bool:
         """Records a size, or -1 for one that the kernel has chosen. Returns whether it is certain."""
@@ -87,9 +89,14 @@ class Shared:
         self.inodes, self.host = inodes, host
         self.failures, self.sizes = Failures(inodes.table, host.clock), KernelSizes(host.clock)
         self.links = Links(inodes)
+        # Maps the handle of each open value to its state for a successor, until its release.
         self.records: dict[int, ValueRecord] = inodes.table("values.handles")
-        self.drafts: dict[tuple[int, int], Any] = inodes.table("values.drafts")  # see `KeyDraft`
-        self.large: dict[int, set[OpenValue]] = {}  # by uid
+        # Maps a handle and a position to a part of a key's draft (`records.py`), until `KeyDraft` stores or
+        # drops that draft.
+        self.drafts: dict[tuple[int, int], Any] = inodes.table("values.drafts")
+        # Maps a uid to its open files that have had a large value or draft. A file goes at its release.
+        self.large: dict[int, set[OpenValue]] = {}
+        # Maps an open file to its timer, from `start_timer` until that gets a task or is no longer needed.
         self.new_timers: dict[OpenValue, Callable[[], Awaitable[None]]] = {}
         self._is_starting = False
 
