@@ -128,7 +128,7 @@ class HostStore:
         self.engine = Engine(self.state, hosts.clock, hosts, trio.Event)
         self.get, self.range, self.scan = self.engine.get, self.engine.range, self.engine.scan
         self.heads, self.page = self.engine.heads, self.engine.page
-        self.page = self.engine.page
+        self.current_writer = self.engine.current_writer
         self.link = HostLink(self)
         self.ahead = SpeculativeWrites(self.engine, node_id, hosts.clock, trio.Event, self.link, SCHEMA)
         self.outcomes: dict[int, Outcome] = {}  # of entries that somebody here waits for
