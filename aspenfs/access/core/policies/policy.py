@@ -6,9 +6,12 @@ then the longer one. Rules of several policies for the same path are merged, and
 
 *Additive* rules, which Vault lacks, take no part in that ranking. Each of them allows a request by itself,
 unless any `deny` matches the path. So adding one takes no right away, and lifts no `deny`.
+
+A share for writing has three such rules: for a secret's data/, metadata/ and undelete/. People usually deny
+only data/, so that also keeps the other two from changing the secret.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -18,6 +21,8 @@ from aspenfs.access.core.policies.rules import CAPABILITIES, DENY, SUDO, AclRule
 from aspenfs.access.core.request import JSON, NO_DATA, SecretsOperation
 
 _BITS: Final = {operation: CAPABILITIES[operation.value] for operation in SecretsOperation}
+_LOOKING: Final = CAPABILITIES["read"] | CAPABILITIES["list"]
+_SHARED_SECTIONS: Final = ("data", "metadata", "undelete")
 # No editor saves there, so the repository `app.old` is no copy of `app`.
 _WITHOUT_COPIES: Final = ("auth/", "forge/", "identity/", "sys/")
 DEFAULT_TEXT: Final = """\
@@ -80,6 +85,25 @@ class _Addition(NamedTuple):
 
     rule: AclRule
     policy: str
+    section_at: int | None  # see `_section_position`
+
+
+def _section_position(pattern: str, siblings: Collection[str]) -> int | None:
+    """Returns which segment is `metadata` or `undelete`, if `pattern` is that part of a share for writing.
+
+    `siblings` are the paths of all rules in its policy.
+    """
+    for position, segment in enumerate(pattern.split("/")):
+        if segment in ("metadata", "undelete"):
+            parts = (_with_segment(pattern, position, section) for section in _SHARED_SECTIONS)
+            if all(part in siblings for part in parts):
+                return position
+    return None
+
+
+def _with_segment(path: str, position: int, segment: str) -> str:
+    segments = path.split("/")
+    return "/".join([*segments[:position], segment, *segments[position + 1 :]])
 
 
 class Acl:
@@ -103,10 +127,12 @@ class Acl:
         self._sources: dict[str, list[tuple[str, int]]] = {}  # by path: policies and their capabilities
         self._additions: dict[str, list[_Addition]] = {}  # by path; they are never merged
         for policy in policies:
+            siblings = {rule.path for rule in policy.rules}
             for rule in policy.rules:
                 for path in rules.paths_for(rule, entity, known):
                     if rule.is_additive:
-                        addition = _Addition(replace(rule, path=path), policy.name)
+                        section_at = _section_position(rule.path, siblings)
+                        addition = _Addition(replace(rule, path=path), policy.name, section_at)
                         self._additions.setdefault(path, []).append(addition)
                         continue
                     self._sources.setdefault(path, []).append((policy.name, rule.allows))
@@ -150,7 +176,17 @@ class Acl:
         matching = [rule.path for one in spellings for rule in _matching_rules(self._additive, one)]
         if not matching or any(map(self.has_deny, spellings)):
             return []
-        return [addition for pattern in matching for addition in self._additions[pattern]]
+        return [self._narrowed(one, path) for pattern in matching for one in self._additions[pattern]]
+
+    def _narrowed(self, addition: _Addition, path: str) -> _Addition:
+        """Takes the rights to change from a share's rule, if the value of the secret at `path` is denied."""
+        if addition.section_at is None:
+            return addition
+        value = _with_segment(path, addition.section_at, "data")
+        for acl in filter(None, (self, self.limit)):
+            if acl.has_deny(value) and not acl.allows(SecretsOperation.UPDATE, value, None):
+                return addition._replace(rule=replace(addition.rule, allows=addition.rule.allows & _LOOKING))
+        return addition
 
     def capabilities(self, path: str) -> Sequence[str]:
         """Returns the capabilities on `path` as `sys/capabilities` reports them: ["root"], ["deny"] or a

@@ -145,3 +145,21 @@ async def test_a_share_for_writing_changes_custom_metadata_but_erases_no_history
         with pytest.raises(errors.AccessDenied):
             await team(operation, metadata, fields, caller=CALLER)
     assert (await team.read(metadata))["custom_metadata"] == {"owner": "ops"}
+
+
+@pytest.mark.parametrize("holder", GROUPS)
+@in_trio
+async def test_a_deny_of_the_value_alone_keeps_a_share_from_changing_the_secret(holder):
+    team = await Team.with_policy(rule("secret/data/d*", "deny"))
+    await team.write("secret/data/db", data={"a": "b"})
+    await team.change(holder, allow=["secret/data/*", "secret/metadata/*"], write=True)
+    changes = {"secret/undelete/db": {"versions": [1]}, "secret/metadata/db": {"cas_required": True}}
+    for path, fields in changes.items():
+        with pytest.raises(errors.AccessDenied):
+            await team("update", path, fields, caller=CALLER)
+    assert await team.rights("secret/metadata/db") == {*READS}
+    assert "update" in await team.rights("secret/undelete/other")
+
+    await team.change("person", allow=DB, write=True)  # an exception
+    for path, fields in changes.items():
+        await team("update", path, fields, caller=CALLER)
