@@ -15,7 +15,7 @@ from tests.support.control.calling import REFUSED, USAGE, Aspen
 # These only confirm a change, or their output is a file or a protocol of another program.
 WITHOUT_JSON = {
     "aspen": "completion demo git-credential help install-system logout run serve stop",
-    "aspen account": "set",
+    "aspen account": "set update-policy",
     "aspen account key": "remove",
     "aspen account token": "revoke",
     "aspen chunks": "abandon login logout release relocate",

@@ -46,20 +46,28 @@ def admin(settings: GlobalOptions, name: str | None, remove: bool, as_json: bool
     if as_json:
         print_json({"name": name, "admin": not remove})
     elif remove:
-        click.echo(f"{name} is no administrator. Tokens and rights that they have given out stay valid.")
+        click.echo(
+            f"{name} is no administrator. Tokens, links and rights that they have given out stay valid."
+        )
     else:
         click.echo(f"{name} is an administrator")
 
 
-def create_group(settings: GlobalOptions) -> None:
-    """Creates the administrators' policy and group, as far as they are missing. Raises Failure."""
+def _checked_group(settings: GlobalOptions) -> Mapping[str, Any]:
+    """Returns the administrators' group, if there is one. Raises Failure if it has only their name."""
     group = _lookup(settings, "group", name=ADMINISTRATORS)
     if group and ADMINISTRATORS not in group["policies"]:
         raise Failure(
             f"the group {ADMINISTRATORS} lacks the policy of that name, so it makes no administrators",
             advice=f"check its members, and run `aspen identity group {ADMINISTRATORS} "
-            f"--policies {ADMINISTRATORS}`",
+            f"--policies {ADMINISTRATORS}` and then `aspen account admin NAME`",
         )
+    return group
+
+
+def create_group(settings: GlobalOptions) -> None:
+    """Creates the administrators' policy and group, as far as they are missing. Raises Failure."""
+    group = _checked_group(settings)
     path = f"sys/policies/acl/{ADMINISTRATORS}"
     if ADMINISTRATORS not in ask(settings, "list", "sys/policies/acl")["data"]["keys"]:
         ask(settings, "update", path, {"policy": built_in.ADMINISTRATORS_POLICY})
@@ -94,7 +102,7 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
 
 def _print_members(settings: GlobalOptions, as_json: bool) -> None:
     """Prints the people in the group, and the groups in it as @NAME."""
-    group = _lookup(settings, "group", name=ADMINISTRATORS)
+    group = _checked_group(settings)
     people = [_lookup(settings, "entity", id=id_) for id_ in group.get("member_entity_ids") or ()]
     groups = [_lookup(settings, "group", id=id_) for id_ in group.get("member_group_ids") or ()]
     names = sorted([*map(shown_name, people), *(f"@{one['name']}" for one in groups)])

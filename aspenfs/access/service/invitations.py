@@ -25,8 +25,8 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, recorded
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity import newcomer
-from aspenfs.access.core.identity.built_in import EVERYBODY
-from aspenfs.access.core.identity.rows import ENTITY, Invitation
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
+from aspenfs.access.core.identity.rows import ENTITY, GROUP, Invitation
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.invitations import NOT_VALID, SECRET_PREFIX, digest_of
 from aspenfs.access.core.logins.userpass import PasswordUsers
@@ -72,6 +72,14 @@ def may_invite(who: Authorizer, login: PasswordLogin) -> bool:
     return any(who.may(_UPDATE, path, _ANY_PASSWORD) for path in (f"{login.path}/password", login.path))
 
 
+def check_group(core: AccessCore, name: str) -> None:
+    """Raises InvalidArgument if joining `name` would create the administrators' group without its policy."""
+    if name.lower() == ADMINISTRATORS and not core.opened().identities.index.named(GROUP, name):
+        raise errors.InvalidArgument(
+            "this cluster has no administrator yet: make the first one with `aspen account admin NAME`"
+        )
+
+
 def read_link(link: str) -> tuple[PasswordLogin, str]:
     """Returns the login and the secret in a link, or in its fragment. Raises InvalidArgument."""
     login, _, secret = unquote(link.strip().rpartition("#")[2]).rpartition("/")
@@ -97,7 +105,10 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
             f"there is a user {name} already: choose another name, "
             "or give that person a link for a new password"
         )
+    for group in groups:
+        check_group(core, group)
     notes = await _add(core, by, name, groups)
+    notes += await _note_other_groups(core, name, groups)
     _, users = await _existing(core, login)
     await users.revoke_password(name)
     return {**await _issue(core, by, login, ttl_s), "groups": groups, "notes": notes}
@@ -145,6 +156,16 @@ async def _add(core: AccessCore, by: CallerCredentials, name: str, groups: list[
         raise errors.AlreadyExists(f"{obstacle.cause}: choose another name, or {obstacle.advice}")
     await trio.to_thread.run_sync(person.add, groups, core.entropy.random_bytes(_SECRET_BYTES).hex())
     return notes
+
+
+async def _note_other_groups(core: AccessCore, name: str, groups: list[str]) -> list[str]:
+    """Returns a remark if the person has more groups than were asked for, as after a refused attempt."""
+    rows = core.opened().identities
+    entity = await rows.get(ENTITY, rows.index.named(ENTITY, name))
+    held = entity.groups if entity else ()
+    wanted = {rows.index.named(GROUP, group) for group in groups}
+    others = sorted(f"@{rows.index.name_of(id_)}" for id_ in held if id_ not in wanted)
+    return [f"the identity {name} existed already, and stays in {', '.join(others)}"] if others else []
 
 
 async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, ttl_s: int) -> JSON:

@@ -254,3 +254,23 @@ def test_a_user_who_has_never_logged_in_gets_a_link_and_only_that_needs_the_feat
         assert await office.log_in()
 
     run(main)
+
+
+def test_a_second_attempt_names_the_groups_that_a_refused_one_has_left():
+    async def main():
+        office = await Office().start()
+        await refused(office.call("invite", "cy", groups=["ops", "web", "a:b"]), "printable")
+        made = await office.call("invite", "cy", groups=["Web"])
+        assert made["notes"] == ["the identity cy existed already, and stays in @ops"]
+
+    run(main)
+
+
+def test_an_invitation_creates_no_group_of_administrators_without_rights():
+    async def main():
+        office = await Office().start()
+        await refused(office.call("invite", "cy", groups=["aspen-admins"]), "aspen account admin")
+        await office("update", "identity/group", {"name": "aspen-admins", "policies": "aspen-admins"})
+        assert "aspen-admins" in (await office.call("invite", "cy", groups=["aspen-admins"]))["groups"]
+
+    run(main)
