@@ -118,3 +118,18 @@ def test_a_swap_file_is_marked_until_the_api_writes_it(member, folder):
     assert "swap" in attributes()
     member.aspen("secrets", "write", f"keys/{key}", "value=three")
     assert "swap" not in attributes()
+
+
+@pytest.mark.parametrize("closing", ["chmod 750 $KV", "chmod 640 $KV/a"])
+def test_a_copy_of_a_key_that_only_a_group_reads_is_private(folder, tmp_path, closing):
+    assert not folder.sh(f"mkdir -p $KV; echo one > $KV/a; chgrp -R {BOB} $KV; {closing}")
+    assert folder.sh(f"cp a {tmp_path}; stat -c %a {tmp_path}/a") == ["600"]
+
+
+@pytest.mark.parametrize("editor", ["sed -i s/one/two/", "sed -i.bak s/one/two/", VIM])
+def test_an_edit_in_the_directory_of_a_group_keeps_its_readers(member, folder, editor):
+    member.call("kv.txn", then=[{"op": "put", "key": f"{folder.name}/older".encode(), "value": b"one\n"}])
+    assert not folder.sh(f"chgrp {BOB} $KV; chmod 750 $KV")
+    assert not folder.sh(f"echo one > own; {editor} older; {editor} own", ANN)
+    assert folder.sh("cat $KV/older $KV/own", BOB) == ["two", "two"]
+    assert folder.sh("mv older away; umask 77; echo three > older; stat -c %a $KV/older") == ["600"]

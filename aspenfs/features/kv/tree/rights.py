@@ -118,6 +118,11 @@ class KeyRights:
         path = (self.ownership(self.space.marker(one)) for one in directories_of(prefix))
         return any(one.uid in (0, self.space.uid) and not one.mode & 0o011 for one in path)
 
+    def is_public(self, prefix: bytes) -> bool:
+        """Whether the modes of a directory and of those above it let everybody enter it."""
+        path = (self.ownership(self.space.marker(one)) for one in directories_of(prefix))
+        return all(one.mode & 0o011 == 0o011 for one in path)
+
     def marker_at(self, prefix: bytes, revision: int) -> Record | None:
         """Returns a directory's marker after `revision`, or the oldest one that is known."""
         found = self.space.marker(prefix)

@@ -65,8 +65,18 @@ _PLAIN: Final = frozenset(
 
 
 class PlainKeysView(EngineView, WrittenView):
-    def __init__(self, place: ViewContext, is_guarded: Callable[[bytes], bool] = lambda _: False) -> None:
+    def __init__(
+        self,
+        place: ViewContext,
+        is_guarded: Callable[[bytes], bool] = lambda _: False,
+        is_public: Callable[[bytes], bool] = lambda _: True,
+    ) -> None:
+        """`is_guarded` and `is_public` take the prefix of a directory in kv/."""
         self._is_guarded = is_guarded
+        self._is_public = is_public
+        # By uid, the pid and the old name of the last rename of a key with a hidden mode, until that process
+        # stores the name again.
+        self._vacated: dict[int | None, tuple[int | None, str]] = {}
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
         self._writers, self._directories, self._fence = place.writers, place.directories, place.fence
@@ -133,9 +143,19 @@ class PlainKeysView(EngineView, WrittenView):
         An editor that saves a new file gives it the mode that it has seen here. If that were always 0600, a
         save would close the key to its readers in kv/. Below a guard there are none.
         """
-        if self._is_guarded(key[: key.rfind(b"/") + 1]):
+        if self._is_guarded(_directory_of(key)) or self._hides_mode(key, record):
             return 0
         return key_modes.mode_of(record.attributes) & 0o155
+
+    def _hides_mode(self, key: bytes, record: Record) -> bool:
+        """Whether a group or a directory in kv/ limits the readers of a key that was not created here.
+
+        This view shows neither, so cp(1) would open a copy with that mode to the wrong users.
+        """
+        if key_modes.may_change(0, record):
+            return False
+        all_may_read = key_modes.mode_of(record.attributes) & 0o044 == 0o044
+        return not (all_may_read and self._is_public(_directory_of(key)))
 
     async def value_name(self, path: str) -> str:
         return key_of(path)
@@ -286,6 +306,11 @@ class PlainKeysView(EngineView, WrittenView):
         """A key that does not exist gets the attributes `new`, by default those of the user's open file."""
         if new is None:
             new = self._of_open_file(who, name)
+        # Vim and `sed -i.bak` rename a key to its backup, and make it anew with the 0600 that they have seen.
+        # That would lock its readers out. It had no mode of its own, or `_carried` would have refused.
+        is_saved_anew = self._vacated.get(who.identity.uid) == (who.identity.pid, name)
+        if is_saved_anew:
+            new = {}
 
         def attributes(replaced: Record | None) -> Attributes:
             if replaced is None:
@@ -306,6 +331,8 @@ class PlainKeysView(EngineView, WrittenView):
         fields.attributes = attributes
         fields.only_at(seen, source, compares)
         response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
+        if is_saved_anew:
+            self._vacated.pop(who.identity.uid, None)
         self._directories.note_stored(name)
         return response.version
 
@@ -388,6 +415,8 @@ class PlainKeysView(EngineView, WrittenView):
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._policy_path(key)):
                 new_revision = await self.store(who, target, value, seen, source=(key, revision), new=carried)
+            if record is not None and self._hides_mode(as_bytes(key), record):
+                self._vacated[who.identity.uid] = (who.identity.pid, key)
             self._directories.note_deleted(path, self._stays)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
 
@@ -396,6 +425,10 @@ class PlainKeysView(EngineView, WrittenView):
         stored_size = None if (record := self.keys.get(key)) is None else len(record.value)
         opening = partial(self.open, who, path, truncate_flags(who, self._policy_path(key), size))
         await truncate(self, who, self._writers.of(self.mount, key, who), opening, size, stored_size)
+
+
+def _directory_of(key: bytes) -> bytes:
+    return key[: key.rfind(b"/") + 1]
 
 
 def _row_path(path: str) -> str:
