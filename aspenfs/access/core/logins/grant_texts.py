@@ -99,15 +99,15 @@ def capabilities(text: str) -> Mapping[str, Sequence[str]]:
 def missing_lines(text: str, lines: Iterable[GrantLine]) -> list[GrantLine]:
     """Returns the lines whose capabilities a policy lacks at their paths.
 
-    A ranked rule stands for an additive line, so that a repeated `allow` leaves an older grant as it is. An
-    additive rule cannot stand for a ranked line, which is meant to hold under a `deny`.
+    The form does not count. So a repeated `allow` leaves an older grant as it is, and makes no exception to a
+    `deny` that was written since.
     """
     stored = rules.read(text)
     missing = []
     for one in dict.fromkeys(lines):
         bits = 0
         for rule in stored:
-            if rule.path == one.path and (one.is_additive or not rule.is_additive):
+            if rule.path == one.path:
                 bits |= rule.allows
         if not all(bits & rules.CAPABILITIES[word] for word in one.capabilities):
             missing.append(one)

@@ -84,11 +84,25 @@ async def test_a_single_holder_gets_an_announced_exception_only_where_it_needs_o
     assert await team.rights("x/db") == {"deny"}
 
 
+@pytest.mark.parametrize("holder", SINGLE)
+@in_trio
+async def test_repeating_a_share_after_a_new_deny_changes_nothing(holder):
+    team = await Team.with_policy(rule("other"))
+    await team.change(holder, allow=DB, write=True)
+    await team.write("sys/policies/acl/written", policy=rule("secret/*", "deny"))
+    revision = team.store.revision
+    for writes in (True, False):
+        answer = await team.change(holder, allow=DB, write=writes)
+        assert (answer.data["kept_out"], list(answer.warnings)) == (["daemon"], [])
+    assert team.store.revision == revision
+
+
 @in_trio
 async def test_a_page_makes_no_exception_and_the_command_can_afterwards():
     team = await Team.with_policy(rule("x/*", "deny"))
     assert (await team.change("person", allow=["x/db"], only_add=True)).data["kept_out"] == ["daemon"]
     assert await team.rights("x/db") == {"deny"}
+    await team.change("person", disallow=["x/db"])
     await team.change("person", allow=["x/db"])
     assert await team.rights("x/db") == {*READS}
 
