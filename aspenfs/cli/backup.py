@@ -164,7 +164,37 @@ def backup(
 ) -> None:
     """Write the whole cluster into FILE (- is stdout), while it serves."""
     is_encrypted = bool(recipients or recipient_files)
-    if verify and (force or stale or skip_damaged or keep_ms or compress or is_encrypted):
+    has_writing_option = any((force, stale, skip_damaged, keep_ms, compress, is_encrypted))
+    _check_usage(file, identity_files, verify=verify, has_writing_option=has_writing_option)
+    if not verify and _shares_output(file, sys.stderr):  # any message would become a part of the backup
+        quiet = True
+        as_json = False
+    with failures():
+        identities = read_identities(identity_files)
+        keys = read_recipients(recipients, recipient_files)
+        with ProgressReporter(quiet=quiet or as_json) as reporter, interrupted_by_signals():
+            if verify:
+                header, end, lost = _verify(file, identities, reporter)
+            else:
+                thin = {"keep_ms": keep_ms} if keep_ms else {}
+                params = {"stale": stale, "skip_damaged": skip_damaged, **thin}
+                encode = partial(encoding.encode, compress=compress, recipients=keys, entropy=SystemEntropy())
+                header, end, lost = take(settings, file, force, encode, reporter, **params)
+                counts_as_backup = not (stale or lost or file == os.devnull)
+                if counts_as_backup:
+                    report_success(settings, header)
+    form = ", compressed" if compress else ""
+    if is_encrypted:
+        form += ", encrypted"
+    if as_json or lost or not quiet:
+        _print_result(file, header, end, lost, verify, form, as_json)
+    if lost:
+        sys.exit(EXIT_REFUSED)
+
+
+def _check_usage(file: str, identity_files: Sequence[str], *, verify: bool, has_writing_option: bool) -> None:
+    """Raises UsageError for options of the other mode, and for a FILE that was meant as a subcommand."""
+    if verify and has_writing_option:
         raise click.UsageError("--verify only reads: it goes with no option that changes a backup")
     if identity_files and not verify:
         raise click.UsageError("--identity decrypts, and goes with --verify; --encrypt-to encrypts")
@@ -174,25 +204,6 @@ def backup(
             "`aspen backup FILE` writes a backup, `aspen backup --verify FILE` "
             f"checks one, and `aspen restore FILE` restores it. A file of that name is ./{file}"
         )
-    if not verify and _shares_output(file, sys.stderr):  # any message would become a part of the backup
-        quiet, as_json = True, False
-    with failures():
-        identities, keys = read_identities(identity_files), read_recipients(recipients, recipient_files)
-        with ProgressReporter(quiet=quiet or as_json) as reporter, interrupted_by_signals():
-            if verify:
-                header, end, lost = _verify(file, identities, reporter)
-            else:
-                thin = {"keep_ms": keep_ms} if keep_ms else {}
-                params = {"stale": stale, "skip_damaged": skip_damaged, **thin}
-                encode = partial(encoding.encode, compress=compress, recipients=keys, entropy=SystemEntropy())
-                header, end, lost = take(settings, file, force, encode, reporter, **params)
-                if not (stale or lost or file == os.devnull):
-                    report_success(settings, header)
-    form = ", compressed" * compress + ", encrypted" * is_encrypted
-    if as_json or lost or not quiet:
-        _print_result(file, header, end, lost, verify, form, as_json)
-    if lost:
-        sys.exit(EXIT_REFUSED)
 
 
 def read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeRecipient]":
@@ -356,7 +367,8 @@ def interrupted_by_signals() -> Generator[None, None, None]:
         raise KeyboardInterrupt
 
     numbers = [one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) == signal.SIG_DFL]
-    numbers *= threading.current_thread() is threading.main_thread()
+    if threading.current_thread() is not threading.main_thread():  # no other thread may set handlers
+        numbers = []
     try:
         for number in numbers:
             signal.signal(number, unwind)

@@ -170,6 +170,11 @@ def _findings(items: Iterable[Any]) -> list[dict[str, object]]:
 
 
 def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
+    """Has the members compare digests of their states, checks objects and secrets, and prints both results.
+
+    There is no common digest if no majority agrees, because the states differ or too few members have
+    answered. It exits with 1 then, and also if a member differs or a finding is not mended.
+    """
     with failures(), settings.client() as client:
         found = client.follow("state.compare", lambda _: None)
     members, digest = found["members"], found["digest"] or None

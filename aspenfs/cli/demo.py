@@ -244,7 +244,7 @@ class _DemoCluster:
             "Bring it back, and read what it has missed": [again, read(leader)],
             "Look at the samples": [
                 on(third, "cat {}/secrets/secret/app/db", "secrets get secret/app/db"),
-                *[on(third, "", "patch diff app 1")] * self._has_git,
+                *([on(third, "", "patch diff app 1")] if self._has_git else []),
                 on(third, "", "topic consume jobs --group workers --count 1"),
             ],
             "See who has changed what, and how to undo it": [

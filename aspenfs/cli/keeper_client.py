@@ -128,6 +128,13 @@ class KeptMount:
         return answer
 
     def _check(self, options: MountOptions) -> None:
+        """Raises InvalidArgument if no successor could run with `options`, while the old daemon still serves.
+
+        It first refuses what needs a new mount: the fixed fields, and flags of the kernel that this caller
+        cannot change. Then it checks what the successor needs to start. inotify, the unseal file and the
+        files for TLS are checked only if they are new, so that a flaw which the mount has already blocks no
+        upgrade.
+        """
         running = self.options
         fixed = [name for name in FIXED_FIELDS if getattr(options, name) != getattr(running, name)]
         if "mountpoint" in fixed:

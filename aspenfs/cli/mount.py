@@ -169,6 +169,12 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def _mount(arguments: argparse.Namespace, prepare: Callable[[str], None] | None) -> int:
+    """Does what the command line asks, and returns the exit code. Raises Refused or OSError.
+
+    Three cases concern a mount that exists, and end early: a remount, --restart, and a mount that has
+    outlived its daemon. Otherwise it checks the places, the state directory and FUSE. Then this process
+    becomes the keeper or daemon (-f), or starts that in the background and waits for its report.
+    """
     # mount(8) hands -f on for *its* -f, "fake": do everything but the mount.
     fake = arguments.foreground and _called_by_mount()
     if arguments.namespace is not None:
@@ -199,6 +205,7 @@ def _mount(arguments: argparse.Namespace, prepare: Callable[[str], None] | None)
         prepare(options.mountpoint)
     if FORGET not in options.words and (remembered := remembered_text(options.words)):
         print(f"mount.aspen: {remembered}", file=sys.stderr, flush=True)
+    # If the state directory was moved, the timer of its backups still names the old place.
     if (directory.path / schedule.FILE_NAME).exists():
         from aspenfs.cli import backup_timer  # imported late: it loads click
 

@@ -60,7 +60,9 @@ def boot_advice(options: MountOptions) -> str:
     if not options.mountpoint:
         serve = [_program("aspen"), "serve", "--no-mount", "--state-dir", options.state_dir]
         own = join_options(word for word in options.words if not is_remembered(word))
-        return f"at boot: have a container or a service run: {shlex.join(serve + ['-o', own] * bool(own))}"
+        if own:
+            serve += ["-o", own]
+        return f"at boot: have a container or a service run: {shlex.join(serve)}"
     words = ["_netdev", "nofail", *options.words, *_state_option(StateDirectory(Path(options.state_dir)))]
     words += [f"x-systemd.requires-mounts-for={path}" for path in _needed_paths(options)]
     if not any(word.startswith(_TIMEOUT) for word in words):

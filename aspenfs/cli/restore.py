@@ -111,6 +111,8 @@ def restore(
 
     The backup may be compressed with zstd and encrypted with age.
     """
+    # The command has three modes: --list, --path, and a new cluster. Each refuses the options that it would
+    # ignore. The first two print their own results, and return early.
     if (lists or path is not None) and (pause_hooks or (own_state_dir, name, chunks) != (None, None, None)):
         raise click.UsageError(
             "--path and --list make no cluster: leave out --state-dir, --name, --chunks and --pause-hooks"
@@ -145,6 +147,7 @@ def restore(
         click.echo(_REVIVED, err=True)
     else:
         _print_result(made, directory.path, chunks, pause_hooks)
+    # A backup with --keep-objects lacks the chunks that the object store was to keep until then.
     if 0 < made.header.kept_until_ns < time.time_ns():
         click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)
     if made.lost:

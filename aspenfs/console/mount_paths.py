@@ -28,6 +28,10 @@ def path_in_cluster(
 
     `times` are the snapshots in which the command uses the path, and None for the present. Raises Failure if
     it has two meanings. If the command `destroys`, a second meaning that is not in this cluster counts too.
+
+    Two meanings arise in two ways, which are checked in turn. A path such as `files/a` may begin with a tree,
+    or with a folder of that name in the working directory (`is_near`). And a symbolic link may mean itself or
+    its target, and may have led elsewhere in a snapshot.
     """
     if not given:  # an unset shell variable must not mean the working directory
         return ""
@@ -52,6 +56,7 @@ def path_in_cluster(
             way = f"write {local}" if local else "run the command in another directory"
             other = f"; for the second, write ./{given}" if now.in_cluster(here) else ""
             raise _two_meanings(given, f"{path} of the cluster", near, f"For the first, {way}{other}.")
+        # A final slash or `..` makes the meaning depend on symbolic links, which the loop below resolves.
         if not local or not (given.endswith(("/", "/.")) or ".." in given.split("/")):
             return path
     for view in views:

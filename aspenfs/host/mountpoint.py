@@ -24,7 +24,10 @@ def first_names(path: str) -> list[str]:
         # A listing of an automount point would wait for the very mount that is starting.
         if not any((one.mountpoint, one.fs_type) == (path, "autofs") for one in read_mounts()):
             names = sorted(os.listdir(path))
-    return [*map(repr, names[:_NAMES_SHOWN]), *["..."] * (len(names) > _NAMES_SHOWN)]
+    shown = [repr(name) for name in names[:_NAMES_SHOWN]]
+    if len(names) > _NAMES_SHOWN:
+        shown.append("...")
+    return shown
 
 
 def covered_files(path: str, names: Sequence[str]) -> list[conditions.Finding]:

@@ -38,15 +38,18 @@ def parse_time_ns(text: str, now_ns: int, zone: tzinfo | None = None) -> int | N
 def _seconds(words: str, now: datetime, now_s: int) -> float | None:
     if re.fullmatch("[0-9]{9,11}", words):
         return int(words)
-    if words in ("now", "today", "latest"):
-        return now_s + 86_400 * (words == "latest")  # the newest one even if its host's clock is ahead
+    if words in ("now", "today"):
+        return now_s
+    if words == "latest":
+        return now_s + 86_400  # the newest one even if its host's clock is ahead
     if (age_s := _age_s(words, now)) is not None:
         return now_s - age_s
     if clock := _CLOCK.fullmatch(words):
         hour, half = int(clock["hour"]), clock["half"]
         if half and not 1 <= hour <= 12:
             return None
-        hour = hour % 12 + 12 * (half == "pm") if half else hour
+        if half:
+            hour = hour % 12 + (12 if half == "pm" else 0)
         at = time(hour, int(clock["minute"] or 0), int(clock["second"] or 0))
         day = _day(clock["day"] or "today", now)
         return datetime.combine(day, at, UTC if clock["utc"] else now.tzinfo).timestamp()

@@ -100,6 +100,9 @@ def setup(
     Repeat it after an interruption, or to change a choice. It never replaces the shares or the backup key.
     """
     with failures():
+        # The command can be repeated, so each choice comes from the command line, else from what an earlier
+        # run has left, and only then from a question. The checks come next, before a node is created or
+        # mounted. `HostSetup` does the rest on the running node.
         directory = node.directory(settings)
         found, before = identity.read(directory.path), choices.read(directory.path)
         given = {name: value for name, value in flags.items() if value not in (None, ())}
@@ -108,6 +111,7 @@ def setup(
         cluster = cluster or (
             found.name if found else _answer("Name of the cluster", "aspen", asks, identity.check_name)
         )
+        # A member that last ran without a mount can get one, but only if it is stopped and DIR is given.
         if last and not last.mountpoint and (not mountpoint or KeptMount.find(directory)):
             advice = "run `aspen stop`, and then `aspen setup NAME DIR`"
             raise Failure("this member has no mount, and `aspen setup` needs one", advice=advice)
