@@ -264,11 +264,13 @@ class _Admission:
             yield place
         finally:
             self.count -= 1
-            self.regular_count -= not place.is_spare
+            if not place.is_spare:
+                self.regular_count -= 1
 
     def take_regular(self) -> bool:
         has_room = self.regular_count < self.count_max
-        self.regular_count += has_room
+        if has_room:
+            self.regular_count += 1
         return has_room
 
     def refuse(self, cause: str) -> errors.Overloaded:

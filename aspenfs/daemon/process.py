@@ -73,7 +73,13 @@ def _load(options: MountOptions) -> _Maker:
 
 
 def main() -> int:
-    """Runs the daemon, and returns an exit code as defined by mount(8)."""
+    """Runs the daemon, and returns an exit code as defined by mount(8).
+
+    It loads the modules, contacts the keeper, locks the state directory, and serves. Three callbacks track
+    how far the mount has come, which decides what an exit does: a daemon that leaves the mount to a successor
+    must not release the lock, and an error is reported only to a waiting starter or to a keeper that has the
+    mount.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, HARMLESS_SIGNALS)  # all threads and children inherit that
     options = MountOptions.from_json(os.environ[OPTIONS_VARIABLE])
     directory = state_directory(os.environ, os.geteuid(), options.state_dir)
@@ -81,6 +87,7 @@ def main() -> int:
     logs.begin(directory.log, options.log_level, foreground=options.foreground)
     make = _load(options)
     gc.freeze()  # the modules are no garbage
+    # `cli/daemon.py` has turned the collector off for the imports.
     gc.enable()
     try:
         takeover = Takeover(directory) if CHANNEL_VARIABLE in os.environ else None
@@ -95,7 +102,7 @@ def main() -> int:
     def mounted() -> None:
         nonlocal is_kept
         connection = None
-        if not is_kept:
+        if not is_kept:  # a successor finds the connection in the lock file already
             mount = mounts.find_mount(options.mountpoint)
             connection = None if mount is None else mount.minor
             lock.serves(connection if options.mountpoint else 0)
@@ -122,10 +129,7 @@ def main() -> int:
     start_reserve.release_if_needed(directory.path)
     try:
         accounts.load()
-        if takeover is None or takeover.lock is None:
-            lock = StateLock.acquire(directory, wait_s=ENDING_S)
-        else:
-            lock = StateLock.inherit(directory, takeover.lock)
+        lock = _lock_state(directory, takeover)
         try:
             trio.run(_run, make, options, directory, MountCallbacks(mounted, ready, unmounted), takeover)
             log.info("the daemon exits: all is on disk")
@@ -133,14 +137,7 @@ def main() -> int:
             if not is_kept:
                 lock.release()
     except (Exception, BaseExceptionGroup) as error:
-        cause = _first_error(error)
-        if not isinstance(cause, errors.AspenError | OSError):
-            log.exception("the daemon exits because of a bug")
-        if isinstance(cause, OSError) and cause.errno in FULL_ERRNOS:
-            cause = errors.NoSpace(f"{cause}: free some space or inodes on the disk of {directory.path}")
-        if isinstance(cause, MountFailed):
-            cause = MountFailed(f"{cause}{options.no_mount_advice}")
-        log.error("%s", cause)
+        cause = _log_cause(error, options, directory)
         code = EXIT_MOUNT  # systemd restarts it, which may help after any error
         if not reported:
             code = exit_code(cause, is_unit=options.unit is not None)
@@ -151,6 +148,26 @@ def main() -> int:
     if is_kept:
         os._exit(code)  # programs are waiting, and Python's own end takes a tenth of a second
     return code
+
+
+def _lock_state(directory: StateDirectory, takeover: Takeover | None) -> StateLock:
+    """Locks the state directory, or inherits the lock that the keeper has held since the previous daemon."""
+    if takeover is None or takeover.lock is None:
+        return StateLock.acquire(directory, wait_s=ENDING_S)
+    return StateLock.inherit(directory, takeover.lock)
+
+
+def _log_cause(error: BaseException, options: MountOptions, directory: StateDirectory) -> BaseException:
+    """Logs and returns why the daemon exits, with advice. Call it while `error` is being handled."""
+    cause = _first_error(error)
+    if not isinstance(cause, errors.AspenError | OSError):
+        log.exception("the daemon exits because of a bug")
+    if isinstance(cause, OSError) and cause.errno in FULL_ERRNOS:
+        cause = errors.NoSpace(f"{cause}: free some space or inodes on the disk of {directory.path}")
+    if isinstance(cause, MountFailed):
+        cause = MountFailed(f"{cause}{options.no_mount_advice}")
+    log.error("%s", cause)
+    return cause
 
 
 def exit_code(cause: BaseException, *, is_unit: bool) -> int:

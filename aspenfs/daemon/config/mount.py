@@ -22,6 +22,12 @@ def without_secrets(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 async def mount_settings(options: MountOptions) -> list[Setting]:
+    """Returns the mount's place, options and variables, each with its source and the way to change it.
+
+    There are three ways. A fixed option, or any option without a keeper, needs a new mount. Under a unit, an
+    option that the node does not remember belongs in the unit's file, or the next start would lose it. `aspen
+    restart` changes all others.
+    """
     words = options.words
     unit = options.unit and shlex.quote(options.unit)
     conf = options.unit and f"/etc/aspenfs/{options.unit.partition('@')[2].removesuffix('.service')}.conf"
@@ -39,12 +45,14 @@ async def mount_settings(options: MountOptions) -> list[Setting]:
         name, value = option.name, option.value
         lasts = FORGET not in words and is_remembered(name)
         source = DEFAULT if not option.is_given else "remembered option" if lasts else "mount option"
+        # `mount -o remount` changes the kernel's flags without telling the daemon.
         if flags.get(name, value) != value:
             value, source = flags[name], "remount"
         elif name == "spin_us" and value is None:
             value = idle.SPIN_US
         change = option.opposite if option.opposite and value in (True, "relatime") else option.usage
         if name in (*FIXED_FIELDS, FORGET, "bg") or not options.keeper:
+            # These two have no opposite, so one turns them off by leaving them out.
             how = "without" if name in (FORGET, "bg") and value else "with"
             command = anew if unit else f"{anew} {how} -o {change}"
         elif unit and not lasts:

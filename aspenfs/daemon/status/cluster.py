@@ -13,7 +13,7 @@ from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members import overview
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.reports import MemberReports
-from aspenfs.cluster.members.roles import Roles
+from aspenfs.cluster.members.roles import ReachStatus, Roles
 from aspenfs.cluster.members.upgrades import LevelUpgrader
 from aspenfs.cluster.members.wall_clocks import wall_clock_problems
 from aspenfs.cluster.raft.clock_rates import ClockRates, RateBounds
@@ -81,7 +81,13 @@ class ClusterStatus(NamedTuple):
 
 
 def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
-    members, consensus, peering = facts.members, facts.consensus, facts.peering
+    """Collects the cluster's problems and warnings, and then builds the fields and the metrics.
+
+    As a side effect it updates `facts.conditions`, which other parts of the node read.
+    """
+    members = facts.members
+    consensus = facts.consensus
+    peering = facts.peering
     rows = overview.member_rows(
         members,
         facts.lags,
@@ -102,7 +108,9 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     problems = overview.iroh_problems(rows) + problems
     ahead_ns = {facts.node: 0, **{node: report.ahead_ns for node, report in reports.items()}}
     problems += wall_clock_problems(ahead_ns, facts.node, name)
-    network, certificates, chunk_store = peering.network, peering.certificates, facts.chunk_store()
+    network = peering.network
+    certificates = peering.certificates
+    chunk_store = facts.chunk_store()
     if (problem := overview.clock_problem(facts.clocks.doubts, name)) is not None:
         problems.append(problem)
     if chunk_store.unavailable:
@@ -122,6 +130,34 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         "certificate_expires": utc(certificates.expires_ns) if certificates is not None else None,
     }
     fields["feature_level"] = level = facts.upgrades.level
+    fields |= _occasional_fields(facts, level, reach, verdict)
+    figures = {
+        "leads": int(consensus.leading),
+        "has_leader": int(bool(consensus.leader)),
+        "term": consensus.term,
+        "members": len(shown),
+        # A member that runs, but not within this node's reach, counts only if that is a problem.
+        "members_unreachable": sum(
+            row["state"] == "unreachable" and reach.apart.get(row["id"], True) for row in shown
+        ),
+        "members_in_trouble": sum(bool(report.problems) for report in reports.values()),
+        "blobs_missing": chunk_store.missing,
+        "blobs_unavailable": chunk_store.unavailable,
+        "quarantine": int(quarantine is not None),
+        "feature_level": level,
+        **_comparison_metrics(verdict),
+        **_clock_metrics(facts.clocks),
+    }
+    lag = facts.lags.of(facts.node)
+    return ClusterStatus(fields, found, figures if lag is None else {**figures, "lag": lag})
+
+
+def _occasional_fields(
+    facts: ClusterFacts, level: int, reach: ReachStatus, verdict: DigestComparison | None
+) -> dict[str, Any]:
+    """Returns the fields that the status has only while there is something to tell."""
+    name = partial(overview.name_of, facts.members)
+    fields: dict[str, Any] = {}
     outdated = facts.upgrades.outdated()
     if outdated:
         missing = [text for needed, text in levels.MISSING.items() if needed > level]
@@ -139,28 +175,11 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     progress = facts.transfer()
     if progress is not None:
         fields["snapshot"] = {
-            "from": overview.name_of(members, progress.source),
+            "from": name(progress.source),
             "bytes": progress.bytes,
             "bytes_total": progress.bytes_total,
         }
-    figures = {
-        "leads": int(consensus.leading),
-        "has_leader": int(bool(consensus.leader)),
-        "term": consensus.term,
-        "members": len(shown),
-        "members_unreachable": sum(
-            row["state"] == "unreachable" and reach.apart.get(row["id"], True) for row in shown
-        ),
-        "members_in_trouble": sum(bool(report.problems) for report in reports.values()),
-        "blobs_missing": chunk_store.missing,
-        "blobs_unavailable": chunk_store.unavailable,
-        "quarantine": int(quarantine is not None),
-        "feature_level": level,
-        **_comparison_metrics(verdict),
-        **_clock_metrics(facts.clocks),
-    }
-    lag = facts.lags.of(facts.node)
-    return ClusterStatus(fields, found, figures if lag is None else {**figures, "lag": lag})
+    return fields
 
 
 def _comparison_metrics(verdict: DigestComparison | None) -> dict[str, int]:

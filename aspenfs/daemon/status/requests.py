@@ -382,7 +382,9 @@ class _Paths:
 
     def with_present_names(self, request: _Answered) -> _Answered:
         """Completes `places`. Its row is made later, when a file may already have been renamed."""
-        places = list(request.places or request.names or [(request.inode, b"")] * bool(request.inode))
+        places = list(request.places or request.names or ())
+        if not places and request.inode:
+            places.append((request.inode, b""))
         for index, (inode, name) in enumerate(places):
             if not name and isinstance(inode, int) and inode not in self._inodes.names.directories:
                 places[index] = self._names.get(inode, (inode, name))
