@@ -210,9 +210,8 @@ def _absent_chunks(directory: Path, cluster_id: bytes) -> tuple[int, tuple[Bucke
             for key, record in read_view.rows(CHUNK_PREFIX):
                 if not key.startswith(CHUNK_PREFIX):
                     break
-                missing += needs_disks(records.unpack(record)) and not chunk_store.has(
-                    key[len(CHUNK_PREFIX) :]
-                )
+                if needs_disks(records.unpack(record)) and not chunk_store.has(key[len(CHUNK_PREFIX) :]):
+                    missing += 1
             return missing, borrowed_prefixes(read_view, cluster_id)
     finally:
         state.close()

@@ -102,7 +102,8 @@ def plan(
         with_files = _with_locks(with_files, RandomStreams(seed).stream("lock mix"))
     if not snapshots:
         return with_files
-    kinds = swarm.kinds + ("crash_in_deletion",) * rng.choice((2, 6)) + (UPGRADE,) * 8 * (UPGRADE in kinds)
+    upgrades = (UPGRADE,) * 8 if UPGRADE in kinds else ()
+    kinds = swarm.kinds + ("crash_in_deletion",) * rng.choice((2, 6)) + upgrades
     mix = KvMix(clients=2, readers=0, think_ns=200 * MS, lease=15)
     return replace(with_files, swarm=replace(swarm, kinds=kinds), mix=mix, snapshots=True)
 

@@ -73,6 +73,10 @@ class AsOf:
     def page(self, span: Span, limit: int = PAGE_ROWS, *, reverse: bool = False) -> tuple[Rows, Span | None]:
         """Reads a bounded part of the keys in `span`, which must have an end. Returns its rows, which may be
         none, and the span that is left.
+
+        It reads the kept rows, and then the live ones. Each read that reaches its limit narrows the page to
+        the keys that it has covered. The result has the kept rows that were alive at the snapshot, and the
+        live rows that have not changed since. Field 2 of a record is its mod revision.
         """
         now, revision, (start, end) = self.check(), self.revision, span
         if start >= end:
@@ -84,6 +88,7 @@ class AsOf:
             if row[2] <= revision < death:
                 rows[key] = row
         if len(kept) == _KEPT_ROWS:
+            # The limit may have cut off that row of the last key which this snapshot needs.
             if key not in rows and (other := self._kept(key)) is not None:
                 rows[key] = other
             start, end = (key, end) if reverse else (start, key + b"\0")

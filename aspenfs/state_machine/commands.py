@@ -152,6 +152,11 @@ def _unknown(what: str) -> errors.NotSupported:
 
 
 def _check(command: Command, encoded_len: int) -> None:
+    """Checks the fields that all commands have, and then the body by its kind.
+
+    A body of the wrong length fails where it is unpacked. A kind beyond the last known one raises _Newer,
+    since a later release may have written it.
+    """
     kind, time_ns, dedup, body, by = command
     if type(kind) is not int or type(time_ns) is not int or not 0 <= time_ns <= _INT64_MAX:
         raise errors.InvalidArgument("kind or time of a command")
@@ -347,13 +352,18 @@ def _check_compare(target: int, operator: int, key: bytes, operand: Any) -> None
 
 
 def _check_operation(operation: Operation) -> None:
+    """Checks the shape and the limits of one operation of a transaction, by its code.
+
+    A put is the common case, so its value and lease are tested in place, and their checkers are called only
+    where they may have something to refuse. A code beyond the last known one raises _Newer.
+    """
     code = operation[0]
     if code == types.PUT or code == types.UPDATE:
         _, key, value, lease, attributes = operation
         _check_key(key)
         if type(value) is not bytes or len(value) > VALUE_BYTES_MAX:
             _check_value(value)
-        if lease != 0 or type(lease) is not int:
+        if lease != 0 or type(lease) is not int:  # False and 0.0 equal 0 too
             check_natural(lease)
             if len(key) > _LEASED_KEY_BYTES_MAX:
                 raise errors.NameTooLong(f"a key of {len(key)} bytes with a lease")

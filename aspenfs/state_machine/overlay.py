@@ -169,6 +169,12 @@ class Overlay:
     def _merged(
         self, walk: Callable[..., Iterator[tuple[bytes, Record]]], start: bytes, end: bytes, reverse: bool
     ) -> Iterator[tuple[bytes, Record]]:
+        """Yields the rows of a range in order: those of `walk` over the base, with the staged changes on top.
+
+        It merges two sorted walks. `there` is the base's next row, and `mine` the overlay's next key. For the
+        same key the overlay wins, and a staged deletion hides the row. The range shrinks past each key, so
+        that both walks can begin anew at any point.
+        """
         staged = self._staged
         while True:  # again after each eviction: the base iterator may not show what the base has since
             evictions = self._evictions
@@ -178,6 +184,7 @@ class Overlay:
             while evictions == self._evictions:
                 if there is None and mine is None:
                     return
+                # The base's row is taken if it comes first in the walk's direction.
                 if mine is None or (there is not None and there[0] != mine and (there[0] < mine) != reverse):
                     assert there is not None
                     key, record = there
@@ -202,6 +209,7 @@ class Overlay:
                     deleted = 0
                     yield key, found
                 elif (deleted := deleted + 1) >= _CHUNK and end and not reverse:
+                    # This is a long run of deleted keys, which `_first_key` passes faster.
                     start = self._first_key(start, end)
                     break
             if end and start >= end:

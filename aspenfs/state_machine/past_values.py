@@ -4,7 +4,7 @@ Versions in a row with equal bytes are one value, which has the record of the la
 open file, only the last is a value (`endings.py`). Nothing here is part of the log's format.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import islice
 from typing import Final, NamedTuple
@@ -15,7 +15,7 @@ from aspenfs.state_machine.endings import Ending, Endings, changed_ns, is_backup
 from aspenfs.state_machine.state import State
 from aspenfs.state_machine.types import Record, prefix_end
 
-_BACKUP_VERSIONS_MAX: Final = 100  # that are searched for a further rename
+_BACKUP_VERSIONS_MAX: Final = 100  # so many versions of an editor's backup are searched for a further rename
 _EARLIER_MAX: Final = 100  # a lock's key may come and go thousands of times
 _PERMISSIONS: Final = ("mode", "uid", "gid")
 
@@ -57,8 +57,15 @@ class PastValue(NamedTuple):
 def past_values(
     state: State, key: bytes, *, whole: bool = False, versions_max: int | None = None
 ) -> list[PastValue]:
-    """Implements `Store.past_values`. With `versions_max` it reads no more old versions than that."""
-    live, has_left = state.get(key), False
+    """Implements `Store.past_values`. With `versions_max` it reads no more old versions than that.
+
+    It walks from the newest version to the oldest. A version with the bytes of the value found last is merged
+    into that. Another one with an ending is the next older value. Any other is no value, and is noted only if
+    it has created the key. The walk ends after VALUES_MAX old values, but with `whole` not before the end of
+    the history.
+    """
+    live = state.get(key)
+    has_left = False  # it carries over to older versions, which were the same file
     found = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
     most = len(found) + spared.VALUES_MAX
     closed_in = cache(partial(_closed_in_backup, state, key, None if whole else _BACKUP_VERSIONS_MAX))
@@ -67,30 +74,46 @@ def past_values(
     for record, ending in islice(_versions(state, key, live), versions_max):
         if ending is not None and (ending.is_deletion or ending.moved_to):
             if (target := ending.moved_to) and found and is_backup(key, target):
-                has_left |= record.value in closed_in(target) or _has_other_rights(state.get(target), record)
+                # An editor saves by renaming the key to its backup, and writing the key anew.
+                has_left |= _has_left_by_backup(state, record, target, closed_in)
             else:
-                has_left = target != b""
+                has_left = target != b""  # None, an unknown target, counts as a move
         if found and found[-1].record.value == record.value:
-            found[-1] = found[-1]._replace(
-                since_ns=written_ns(record), is_first=record.version == 1, start=None
-            )
-            if ending is not None and ending.is_deletion and len(found[-1].earlier) < _EARLIER_MAX:
-                found[-1] = found[-1]._replace(earlier=(*found[-1].earlier, (record, ending)))
-            if ending is not None and _is_removal(state, key, ending):
-                found[-1] = found[-1]._replace(has_returned=True)
+            found[-1] = _extended_back(state, key, found[-1], record, ending)
         elif ending is not None:
             # Compaction spares nothing of a busy key, so beyond the last values the spared ones have gaps.
             is_in_history = whole and ending.revision >= compacted
             if len(found) >= most and not is_in_history:
                 break
             found.append(PastValue(record, ending, written_ns(record), record.version == 1, has_left))
-        elif found and newer and record.version == 1:
+        elif found and newer and record.version == 1:  # cp(1), for one, creates a key empty
             start = PastValue(
                 record, Endings(state).of(key, record, newer), changed_ns(record), True, has_left
             )
             found[-1] = found[-1]._replace(is_first=True, start=start)
         newer = record
     return found
+
+
+def _extended_back(
+    state: State, key: bytes, value: PastValue, record: Record, ending: Ending | None
+) -> PastValue:
+    """Returns `value` as beginning with the older version `record`, which has the same bytes."""
+    value = value._replace(since_ns=written_ns(record), is_first=record.version == 1, start=None)
+    if ending is None:
+        return value
+    if ending.is_deletion and len(value.earlier) < _EARLIER_MAX:
+        value = value._replace(earlier=(*value.earlier, (record, ending)))
+    if _is_removal(state, key, ending):
+        value = value._replace(has_returned=True)
+    return value
+
+
+def _has_left_by_backup(
+    state: State, record: Record, backup: bytes, closed_in: Callable[[bytes], set[bytes]]
+) -> bool:
+    """Whether a version that was renamed to `backup` has moved on from there, or has other rights there."""
+    return record.value in closed_in(backup) or _has_other_rights(state.get(backup), record)
 
 
 def _is_removal(state: State, key: bytes, ending: Ending) -> bool:

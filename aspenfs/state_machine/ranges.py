@@ -93,7 +93,10 @@ async def count(
             for key, replaced, is_deleted in history.changes(row):
                 read += 1
                 if start <= key < end and row.mod_revision <= seen[bisect_right(stops, key)]:
-                    total += is_deleted - (not replaced)
+                    if is_deleted:
+                        total += 1
+                    if not replaced:  # the change has created the key
+                        total -= 1
                     if has_swap_name(key):
                         swap_names.add(key)
             if read >= _CHANGES_MAX:

@@ -49,6 +49,10 @@ def run(
 
     A key that is changed several times counts as changed once: the last value wins, its version rises by one,
     and it has one event, at the position of its first change.
+
+    The compares choose `then` or `else_`. Its operations change only `after`, and `_outcome` derives the
+    effects from `before` and `after`. The most common cases, EXISTS and the writes, are written out here to
+    save calls.
     """
     before: Known = {}  # records as the state has them
     get = state.get
@@ -60,11 +64,11 @@ def run(
                 record = before[key]
             else:
                 record = before[key] = get(key)
-            if (record is None) is operand:
+            if (record is None) is operand:  # the operand says whether the key must exist
                 succeeded = False
                 break
         elif target == EACH:
-            has_ranges = True
+            has_ranges = True  # these share one bound, so they are evaluated together below
         elif not _holds(state, compare):
             succeeded = False
             break
@@ -89,7 +93,7 @@ def run(
                 created += 1
             else:
                 value, create, modified, version, lease, ordinal, attributes = held
-                if modified != index:
+                if modified != index:  # else this transaction has raised the version already
                     version += 1
             if code == MERGE:
                 value, attributes = apply_edits(value, attributes, operation[2])
@@ -97,7 +101,7 @@ def run(
                 _, _, value, lease, given = operation
                 if code == UPDATE:
                     attributes = changed_attributes(attributes, given)
-                elif given is not None:
+                elif given is not None:  # a PUT replaces all attributes, or with None keeps them
                     attributes = changed_attributes(NO_ATTRIBUTES, given)
                 if lease:
                     leases.require(state, lease)

@@ -274,6 +274,12 @@ class S3Requests:
     def _answered(
         self, name: str, response: Mapping[str, Any], expected: tuple[int, ...]
     ) -> errors.AspenError:
+        """Translates a store's error response for the object `name`. The first case that fits decides.
+
+        First come the outcomes that the caller has `expected`. A full store is next, since its status may
+        look like a passing failure or a refusal. Then come the failures that a retry may mend, which are
+        BucketUnavailable. All others are lasting refusals.
+        """
         status, code = _status_and_code(response)
         answer, path = f"{status} {code}".strip(), f"{self._address.url}/{name}"
         if status in expected and code == "NoSuchKey":  # another 404 may be a proxy's, whose store is down
@@ -288,6 +294,7 @@ class S3Requests:
             return errors.BucketFull(f"{self._address} is full ({answer}); free space or raise its quota")
         headers = response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
         if code in _EXPIRED and isinstance(self._made.credentials, RefreshableCredentials):
+            # The retry then makes a new client, which fetches fresh credentials.
             self.is_spent = True
             return self._unavailable(f"answers {answer}", "check the supplier of the credentials")
         if _is_transient(status, code):

@@ -95,7 +95,8 @@ class _SegmentMove:
     def count_tombstones(self) -> Iterator[CollectStep]:
         cost = 0
         for tombstone in self._table.tombstones():
-            self.tombstones += self._is_needed(tombstone)
+            if self._is_needed(tombstone):
+                self.tombstones += 1
             cost += _ENTRY_COST
             if cost >= self._step_bytes:
                 yield CollectStep(self._segment.id, 0, 0, False)

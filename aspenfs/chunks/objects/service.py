@@ -210,8 +210,10 @@ class ObjectService:
                 location = location_in(row)
                 is_moved = (location.place if location else settings.LOCAL) == target
                 chunks += 1
-                moved += is_moved
-                left += not is_moved and row.create_revision <= since
+                if is_moved:
+                    moved += 1
+                elif row.create_revision <= since:
+                    left += 1
         former = self._totals()[0] - rows.totals(self._store, target)[0]
         return MoveProgress(chunks, moved, former, str(self.failure or ""), left)
 

@@ -256,6 +256,11 @@ def _problems(
     now_ns: int,
     apart: Collection[int],
 ) -> list[conditions.Finding]:
+    """Returns the problems for `problems`, which then replaces the ids in their texts.
+
+    A removal, a refusal and a lost quorum are each reported alone, since the rest would follow from them.
+    Otherwise it reports a missing leader, the unreachable voters, and the unreachable learners.
+    """
     by_node = {row["id"]: row for row in rows}
     own_row = by_node.get(own, {})
     if own_row.get("state") == "removed":
@@ -264,14 +269,12 @@ def _problems(
         return [refusal]
     reached = {row["id"] for row in rows if row["state"] in ("here", "connected")}
     found = quorum(configuration, reached)
-    if found.held or leader in reached - {own}:  # a leader without a majority steps down
+    reaches_other_leader = leader in reached - {own}  # a leader without a majority steps down
+    if found.held or reaches_other_leader:
+        # The cluster works, so members that run outside this node's reach do not count as lost.
         found = quorum(configuration, reached.union(apart))
     names = [_label(node, rows) for node in found.lost]
-    told_names = [
-        f"{by_node[node]['name']} ({name})" if name == str(node) else name
-        for node, name in zip(found.lost, names, strict=True)
-    ]
-    lost = f"{len(names)} of {found.voters} voters unreachable: {', '.join(told_names)}"
+    lost = _describe_lost(found, names, by_node)
     advice = _refused_members([by_node[node] for node in found.lost if node in by_node])
     if not found.held:
         return [conditions.NO_QUORUM(f"no quorum: {lost}", advice or _NO_QUORUM)]
@@ -286,8 +289,24 @@ def _problems(
                 f"{lost}; writes continue" if leader else lost, advice or usual, members=names
             )
         )
+    return told + _lost_learners(rows, configuration, now_ns, apart)
+
+
+def _describe_lost(found: QuorumStatus, labels: Sequence[str], by_node: Mapping[int, Row]) -> str:
+    """Counts and names the unreachable voters. One whose label is its id gets its name too."""
+    names = [
+        f"{by_node[node]['name']} ({label})" if label == str(node) else label
+        for node, label in zip(found.lost, labels, strict=True)
+    ]
+    return f"{len(labels)} of {found.voters} voters unreachable: {', '.join(names)}"
+
+
+def _lost_learners(
+    rows: Sequence[Row], configuration: Configuration, now_ns: int, apart: Collection[int]
+) -> list[conditions.Finding]:
+    """Returns a finding for each learner that has been unreachable for longer than _LEARNER_NS."""
     learners = {*configuration.learners, *configuration.learners_next}.difference(apart)
-    told += [
+    return [
         _lost_learner(row, _label(row["id"], rows))
         for row in rows
         if row["id"] in learners
@@ -295,7 +314,6 @@ def _problems(
         and row["since_ns"] is not None
         and now_ns - row["since_ns"] > _LEARNER_NS
     ]
-    return told
 
 
 def _label(node: int, rows: Sequence[Row]) -> str:

@@ -186,6 +186,9 @@ def _read_entries(
     """Validates and builds the entries of an APP or PROP. Raises InvalidArgument.
 
     In an APP they must follow `index` without a gap, with terms that never fall and do not exceed `term`.
+
+    The entries of a PROP have no place in the log yet. Their index is the proposal's number, so only the
+    ranges are checked. Types are compared exactly, because a peer's `true` would pass `isinstance` as an int.
     """
     if kind is not MessageType.APP and kind is not MessageType.PROP:
         raise errors.InvalidArgument(f"{kind.name} has no entries")

@@ -274,7 +274,12 @@ class PageWalker:
             self._gaps.append(PageGap(number, low, high))
 
     def _page(self, walk: _Walk, number: int, level: int, low: bytes, high: bytes | None) -> None:
-        """Verifies a page of a tree and all pages below it. Its keys must lie in [low, high)."""
+        """Verifies a page of a tree and all pages below it. Its keys must lie in [low, high).
+
+        Each step relies on the one before: it checks the header, the places of the nodes, that the nodes fill
+        the page, and the order of their keys. Then a leaf goes to the walk's visitor, and each child of a
+        branch is verified for the range up to the next key. Raises DamagedPage.
+        """
         self._pause()
         page = self._read(number)
         found, _, flags, lower, upper = _PAGE.unpack_from(page)
@@ -282,6 +287,7 @@ class PageWalker:
         at = number * self._page_bytes
         if (found, flags) != (number, _LEAF if is_leaf else _BRANCH):
             raise DamagedPage(at, f"another page: number {found}, flags {flags}")
+        # The places, of two bytes each, end at `lower`. The nodes begin at `upper`.
         if lower & 1 or not _PAGE.size < lower <= upper <= self._page_bytes:
             raise DamagedPage(at, f"its head makes no sense: nodes from {upper}, their places up to {lower}")
         places = Struct(f"<{(lower - _PAGE.size) // 2}H").unpack_from(page, _PAGE.size)
@@ -292,6 +298,7 @@ class PageWalker:
         entries, taken = read(walk, page, places)
         if taken != self._page_bytes - upper:
             raise DamagedPage(at, "its nodes do not fill it")
+        # Little-endian numbers sort as bytes once they are reversed.
         keys = [key[::-1] for key, _ in entries] if walk.numbers else [key for key, _ in entries]
         if not is_leaf:
             keys[0] = low  # whatever stands there: it is for all that is less than the second key

@@ -203,7 +203,12 @@ class _Collector:
         return (set(), False) if free & self._read else (free, not gaps)
 
     def _take_newest(self, leaves: Iterable[Sequence[_Entry]]) -> None:
-        """Takes the newest version of each missing row, unless a newer leaf shows that it was deleted."""
+        """Takes the newest version of each missing row, unless a newer leaf shows that it was deleted.
+
+        The leaves may be outdated copies, so each is dated by the newest revision among its rows. Then the
+        newest version of each key in a gap is chosen. A leaf held all keys between its first and its last, so
+        a key that a newer leaf spans but lacks is dropped. The remaining rows are marked as doubtful.
+        """
         dated = []
         for entries in leaves:
             values = {

@@ -72,7 +72,8 @@ class OutageDetector:
         was_frozen = min(elapsed_ns, sight.running_ns - last.sight.running_ns) > _FROZEN_NS
         if was_frozen or not (sight.has_leader and last.sight.has_leader):
             is_first = last.sight.has_leader and not was_frozen
-            self._suspect(log_ns - elapsed_ns - is_first * _UNNOTICED_NS, log_ns, last.sight.term)
+            unnoticed_ns = _UNNOTICED_NS if is_first else 0
+            self._suspect(log_ns - elapsed_ns - unnoticed_ns, log_ns, last.sight.term)
         is_new_term = self._doubt is not None and sight.term != self._doubt.term
         has_elected = sight.is_leading or (sight.has_voted and is_new_term)
         if has_elected and log_ns - last.log_ns - elapsed_ns > _LEAP_NS:
