@@ -46,6 +46,7 @@ class Writer(NamedTuple):
     host: str = ""  # the member that has served the request
     client: str = ""
     is_expiry: bool = False  # nobody has made the change: a lifetime has ended
+    made_by: str = ""  # who has made the token, if `person` is only its display name, and that was not root
 
     @classmethod
     def of_process(cls, uid: int, login_uid: int | None) -> "Writer":
@@ -62,15 +63,19 @@ class Writer(NamedTuple):
         if self.is_expiry:
             return "expiry"
         if self.client:
-            return self.person or f"client {self.client}"
-        return self._accounts(self.person)
+            return self._holder or f"client {self.client}"
+        return self._accounts(self._holder)
+
+    @property
+    def _holder(self) -> str:
+        return f"{self.person} (made by {self.made_by})" if self.made_by else self.person
 
     @property
     def label(self) -> str:
         """The whole writer in words."""
         if not self.client:
             return f"{self.user} on {self.host}" if self.host else self.user
-        owner = f"{self.person} on " if self.person else ""
+        owner = f"{self._holder} on " if self.person else ""
         claim = "" if self.uid is None else f" (claims {self._accounts('')})"
         return f"{owner}client {self.client}{claim}"
 
@@ -88,7 +93,8 @@ class Writer(NamedTuple):
     def is_called(self, name: str) -> bool:
         """Whether `name` is one of its names or uids."""
         uids = [str(uid) for uid in (self.uid, self.login_uid) if uid is not None]
-        return name in (self.person, self.entity_id, self.account, self.login, self.host, self.client, *uids)
+        people = self.person, self.made_by, self.entity_id, self.account, self.login
+        return name in (*people, self.host, self.client, *uids)
 
     def as_json(self) -> dict[str, Any]:
         fields = {name: None if value == "" else value for name, value in self._asdict().items()}

@@ -72,6 +72,7 @@ class CallerIdentity:
     chain that it has shown in TLS, as DER with its own first. `policies` are the token's or the user's
     own, which it can pass on; those of `person` count too. `scope` and `maker_policies` narrow a
     personal token. `makers` are the marks of those from whom its token descends, the first one first.
+    `made_by` names the first of its token's makers that was not root, for `Writer.made_by`.
     """
 
     name: str
@@ -92,6 +93,7 @@ class CallerIdentity:
     stays_logged_in: bool = False  # see `CallerCredentials`
     created_ns: int = 0  # of its token
     makers: Sequence[str] = ()
+    made_by: str = ""
 
     @property
     def marks(self) -> list[str]:

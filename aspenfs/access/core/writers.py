@@ -16,7 +16,6 @@ from aspenfs.state_machine.attribution import CURRENT_WRITER, Writer, storable
 from aspenfs.state_machine.store import Store
 
 _UNNAMED: Final = "without a name"
-_NAME_MARK: Final = "name:"  # see `CallerIdentity.marks`
 
 
 def token_writer(identity: CallerIdentity, client: str = "") -> Writer:
@@ -24,12 +23,12 @@ def token_writer(identity: CallerIdentity, client: str = "") -> Writer:
     is_inherited = identity.entity == "root" and "root" not in identity.policies  # root made it for somebody
     name = "" if is_inherited else identity.entity
     # A client that `aspen client add` has not made is called after its token, perhaps by the accessor.
-    if client.startswith("token:") or (is_inherited and client == "root"):
+    if client.startswith(("token:", "batch:token:")) or (is_inherited and client == "root"):
         client = _UNNAMED
     if not name and client in ("", _UNNAMED):
-        # A holder chooses the display names of its own tokens, so the first name of the lineage counts.
-        makers = (one.removeprefix(_NAME_MARK) for one in identity.makers if one.startswith(_NAME_MARK))
-        name = next((one for one in makers if one != "root"), identity.display_name)
+        # The token's maker has chosen its display name, so the writer has both.
+        named = Writer(person=identity.display_name, made_by=identity.made_by)
+        return named._replace(entity_id=identity.person.id, client=client)
     return Writer(person=name, entity_id=identity.person.id, client=client)
 
 
