@@ -11,7 +11,7 @@ import socket
 import struct
 import subprocess
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,7 @@ from aspenfs.features.kv.service.user_leases import NO_LEASE, USER_LEASES_MAX
 from aspenfs.host.paths import choose_socket, users_socket
 from aspenfs.state_machine.types import prefix_end
 from tests.mount.access import entrances
+from tests.support.mount import releases
 from tests.support.mount.mounting import BIN, ROOT, Mount
 from tests.support.waiting import DEADLINE_S
 
@@ -282,7 +283,18 @@ def test_a_restart_opens_no_private_history_and_closes_no_public_one(mount):
     assert not exposed
 
 
-def test_a_restart_does_not_open_the_own_key_of_a_removed_private_directory(mount):
+@pytest.fixture
+def upgraded():
+    """A node at the lowest feature level, which only an earlier release makes."""
+    with closing(releases.SIXTH()) as release, closing(Mount()) as node:
+        release.used_by(node)
+        node.start().stop()
+        releases.upgrade(node)
+        yield node.start()
+
+
+def test_a_restart_does_not_open_the_own_key_of_a_removed_private_directory(upgraded):
+    mount = upgraded
     top, private = mount.mountpoint / "kv" / "own", ("removed", "moved", "replaced", "restored", "swapped/in")
     with connect(mount, 0) as root:
         for name in (b"restored", b"implicit/key", b"swapped/key", b"other/key"):
