@@ -154,6 +154,20 @@ def test_renames_modes_appends_and_expiries_have_their_writers(cluster):
     assert cluster[3].sh(f"({found[0]['undo']}) >&2; ls kv/kinds") == "closed\nit's old\nlog\n"
 
 
+def test_a_renamed_secret_has_no_command_that_would_delete_its_only_name(cluster):
+    top = "secrets/secret/moved"
+    cluster[1].sh(f"mkdir {top}; cd {top}; echo 1 | tee a b used taken; echo 2 | tee a b; rm used")
+    cluster[2].sh(f"cd {top}; mv a used; mv b taken")
+    found = lines(cluster[3], top, by="n2")
+    assert [(line["action"], line["detail"], bool(line["undo"])) for line in found] == [
+        ("renamed", f"to {top}/used, version 2", False),
+        ("changed", "version 2", True),
+        ("renamed", f"to {top}/taken, version 2", False),
+    ]
+    token = cluster.server.token("fay", rule("secret/metadata/moved/a", "read"))
+    assert "to another place" in browse(cluster.server, token, "/changes")
+
+
 def test_a_caller_sees_only_the_histories_that_it_may_read(cluster):
     node, server = cluster[2], cluster.server
     since_ns = time.time_ns()
@@ -165,7 +179,8 @@ def test_a_caller_sees_only_the_histories_that_it_may_read(cluster):
     server.call("forge.create", name="shut", readers=[])
     node.sh(f"git -C {make(node.base / 'shut', 1)} push -q $PWD/forge/shut.git main")
     readable = ("secret/metadata/seen/named", "secret/metadata/seen/*", "keys/seen/<i>")
-    token = server.token("dan", "".join(rule(path, "read") for path in readable))
+    policy = "".join(rule(path, "read") for path in readable) + rule("secret/metadata/", "list")
+    token = server.token("dan", policy)
 
     assert brief(lines(node, "", NOBODY, since_ns=since_ns)) == ["root on n2 created kv/seen/<i>"]
     page = browse(server, token, "/changes?diff=on").replace("<wbr>", "")

@@ -76,6 +76,8 @@ def _join_renames(changes: list[Change]) -> list[Change]:
             if life := _temporary_life(own, at):
                 dropped.update(life)
             elif arrival := _arrival(rename, by_name.get((rename.kind, rename.target), [])):
+                if arrival.kind == SECRET and arrival.action == CHANGED:
+                    continue  # only the arrival's line has a command that brings the replaced value back
                 dropped.update((rename, arrival))
                 joined.append(rename._replace(undo=_undo_rename(rename, arrival)))
     return [one for one in changes if one not in dropped] + joined

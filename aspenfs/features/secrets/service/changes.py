@@ -80,6 +80,10 @@ class _MountHistories:
         is_found = self._name(path) == self._found.query.name or may_find(self._who, policy_path)
         return is_found and self._who.may(SecretsOperation.READ, policy_path)
 
+    def _shown(self, target: str) -> bytes:
+        """Returns the name that a rename has given, or nothing if the caller may not see it."""
+        return self._name(target) if target and self._may_see(target) else b""
+
     def _is_wanted(self, path: str) -> bool:
         return self._found.query.has_name(self._name(path)) and self._may_see(path)
 
@@ -113,11 +117,13 @@ class _MountHistories:
     def _write(self, name: bytes, number: int, metadata: SecretMetadata) -> Change:
         version = metadata.versions[number]
         act = version.created_by
-        action = CHANGED if number > 1 else CREATED
+        former = metadata.versions.get(number - 1)
+        was_absent = number == 1 or (former is not None and former.is_deleted(version.created_ns))
+        action = CREATED if was_absent else CHANGED
         write = Change(SECRET, name, action, version.created_ns, act and act.writer, last=number)
         if act is not None and act.operation == "import":  # its version has the time of the source
             return write._replace(action="imported", time_ns=act.time_ns, detail=f"version {number}")
-        if number > 1 and number - 1 not in metadata.versions:
+        if number > 1 and former is None:
             return write._replace(detail="earlier changes are not listed")
         return write._replace(first=number) if self._has_versions else write
 
@@ -126,7 +132,15 @@ class _MountHistories:
     ) -> Iterator[Change]:
         detail = f"version {number}"
         endings = [
-            Change(SECRET, name, _ACTIONS[act.operation], act.time_ns, act.writer, detail=detail)
+            Change(
+                SECRET,
+                name,
+                _ACTIONS[act.operation],
+                act.time_ns,
+                act.writer,
+                detail=detail,
+                target=self._shown(act.target),
+            )
             for act in version.acts
             if act.operation not in WRITES
         ]
@@ -154,7 +168,7 @@ class _MountHistories:
 
     def _erased(self, erasure: Erasure) -> Change:
         path, created_ns, target, act = erasure
-        shown = self._name(target) if target and self._may_see(target) else b""
+        shown = self._shown(target)
         action = RENAMED if target else ERASED
         return Change(
             SECRET, self._name(path), action, act.time_ns, act.writer, target=shown, created_ns=created_ns

@@ -1,7 +1,7 @@
 """Records who has written, deleted or erased a secret, from feature level 8 on.
 
-An *act* is stored in the sealed metadata as [operation, time in ns, writer]. A secret that is erased has no
-metadata any more, so it leaves a sealed `Erasure` for 30 days.
+An *act* is stored in the sealed metadata as [operation, time in ns, writer], and a rename adds the new path.
+A secret that is erased has no metadata any more, so it leaves a sealed `Erasure` for 30 days.
 """
 
 import hashlib
@@ -25,12 +25,15 @@ class SecretAct(NamedTuple):
     operation: str
     time_ns: int
     writer: Writer
+    target: str = ""  # the new path after a rename
 
     @classmethod
     def of_fields(cls, fields: Sequence[Any]) -> Self:
-        return cls(fields[0], fields[1], Writer.of_fields(fields[2]))
+        return cls(fields[0], fields[1], Writer.of_fields(fields[2]), *fields[3:4])
 
     def as_json(self) -> str:
+        if self.target:
+            return json.dumps(self)
         return f'["{self.operation}", {self.time_ns}, {_writer_json(self.writer)}]'
 
 
