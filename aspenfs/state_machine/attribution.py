@@ -4,7 +4,7 @@
 2. The engine adds the names, and sends the writer and the time with the command, as a *stamp*.
 3. Evaluation stores the stamp as an attribute of the new value or the tombstone (`attributed`).
 
-    stamp = i64 time in ns, big-endian | msgpack array of the fields of `Writer`
+    stamp = i64 time in ns, big-endian | msgpack array of the fields of `Writer`, less defaults at its end
 
 No request has a parameter for any of this. Step 3 is part of the log's format. Secrets take the writer of
 step 2 into their sealed metadata.
@@ -49,6 +49,7 @@ class Writer(NamedTuple):
     made_by: str = ""  # who has made the token, if `person` is only its display name, and that was not root
 
     @classmethod
+    @lru_cache(_WRITERS_KEPT)
     def of_process(cls, uid: int, login_uid: int | None) -> "Writer":
         return cls(uid, None if login_uid == uid else login_uid)
 
@@ -136,6 +137,10 @@ def new_stamp(time_ns: int, writer: Writer) -> bytes:
     return _TIME.pack(time_ns) + _encoded(writer)
 
 
+def with_time(stamp: bytes, time_ns: int) -> bytes:
+    return _TIME.pack(time_ns) + stamp[_TIME.size :] if stamp else b""
+
+
 def stamp_of(record: Record, attribute: str = BY) -> bytes:
     stamp = record.attributes.get(attribute)
     return stamp if isinstance(stamp, bytes) else b""
@@ -152,7 +157,10 @@ def writer_in(stamp: bytes) -> Writer | None:
 
 @lru_cache(_WRITERS_KEPT)
 def _encoded(writer: Writer) -> bytes:
-    return bytes(msgpack.packb(writer))
+    fields = list(writer)
+    while fields and fields[-1] == Writer()[len(fields) - 1]:  # defaults at the end need no room
+        fields.pop()
+    return bytes(msgpack.packb(fields))
 
 
 @lru_cache(_WRITERS_KEPT)
