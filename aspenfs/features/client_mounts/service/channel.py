@@ -189,7 +189,8 @@ class ClientChannel(PeerChannel):
             raise errors.ProtocolError("more calls under way than a client may have")
         self._weights[call.number] = weight
         self._weight += weight or 0
-        self._lock_waits += weight is None
+        if weight is None:
+            self._lock_waits += 1
         arguments = portable.decode(
             call.name, call.arguments, self.session.member.clock.time_ns, self._architecture
         )
@@ -315,14 +316,21 @@ class ClientChannel(PeerChannel):
         slot: Slot | None,
         ahead: set[int] | None = None,
     ) -> None:
+        """Runs one call, records its outcome for a recovery, and answers it.
+
+        The connection may end at any time, so the records are made even if no answer can be sent. `written`
+        is the result of `WriteMarks.begin`, and `ahead` has the inodes of the writes that the call overtakes.
+        """
         call = ClientCall(self.session, self.cache, self._cursors, self._watched, wire)
+        # The outcome is the encoded answer or an error. This error stays if `scope` is cancelled.
         outcome: Any = errors.WouldBlock("the wait was cancelled")
         result = None
         self.cache.answered()  # the client must hear of each change during the call
         if self._is_slow(wire):
             self._slow.add(scope)
         request = observing.begin(self.session, self.address, wire)
-        table, token = self.session.slots, CURRENT.set(slot)
+        table = self.session.slots
+        token = CURRENT.set(slot)
         try:
             with scope, WritingAs(self.session.writer_of(wire)):
                 running = dispatch.run(call)
@@ -341,18 +349,24 @@ class ClientChannel(PeerChannel):
         if written:
             self._marks.end(written)
         if table is None and wire.name == "reopen" and isinstance(outcome, errors.ClusterError):
-            self._is_keeping = True  # this recovery fails, and the next one needs what is kept
+            # This recovery fails, and the next one needs the kept files. The flag stops `keep_unnamed`, which
+            # would free those that are not open.
+            self._is_keeping = True
         if table is not None and slot is not None:
             table.free(slot)
             if isinstance(outcome, errors.AspenError):
                 self._note_failure(wire, slot)
         if self.session.writes_files and self.session.tag:
             self.session.member.reserve.report(self.session.key, self.notify)
-        is_in_slot = slot is not None and (wire.name in WITH_INODE or slot.is_of_handle)
-        if is_change(wire.name, wire.arguments) and not (is_in_slot or isinstance(outcome, ChangedSteps)):
-            self._note_outcome(
-                wire, call, errors.OutcomeUnknown() if scope.cancelled_caught else outcome, result
-            )
+        if is_change(wire.name, wire.arguments):
+            self._note_outcome(call, slot, scope, outcome, result)
+        self._finish(call, scope, outcome, ahead)
+
+    def _finish(
+        self, call: ClientCall, scope: trio.CancelScope, outcome: Any, ahead: set[int] | None
+    ) -> None:
+        """Frees what a call has held. Then it answers the call, queues it again, or leaves it unanswered."""
+        wire = call.wire
         if unused := call.end():
             self._tasks.start_soon(self.session.close, unused)
         del self._running[wire.number]
@@ -363,8 +377,12 @@ class ClientChannel(PeerChannel):
         if self.is_leaving:
             self._changed.set()
         if ahead and any(known.number in ahead for known, *_ in call.entries):
+            # A lookup or listing has found a file whose writes it has overtaken, and would show its old size.
             self._enqueue(wire)
-        elif not (self.cause or self._has_given_up or (self.is_leaving and scope.cancelled_caught)):
+            return
+        # The client repeats a call that the end of the connection has cancelled, such as a wait for a lock.
+        is_cut_short = self.is_leaving and scope.cancelled_caught
+        if not (self.cause or self._has_given_up or is_cut_short):
             self._answer(wire.number, call, outcome)
             self._check_memory()
 
@@ -375,7 +393,16 @@ class ClientChannel(PeerChannel):
             if not slot.head.is_current:
                 self.give_up("its table of slots was taken over, or has expired", returns=True)
 
-    def _note_outcome(self, wire: WireCall, call: ClientCall, outcome: Any, result: Any) -> None:
+    def _note_outcome(
+        self, call: ClientCall, slot: Slot | None, scope: trio.CancelScope, outcome: Any, result: Any
+    ) -> None:
+        """Records the outcome of a change in the session, unless its slot has that or it has not run."""
+        wire = call.wire
+        is_in_slot = slot is not None and (wire.name in WITH_INODE or slot.is_of_handle)
+        if is_in_slot or isinstance(outcome, ChangedSteps):
+            return
+        if scope.cancelled_caught:  # its transaction may still commit
+            outcome = errors.OutcomeUnknown()
         if wire.name in WITH_INODE:  # a receipt is not sealed, and a secret's ticket has its path
             tickets = (known.ticket for known, *_ in call.entries if known.path.tree != SECRETS)
             result = next(tickets, None)
@@ -396,7 +423,8 @@ class ClientChannel(PeerChannel):
     def _answer(self, number: int, call: ClientCall, outcome: Any) -> None:
         weight = self._weights.pop(number)
         self._weight -= weight or 0
-        self._lock_waits -= weight is None
+        if weight is None:
+            self._lock_waits -= 1
         self.cache.answered()
         if isinstance(outcome, errors.AspenError):
             self.push_now(frames.encode(PeerFrameType.FAILURE, (number, _failure(outcome))))

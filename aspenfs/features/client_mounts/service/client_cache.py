@@ -30,9 +30,8 @@ from aspenfs.limits import MIB
 from aspenfs.vfs.scopes import Scope
 from aspenfs.vfs.tree import Invalidation, Tree
 
-INODES_MAX: Final = (
-    16_384  # of one connection, besides the open ones; the client is told to drop the oldest one
-)
+# A connection records this many inodes besides the open ones. Beyond that, the oldest one is unbound.
+INODES_MAX: Final = 16_384
 REMOVED_BYTES_MAX: Final = 32 * MIB  # of the removed keys among them
 _MAC_BYTES: Final = DESCRIPTION_AT - PATH_ID_BYTES
 
@@ -244,7 +243,8 @@ class ClientCache:
         told = self._invalidated.get(known.number)
         if told is None or (data and not told):
             self._invalidated[known.number] = data
-            self._notify((Notice.INODE, known.number, data, *[True] * permissions))
+            optional_field = (True,) if permissions else ()
+            self._notify((Notice.INODE, known.number, data, *optional_field))
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
         ino, data, parent, name, child, permissions, _ = invalidation

@@ -33,7 +33,8 @@ class SessionDirectories:
         """Takes a part of the client's copy. Raises NoSpace."""
         count = sum(map(len, self._tables.values()))
         for name, path, value in items:
-            count += path not in self._tables.get(name, ())
+            if path not in self._tables.get(name, ()):
+                count += 1
             if count > _RESTORED_MAX:
                 raise errors.NoSpace("this client has too many empty directories of secrets")
-            dict.__setitem__(self.table(name), path, value)  # without a notice
+            dict.__setitem__(self.table(name), path, value)  # this bypasses the notice

@@ -71,8 +71,8 @@ class KeptFiles:
     async def free(self) -> int:
         """Lets all files and keys go, and returns their number."""
         count = len(self.held - {0}) + len(self._rows)
-        await self.hold(set)
-        await self.copy(dict, lambda number, row: None)
+        await self.hold(wanted=set)  # an empty set keeps no file
+        await self.copy(wanted=dict, kept=lambda number, row: None)
         return count
 
     async def _run(self, *operations: Operation) -> None:

@@ -159,8 +159,14 @@ class WatchedInodes:
         return None
 
     async def _check(self, revisions: Sequence[Revision], start: int) -> None:
-        """Drops the watches that are no longer what they were, and compares those of secrets."""
+        """Drops the watches that are no longer what they were, and compares those of secrets.
+
+        It runs before the changes of `revisions` are sent, so that a client learns no name in a directory
+        that has left the export or got another mode. `start` is the position of the first revision.
+        See `test_a_watch_shows_no_name_that_its_client_may_not_list`.
+        """
         keyspaces = {event.key[:2] for revision in revisions for event in revision.events}
+        # This maps a tree, an inode and a name to the position of their last move.
         moves = {
             (tree, *change[:2]): position
             for position, revision in enumerate(revisions, start)
@@ -173,10 +179,13 @@ class WatchedInodes:
             try:
                 holds = known.number in self._cache.known
                 if holds and known.path.tree == SECRETS and source.depends_on(known.ino, keyspaces):
+                    # Secrets have no list of changes. Any difference makes the client watch anew and compare.
                     holds = await watch.read(WATCHED_NAMES_MAX) == watch.shown
                 elif holds and watch.tree in moved:
+                    # The move of any directory above the inode may have taken it out of the export.
                     holds = await source.entry(known.ino, ITSELF) is not None and known.is_inside()
                     if holds and watch.has_names:
+                        # A change of the directory itself may have ended the right to list it.
                         holds = moves.get((watch.tree, known.ino, ITSELF), 0) < watch.since
                         if (path := source.path_of(known.ino)) != watch.path:
                             watch.path = path
@@ -191,43 +200,69 @@ class WatchedInodes:
 
     def _pass(self, tree: Tree, changes: Sequence[Change], position: int, *, is_own: bool) -> None:
         """Sends the changes of one revision that concern watches, with the other ends of their renames."""
-        seen, unseen, last = list[Change](), list[Change](), None
+        seen = list[Change]()
+        unseen = list[Change]()
+        last: _Watch | None = None  # any watch that is concerned gives the notice its tree
         for change in changes:
-            places = [
-                (watch, change.name or name)
-                for watch, name in self._places.get((tree, change.ino), ())
-                if position >= watch.since
-                and ((watch.has_names and not name) if change.name else change.old and change.new)
-            ]
-            for last, name in places:
-                self._keep(last, name, change.new)
-                seen.append(change._replace(ino=last.key, name=name))
+            places = self._places_of(tree, change, position)
+            for watch, name in places:
+                self._keep(watch, name, change.new)
+                seen.append(change._replace(ino=watch.key, name=name))
+                last = watch
             if change.name and not places:
                 unseen.append(change)
-        assert tree.inotify is not None
-        key = tree.inotify.rename_key
-        ends = {key(entry) for one in seen if one.name for entry in (one.old, one.new) if entry} - {None}
-        for change in unseen:  # their names may lie outside the export
-            for entry, pair in ((change.old, (change.old, None)), (change.new, (None, change.new))):
-                own = self._places.get((tree, entry.number), ()) if entry and tree.inotify.has_links else ()
-                moved = next((watch for watch, name in own if not name and position >= watch.since), None)
-                if entry and (moved or key(entry) in ends):
-                    last = last or moved
-                    seen.append(Change(*NOWHERE, *pair))
+        for end, own_watch in self._other_ends(tree, seen, unseen, position):
+            seen.append(end)
+            last = last or own_watch
         if last is not None:
             self._send(last, Watched.CHANGED, seen, is_own)
             if self._name_count > WATCHED_NAMES_MAX:
                 self._drop([last])
 
+    def _places_of(self, tree: Tree, change: Change, position: int) -> list[tuple[_Watch, bytes]]:
+        """Returns the watches that show a change, each with the name under which it does."""
+        places = self._places.get((tree, change.ino))
+        if not places:
+            return []
+        begun = [(watch, name) for watch, name in places if position >= watch.since]
+        if change.name:  # only the directory's own watches show its names
+            return [(watch, change.name) for watch, name in begun if watch.has_names and not name]
+        is_edit = change.old and change.new
+        return begun if is_edit else []
+
+    def _other_ends(
+        self, tree: Tree, seen: Sequence[Change], unseen: Sequence[Change], position: int
+    ) -> list[tuple[Change, _Watch | None]]:
+        """Returns the changes of unwatched names that the client needs to recognise a rename: those whose
+        entry is also in `seen`, and those whose inode has a watch of its own, which then comes along.
+
+        Their places are withheld, since they may lie outside the export.
+        """
+        assert tree.inotify is not None
+        key = tree.inotify.rename_key
+        ends = {key(entry) for one in seen if one.name for entry in (one.old, one.new) if entry} - {None}
+        found = []
+        for change in unseen:
+            for entry, pair in ((change.old, (change.old, None)), (change.new, (None, change.new))):
+                if not entry:
+                    continue
+                own = self._places.get((tree, entry.number), ()) if tree.inotify.has_links else ()
+                own_watch = next((watch for watch, name in own if not name and position >= watch.since), None)
+                if own_watch or key(entry) in ends:
+                    found.append((Change(*NOWHERE, *pair), own_watch))
+        return found
+
     def _keep(self, watch: _Watch, name: bytes, entry: Entry | None) -> None:
         old, is_listed = watch.shown.pop(name, None), watch.source.has_links or not name
-        self._name_count += (entry is not None) - (old is not None)
+        if old is not None:
+            self._name_count -= 1
         if old is not None and is_listed:
             inode = watch.tree, old.number if name else watch.known.ino
             self._places[inode].discard((watch, name))
             if not self._places[inode]:
                 del self._places[inode]
         if entry is not None:
+            self._name_count += 1
             watch.shown[name] = entry
             if is_listed:
                 inode = watch.tree, entry.number if name else watch.known.ino

@@ -36,7 +36,8 @@ class KeptWrites:
     def add(self, call: RemoteCall) -> None:
         data, appends = call.arguments.data, call.arguments.appends
         self.calls[call.order] = call, self._appended
-        self._appended += len(data) * appends
+        if appends:
+            self._appended += len(data)
         self._only_appends &= appends
         self._count(len(data) + _CALL_BYTES)
 

@@ -109,7 +109,17 @@ async def lock_sharers(call: ClientCall, handles: Sequence[int]) -> list[list[in
 async def reclaim(
     call: ClientCall, handle: int, choices: Sequence[Sequence[tuple[int, WireLock]]]
 ) -> int | None:
-    """Takes the first choice of locks on a file that the client still has anywhere. Returns its index."""
+    """Takes the first choice of locks on a file that the client still has anywhere. Returns its index, or
+    None if it has lost them.
+
+    The client's claim proves nothing: only locks with the session's tag or its own handles can be moved.
+
+    1. Check each claimed lock like a new request. Its handle must be one of this file, or of a secret that
+       shares this file's lock.
+    2. Find the number under which the tree stores the file's locks, and move them to this member.
+    3. Record them for each inode, since they count against the session's limit.
+    """
+    # The empty lock serves only to run the checks of `_lock`, and to find the file and its tree.
     session, (file, tree, _) = call.session, _lock(call, handle, WireLock(0, False, False, 0, 0, 0))
     if not session.tag:
         raise errors.NoLocks("this session has not begun with a recovery")
@@ -142,8 +152,12 @@ async def reclaim(
     inodes = {one.target.handle: one.number for one in map(call.file, sharers)}
     for opened in (file, *map(call.file, sharers)):
         own = tuple(one for one in held if inodes.get(one.handle, file.number) == opened.number)
-        session.note_locks(opened, partial(lambda table, _: table, own))
+        session.note_locks(opened, partial(_replaced_by, own))
     return chosen
+
+
+def _replaced_by(new: tuple[Lock, ...], former: tuple[Lock, ...]) -> tuple[Lock, ...]:
+    return new
 
 
 async def reclaimed(call: ClientCall) -> None:
