@@ -115,7 +115,7 @@ class ExtraRequests:
         made = await self.fs.make_unnamed(request.inode, mode, flags, caller)
         fh, target, keep, inode, timeouts, attr = made
         entry = self.operations.attributes(inode, timeouts, attr)
-        flags = (target.direct_io and _DIRECT_IO) | (keep and _KEEP_CACHE)
+        flags = (_DIRECT_IO if target.direct_io else 0) | (_KEEP_CACHE if keep else 0)
         return entry_out(entry) + _OPEN_OUT.pack(fh, flags)
 
     async def statx(self, request: RawRequest) -> bytes:

@@ -75,6 +75,10 @@ class IdleWaiter:
         `task` is the caller's trio task. `settling` means that some runnable tasks may be unknown, so it must
         not block. No task runs during the call, but poller callbacks do, and so do other threads while it
         blocks or spins.
+
+        A trip through trio's scheduler costs more than most requests, but other tasks must not starve. While
+        any is runnable, requests are served for `_SLICE_S` after each visit, and this never blocks. Otherwise
+        it spins, and then blocks until a request, an event of the loop, or trio's next deadline.
         """
         now_s = monotonic()
         if self._runnable or settling:
@@ -86,15 +90,16 @@ class IdleWaiter:
         while not task._cancel_status.effectively_cancelled:  # noqa: SLF001 – of trio
             sleep_s = self._sleep_s()
             if sleep_s <= 0.0 or now_s - self.visited_s > _VISIT_S:
-                break
+                break  # a deadline of trio or its regular visit is due
             ready = self._spin(now_s) if self._spin_s and not self._no_spin() else []
             if not ready:
                 ready = self._poll(min(sleep_s, _BLOCK_S_MAX), 2)
                 woken_s = monotonic()
                 if woken_s - now_s > _SLICE_S:
-                    self.visited_s = woken_s  # asleep, not serving: trio was owed nothing meanwhile
+                    self.visited_s = woken_s  # time spent asleep has kept no task waiting
                     self._poller.on_wait(now_s, woken_s)
-            fuse_ready, trio_ready = False, not ready
+            fuse_ready = False
+            trio_ready = not ready  # the wait has timed out, so a deadline may be due
             for fd, _ in ready:
                 if fd == self._fd:
                     fuse_ready = True
@@ -102,6 +107,7 @@ class IdleWaiter:
                     trio_ready = self._dispatch(0) or bool(self._runnable)
             now_s = monotonic()
             if fuse_ready or trio_ready:
+                # If both have work, the request goes first only within the slice.
                 return fuse_ready and (not trio_ready or now_s - self.visited_s <= _SLICE_S)
         return False
 

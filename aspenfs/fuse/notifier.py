@@ -102,7 +102,7 @@ class Notifier:
     ) -> None:
         """`invalidate_inodes` drops many inodes in one call, and returns how many the kernel knew."""
         self._invalidate_inodes = invalidate_inodes
-        self._known_inodes: Callable[[], Iterable[int]] = tuple
+        self._known_inodes: Callable[[], Iterable[int]] = lambda: ()
         self._is_known: Callable[[int], bool] = lambda inode: False
         self._pending_max, self._workers = pending_max, workers
         self._invalidate_inode = invalidate_inode
@@ -261,7 +261,8 @@ class Notifier:
         failure = self._call(self._invalidate_inode, inode, True)
         with self._changed:
             self._kernel_calls += 1
-            self._unknown += failure in _HARMLESS
+            if failure in _HARMLESS:
+                self._unknown += 1
         return not failure
 
     async def extend(self, inode: int, content: bytes, *, offset: int = 0, is_open: bool = True) -> None:
