@@ -26,12 +26,16 @@ from aspenfs.vfs.locks.table import (
 )
 
 
+def _unchanged(table: Table) -> Table:
+    return table
+
+
 class LockChange:
     """A queued change of a file's lock table. It is retried until it commits, or until this node's session
-    ends with all its locks.
+    ends with all its locks. Even an empty change grants the waiting requests and tidies the file's rows.
     """
 
-    def __init__(self, change: Callable[[Table], Table] = tuple) -> None:
+    def __init__(self, change: Callable[[Table], Table] = _unchanged) -> None:
         self._change = change
         self.over: Signal | None = None  # set when it is committed, or could not be for a while
 
@@ -125,7 +129,7 @@ class Reclaim(DelegationEnd):
 
     def failed(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
-        return LockChange()  # which sets the fence if it has committed after all
+        return LockChange()  # the empty change sets the fence if this one has committed after all
 
 
 class LockCopy(DelegationEnd):
@@ -145,7 +149,7 @@ class LockCopy(DelegationEnd):
 
     def failed(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
-        return LockChange()  # which sets the fence if it has committed after all
+        return LockChange()  # the empty change sets the fence if this one has committed after all
 
 
 class LockRequest(LockChange):

@@ -106,7 +106,8 @@ class LockDelegations:
         use.in_a_row += 1
         use.without_writer += 1
         use.is_used = True
-        self.grants += ino in self.open
+        if ino in self.open:
+            self.grants += 1
 
     def watches(self, ino: int) -> bool:
         """Whether `note_foreign` has an effect for this file."""

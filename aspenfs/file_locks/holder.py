@@ -50,30 +50,48 @@ class DelegationHolder:
     def delegation_after(self, rows: lock_rows.LockRows, table: Table, changes: list[LockChange]) -> Table:
         """Returns the entries of the delegation that this node keeps or takes when `changes` turn `rows` into
         `table`; none if its locks belong into its row.
+
+        A delegation that nothing ends stays as long as it covers this node's locks. Otherwise the node may
+        take a new one, as when it needs an exclusive lock under a shared delegation.
         """
-        own, ino, delegations = self.store.node_id, rows.ino, self.delegations
+        own = self.store.node_id
         held = rows.delegation(own)
-        if not (held or delegations.watches(ino)):
+        if not (held or self.delegations.watches(rows.ino)):  # this node has not locked the file lately
             return ()
-        if (
-            any(isinstance(change, DelegationEnd) for change in changes)
-            or is_in_demand((*held, *rows.table, *table))
-            or (held and not delegations.is_open(ino, self.tables.validity))
-        ):
+        if any(isinstance(change, DelegationEnd) for change in changes):
             return ()
-        before, mine = (tuple(lock for lock in some if lock.host == own) for some in (rows.table, table))
+        if is_in_demand((*held, *rows.table, *table)):
+            return ()
+        if held and not self.delegations.is_open(rows.ino, self.tables.validity):
+            # For example, the previous daemon has taken it, or a write has timed out since (`Validity`).
+            return ()
+        mine = tuple(lock for lock in table if lock.host == own)
         if held and covers(held[0], mine):
             return held
-        # If the outcome stays unknown, the new delegation has the recorded locks. So it must cover those too.
-        is_exclusive = any(lock.is_exclusive for lock in (*held, *before, *mine))
-        if len(tags := set(map(tag_of, (*before, *mine)))) != 1:
+        return self._new_delegation(rows, table, mine)
+
+    def _new_delegation(self, rows: lock_rows.LockRows, table: Table, mine: Table) -> Table:
+        """Returns the entries of a delegation for `mine`, this node's locks in `table`, if it takes one.
+
+        If the transaction times out and still commits, the delegation stands for the recorded locks. So those
+        must equal the locks before the change, and it must cover them too.
+        """
+        own = self.store.node_id
+        before = tuple(lock for lock in rows.table if lock.host == own)
+        is_exclusive = any(lock.is_exclusive for lock in (*rows.delegation(own), *before, *mine))
+        tags = set(map(tag_of, (*before, *mine)))
+        if len(tags) != 1:  # a delegation serves either one client or this node's own processes
             return ()
         taken = tuple(with_tag(one, *tags) for one in delegation_of(own, is_exclusive, self.volume.now()))
+        is_moving_to_rows = not self.store.alone and self.tables.kept is not None  # others have just joined
+        if not self.may_delegate(taken[0]) or is_moving_to_rows:
+            return ()
+        if not (mine and covers(taken[0], mine)):
+            return ()
+        if set(before) != set(self.tables.recorded(rows.ino)):
+            return ()
         others = tuple(lock for lock in table if lock.host != own)
-        is_possible = self.may_delegate(taken[0]) and (self.store.alone or self.tables.kept is None)
-        if is_possible and mine and covers(taken[0], mine) and set(before) == set(self.tables.recorded(ino)):
-            return taken if delegations.may_take(ino, others, is_exclusive=is_exclusive) else ()
-        return ()
+        return taken if self.delegations.may_take(rows.ino, others, is_exclusive=is_exclusive) else ()
 
     def may_delegate(self, lock: Lock) -> bool:
         """Whether a delegation may stand for such a lock. A node alone has rows only for its clients."""

@@ -118,7 +118,13 @@ class LockQueues:
         return _end(queue, some, None)
 
     async def _commit(self, ino: int, changes: list[LockChange]) -> None:
-        """Commits the changes in one transaction. A refusal is based on the local state, which may lag."""
+        """Commits the changes in one transaction. A refusal is based on the local state, which may lag.
+
+        Each attempt applies the changes to the present table, grants the waiting requests that have become
+        free, and decides on a delegation. A node alone keeps the result in memory, unless the file has rows
+        or a client's locks. Otherwise the rows that differ are stored, and the attempt is repeated if another
+        node has changed any row of the file first.
+        """
         own = self.store.node_id
         await self.volume.fences.wait_for_reclaims()
         if ino in self.in_doubt:
@@ -164,7 +170,8 @@ class LockQueues:
             if self.tables.kept is not None:
                 self.tables.kept.pop(ino, None)  # it is in rows now
             if delegation:
-                self.delegations.taken += ino not in self.delegations.open
+                if ino not in self.delegations.open:
+                    self.delegations.taken += 1
                 self.delegations.open[ino] = validity, delegation[0]
             self.tables.note(ino, table, session)
             return
