@@ -14,8 +14,8 @@ from aspenfs import errors
 from aspenfs.host import pasted_text
 
 PREFIX: Final = "aspenclient1-"
-ADDRESSES_MAX: Final = 16  # that a client remembers
-_WORD_FIELDS: Final = 7  # all but `login`
+ADDRESSES_MAX: Final = 16  # a client remembers this many addresses of members
+_WORD_FIELDS: Final = 7  # the word has all fields but `login`
 
 
 class ClientLogin(NamedTuple):

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from aspenfs import errors
 
 _CONTEXT: Final = b"aspenfs client login 1\0"
-_RSA_BITS_MAX: Final = 8192  # which bounds the time of a verification
+_RSA_BITS_MAX: Final = 8192  # this bounds the time of a verification
 _PSS: Final = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.DIGEST_LENGTH)
 
 

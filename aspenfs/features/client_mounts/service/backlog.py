@@ -13,7 +13,7 @@ from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.features.client_mounts.tree.changes import changed_handle
 
-_ANY: Final = -1  # in place of an inode's number
+_ANY: Final = -1  # as an inode's number, this means that a change may concern any inode
 
 
 class WriteBacklog:
@@ -21,6 +21,7 @@ class WriteBacklog:
 
     def __init__(self, session: Session, cache: ClientCache) -> None:
         self._session, self._cache = session, cache
+        # An entry comes when the change arrives, and the channel removes it when the change has run.
         self.written: dict[int, int] = {}
 
     def add(self, call: WireCall) -> set[int] | None:

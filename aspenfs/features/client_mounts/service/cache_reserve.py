@@ -12,8 +12,8 @@ from aspenfs.features.client_mounts.core.protocol import CALL_BYTES_MAX, DATA_BY
 from aspenfs.features.files.api import FilesScope
 from aspenfs.limits import INLINE_WRITE_BYTES_MAX
 
-_CREDIT_BYTES: Final = CALL_BYTES_MAX + DATA_BYTES_MAX  # the most that a client can have on its way
-_FIRST_CREDIT_BYTES: Final = 2 * DATA_BYTES_MAX  # for what a new session has queued before any notice
+_CREDIT_BYTES: Final = CALL_BYTES_MAX + DATA_BYTES_MAX  # no client can have more on its way
+_FIRST_CREDIT_BYTES: Final = 2 * DATA_BYTES_MAX  # this covers what a new session has queued before any notice
 
 
 class CacheReserve:
@@ -21,8 +21,11 @@ class CacheReserve:
 
     def __init__(self, files: FilesScope) -> None:
         self._chunks = files.tree.volume.chunks
-        self._shares: dict[bytes, int] = {}  # as the clients have them
-        self._credits: dict[bytes, int] = {}  # the bytes that a full cache still takes
+        # Maps a session's key to the share that its client has, from its first `report` until it disconnects.
+        self._shares: dict[bytes, int] = {}
+        # Maps a session's key to the bytes that a full cache still takes from it. Writes use the credit up,
+        # and room in the cache renews it. It goes with the connection.
+        self._credits: dict[bytes, int] = {}
 
     def report(self, key: bytes, notify: Callable[[tuple[Any, ...]], None]) -> None:
         """Sends a writing client its share, and whether the cache is full. Call it before each answer."""

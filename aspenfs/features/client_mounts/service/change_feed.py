@@ -21,12 +21,12 @@ from aspenfs.vfs.fronts import Front, Fronts
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, Writers
 from aspenfs.vfs.tree import Invalidation, Tree
 
-_EVENTS_MAX: Final = 20_000  # that are kept; a client that needs older ones compares instead
+_EVENTS_MAX: Final = 20_000  # this many events are kept; a client that needs older ones compares instead
 _EVENT_BYTES_MAX: Final = 32 * MIB
-_KEPT_S: Final = 120.0  # far longer than a client takes to find a new watch
-_AUTHOR_S: Final = 5.0  # for which a change counts as that of the front that has named its place
-_GATHER_S: Final = 0.02  # for the rest of a burst
-_REST: Final = 4  # after a round, in multiples of its CPU time
+_KEPT_S: Final = 120.0  # this is far longer than a client takes to find a new watch
+_AUTHOR_S: Final = 5.0  # for this long, a change counts as that of the front that has named its place
+_GATHER_S: Final = 0.02  # a round waits this long for the rest of a burst
+_REST: Final = 4  # the pause after a round is this multiple of its CPU time
 _ANY_INODE: Final = range(1, 1 << 63)
 
 
@@ -51,10 +51,13 @@ class ChangeFeed:
 
     def __init__(self, store: Store, fronts: Fronts, trees: Sequence[Tree], writers: Writers) -> None:
         self._store, self._fronts, self._trees, self.writers = store, fronts, trees, writers
+        # Maps each tree that has inotify to the feed's own translator of its events.
         self._sources = {tree: tree.inotify.for_another_reader() for tree in trees if tree.inotify}
         self._revisions, self._weight = deque[Revision](), 0
+        # Maps a tree, an inode and a name to the fronts that have lately announced a change there, each with
+        # its time. It is filled only while there are followers, and cleared at a gap.
         self._named: Lru[tuple[Tree, int, bytes], dict[Front | None, float]] = Lru(_EVENTS_MAX)
-        self._complete_s = 0.0  # since when no revision is missing
+        self._complete_s = 0.0  # no revision after this time is missing
         self.start = self.end = 0
         self.followers: set[Follower] = set()
         self.changed, self.lock = trio.Event(), trio.Lock()

@@ -39,17 +39,20 @@ from aspenfs.state_machine.slots import CURRENT, Slot
 
 log = logging.getLogger(__name__)
 
-_UNREAD_BYTES_MAX: Final = 4 * MIB  # of answers; no call begins while the client leaves more unread
-_QUEUED_BYTES_MAX: Final = _UNREAD_BYTES_MAX + 3 * protocol.CALL_BYTES_MAX  # with notices; then it is cut off
-_SIGNALS_MAX: Final = 4 * protocol.LOCK_WAITS_MAX  # pings and cancellations in a second
+_UNREAD_BYTES_MAX: Final = 4 * MIB  # no call begins while the client leaves more answers unread
+# A client that leaves more answers and notices unread is cut off.
+_QUEUED_BYTES_MAX: Final = _UNREAD_BYTES_MAX + 3 * protocol.CALL_BYTES_MAX
+# A client may send this many pings and cancellations in a second.
+_SIGNALS_MAX: Final = 4 * protocol.LOCK_WAITS_MAX
 # After this silence of the member its client may have gone elsewhere, and repeated its calls there.
 _STALL_S: Final = (PEER_IDLE_MS - PEER_PING_MS / 2) / 1000
 _LAST_CALLS_S: Final = PROPOSAL_TIMEOUT_MS / 1000 + 1
 _LAST_SLOW_CALLS_S: Final = 0.5
 _LAST_WORD_S: Final = 1.0
-_LOGIN_S: Final = 5.0  # for a client to replace a token, while calls wait
+_LOGIN_S: Final = 5.0  # calls wait this long for a client to replace its token
 _LOGIN_POLL_S: Final = 0.05
-_DATA_CALLS: Final = frozenset({"read", "write", "write_behind", "flush", "fsync"})  # their bytes bound them
+# These calls are not throttled, since their bytes bound their cost.
+_DATA_CALLS: Final = frozenset({"read", "write", "write_behind", "flush", "fsync"})
 
 
 class ClientChannel(PeerChannel):
@@ -77,20 +80,28 @@ class ClientChannel(PeerChannel):
         self._tasks, self._ended = tasks, ended
         self._queue: deque[WireCall] = deque()
         self._backlog = WriteBacklog(session, self.cache)
-        self._overtaking: deque[tuple[WireCall, set[int]]] = deque()  # each with the inodes of those writes
+        # These calls wait to overtake writes. Each has the inodes of those writes.
+        self._overtaking: deque[tuple[WireCall, set[int]]] = deque()
         self._architecture = portable.HOST if "portable" in attach.abilities else None
-        self._weights: dict[int, int | None] = {}  # of the unanswered calls; None: it waits for a lock
+        # Maps a call's number to its `protocol.weight`, or to None if it waits for a lock. An entry lasts
+        # from the call's arrival until its answer.
+        self._weights: dict[int, int | None] = {}
         self._weight = self._lock_waits = self._signals = 0
+        # Maps a call's number to its cancel scope, while it runs. A wait for a lock that is cancelled in the
+        # queue gets its entry early.
         self._running: dict[int, trio.CancelScope] = {}
-        self._slow: set[trio.CancelScope] = set()  # of those, see `protocol.SLOW`
-        self._changed = trio.Event()  # the queue, or the running calls
+        # These running calls are cut short when the connection ends (`_is_slow`).
+        self._slow: set[trio.CancelScope] = set()
+        self._changed = trio.Event()  # it wakes the dispatcher when the queue or the running calls change
         self._alive_at, self._throttle = trio.current_time(), Throttle()
-        self.clock_ahead_s: float | None = None  # at least; of a client that takes confirmations
-        self._login_due: tuple[str | None, float] = None, 0.0  # a token, and when calls stop waiting
-        self._is_confirmed = False  # in this ping interval
+        # The client's clock is ahead by at least this much. It is None until a ping has brought that clock.
+        self.clock_ahead_s: float | None = None
+        # This has the token that must be replaced, and the time at which calls stop waiting for that.
+        self._login_due: tuple[str | None, float] = None, 0.0
+        self._is_confirmed = False  # a confirmation was sent in this ping interval
         self._has_given_up = self._is_keeping = False
-        self._write_refusal = ""  # as the client knows it
-        session.slots = None  # until its recovery
+        self._write_refusal = ""  # this cause was last sent to the client
+        session.slots = None  # the recovery of this connection takes the table over
 
     @property
     def is_busy(self) -> bool:

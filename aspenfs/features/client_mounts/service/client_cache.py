@@ -32,7 +32,7 @@ from aspenfs.vfs.tree import Invalidation, Tree
 
 # A connection records this many inodes besides the open ones. Beyond that, the oldest one is unbound.
 INODES_MAX: Final = 16_384
-REMOVED_BYTES_MAX: Final = 32 * MIB  # of the removed keys among them
+REMOVED_BYTES_MAX: Final = 32 * MIB  # the removed keys among those inodes may take this much memory
 _MAC_BYTES: Final = DESCRIPTION_AT - PATH_ID_BYTES
 
 
@@ -61,13 +61,18 @@ class ClientCache:
 
     def __init__(self, session: Session, notify: Callable[[tuple[Any, ...]], None]) -> None:
         self._session, self._notify, self._filesystem = session, notify, session.member.filesystem
-        self.known: dict[int, Known] = {}  # by number, the oldest first
+        # Maps a number to its inode, the oldest first. An entry comes when the client is given the inode or
+        # shows its ticket. It goes with the notice UNBOUND, or with the connection.
+        self.known: dict[int, Known] = {}
         self._unwanted: set[int] = set()  # the client has forgotten them, and not yet reported their close
+        # Maps each tree that sends invalidations to the high bits of its inodes' numbers.
         self._bases = {session.scopes[tree].tree: tree << TREE_SHIFT for tree in (FILES, KV, SNAPSHOTS)}
-        # The inodes that were invalidated since the last answer, each with whether its data was. Only an
+        # Maps each inode that was invalidated since the last answer to whether its data was. Only an
         # answer fills the client's cache, so it needs no second notice before that.
         self._invalidated: dict[int, bool] = {}
-        self._removed: dict[int, int] = {}  # the sizes of removed keys by number, the oldest first
+        # Maps the number of a known key to its size, from its removal until it leaves `known`. The oldest is
+        # first.
+        self._removed: dict[int, int] = {}
         self._removed_bytes = self.permission_notices = 0
         for opened in session.handles.values():
             if opened.path.tree == KV:

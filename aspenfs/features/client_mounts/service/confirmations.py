@@ -15,7 +15,8 @@ from aspenfs.features.client_mounts.service.session import Member
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.fronts import Front
 
-PERIOD_S: Final = 0.5  # half of what a confirmation lasts; more frequent barriers would take a read lease
+# A confirmation lasts twice as long. More frequent barriers would take a read lease.
+PERIOD_S: Final = 0.5
 _CLIENTS_A_TURN: Final = 32
 
 
@@ -24,9 +25,12 @@ class Confirmations:
 
     def __init__(self, member: Member, channels: Collection[ClientChannel]) -> None:
         self._member, self._channels, self._store = member, channels, member.files.tree.store
-        self._observers: list[Callable[[], None]] = []  # each call removes one
+        # Each of these functions removes one observer of the store.
+        self._observers: list[Callable[[], None]] = []
         self._secrets_revision = 0
-        self._access_times: dict[Front, dict[int, tuple[int, int]]] = {}  # they change without a notice
+        # Access times change without a notice. This maps a front and an inode that it holds to the new atime
+        # and the ctime, until the next round sends them.
+        self._access_times: dict[Front, dict[int, tuple[int, int]]] = {}
 
     async def round(self) -> None:
         now_s = trio.current_time()

@@ -27,7 +27,7 @@ from aspenfs.limits import KIB, MIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
 T = TypeVar("T")
 FOREIGN: Final = "it is of another cluster, or the CA was rotated while this client was away"
 _HANDSHAKE_S: Final = 2.5  # a member that is stopped still accepts connections
-_ADMISSION_S: Final = 8.0  # a barrier, and the calls of an earlier connection
+_ADMISSION_S: Final = 8.0  # an admission waits for a barrier, and for the calls of an earlier connection
 _UNSENT_BYTES: Final = 256 * KIB
 
 

@@ -19,9 +19,13 @@ class ExportedDirectories:
 
     def __init__(self, files: FilesScope, inodes: MountInodes) -> None:
         self._files, self._inodes = files, inodes
+        # Maps an exported path to the connections that have it, for as long as there is one.
         self._clients: dict[ExportPath, set[Notify]] = {}
-        self._inos: dict[ExportPath, int] = {}  # 0 for a missing directory
-        self._names: set[tuple[int, bytes]] = set()  # on the way to them
+        # Maps each of those paths to its directory's inode, or to 0 if that is missing. `invalidate_all`
+        # rebuilds it.
+        self._inos: dict[ExportPath, int] = {}
+        # These names, each with its parent, lead to those directories.
+        self._names: set[tuple[int, bytes]] = set()
 
     def add(self, export: Export, notify: Notify) -> None:
         paths = [path for path in export.paths if path.tree == FILES]

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.features.client_mounts.core.protocol import Notice
 from aspenfs.vfs.ledger import LoggedTable
 
-_RESTORED_MAX: Final = 16_000  # of one session: eight engines may be full
+_RESTORED_MAX: Final = 16_000  # this lets one session fill eight engines
 
 
 class SessionDirectories:
@@ -19,6 +19,8 @@ class SessionDirectories:
 
     def __init__(self) -> None:
         self.notify: Callable[[tuple[Any, ...]], None] | None = None
+        # Maps a table's name to its entries by path. A table comes at its first use, and lasts as long as the
+        # session.
         self._tables: dict[str, dict[str, Any]] = {}
 
     def table(self, name: str, decode: object = None) -> dict[Any, Any]:

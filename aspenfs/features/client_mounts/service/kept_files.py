@@ -18,7 +18,7 @@ from aspenfs.state_machine import slots
 from aspenfs.state_machine.slots import Head
 from aspenfs.state_machine.types import Operation, Record, delete, prefix_end, put
 
-# By the inode's number on the wire: one of its handles, and its content.
+# Maps an unlinked key's number on the wire to one of its handles, and its content.
 Unlinked = Mapping[int, tuple[int, Record]]
 
 
@@ -28,7 +28,10 @@ class KeptFiles:
         self._holder = 1 << 63 | int.from_bytes(head.key[-8:], "big")
         self.held = set(self._orphans.session.held(self._holder))
         self._prefix = prefix_of(head, b"k")
-        self._copies: dict[int, tuple[bytes, Record]] = {}  # by number: the row, and what it has
+        # Maps the number of an unlinked key to the row of its copy and the record in it. `copy` adds an entry
+        # after the commit, and drops it when the key is no longer wanted.
+        self._copies: dict[int, tuple[bytes, Record]] = {}
+        # These rows of copies may exist, including those of earlier connections.
         self._rows = {
             key for key, _ in head.store.range(self._prefix, prefix_end(self._prefix), keys_only=True)
         }
@@ -71,8 +74,8 @@ class KeptFiles:
     async def free(self) -> int:
         """Lets all files and keys go, and returns their number."""
         count = len(self.held - {0}) + len(self._rows)
-        await self.hold(wanted=set)  # an empty set keeps no file
-        await self.copy(wanted=dict, kept=lambda number, row: None)
+        await self.hold(wanted=lambda: set[int]())
+        await self.copy(wanted=lambda: {}, kept=lambda number, row: None)
         return count
 
     async def _run(self, *operations: Operation) -> None:

@@ -36,9 +36,10 @@ from aspenfs.host.proof import COMMAND_S, ProofSource
 
 log = logging.getLogger(__name__)
 
-_DUE_BELOW: Final = 1 / 3  # of a token's first TTL
-_PAUSE_S_MIN, _PAUSE_S_MAX = 2.0, 120.0  # after a failed login; it doubles, and half of it is random
-_PROOF_S: Final = 10.0  # for which a proof that no member has answered is used again
+_DUE_BELOW: Final = 1 / 3  # a login is due when this part of a token's first TTL is left
+# The pause after a failed login doubles within these bounds, and half of it is random.
+_PAUSE_S_MIN, _PAUSE_S_MAX = 2.0, 120.0
+_PROOF_S: Final = 10.0  # a proof that no member has answered is used again for this long
 _LOGOUT_S: Final = 3.0
 
 
@@ -47,7 +48,7 @@ class ClientToken:
 
     def __init__(self, facts: dict[str, Any]) -> None:
         self._facts = facts
-        self.failure = ""  # of the last login
+        self.failure = ""  # the last login has failed with this cause
         self.retries_at_s, self._pause_s = 0.0, _PAUSE_S_MIN
         self._proof, self._proof_ends_at_s = "", 0.0
 

@@ -25,8 +25,9 @@ log = logging.getLogger(__name__)
 
 _POLL_S: Final = 0.25
 _SILENT_POLLS: Final = 15  # an election takes less. They are counted, since a sleep of this host is no outage
-_REST_S_MIN, _REST_S_MAX = 1.0, 10.0  # after a refresh, which gets a fifth of the time
-_FIRST: Final = {"listing": 0, "lookup": 1, "getattr": 2}  # their answers save later calls
+_REST_S_MIN, _REST_S_MAX = 1.0, 10.0  # these bound the pause after a refresh, which gets a fifth of the time
+# Maps a call to its rank in a refresh. These go first, since their answers save later calls.
+_FIRST: Final = {"listing": 0, "lookup": 1, "getattr": 2}
 
 
 class ClientOutageReads:
@@ -36,7 +37,7 @@ class ClientOutageReads:
         self._mountpoint = os.path.join(os.fsencode(mountpoint), b"")
         self._remote, self._cache = remote, remote.cache
         self._polls, self._current_s = 0, -math.inf
-        self._waiting: set[trio.CancelScope] = set()
+        self._waiting: set[trio.CancelScope] = set()  # the start of an outage cancels these waits
 
     @property
     def _has_begun(self) -> bool:

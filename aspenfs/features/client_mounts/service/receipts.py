@@ -19,7 +19,7 @@ from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete, prefix_end, put
 
 PREFIX: Final = b"f/a"
-RECEIPTS_MAX: Final = 4096  # of a cluster; the oldest ones are deleted
+RECEIPTS_MAX: Final = 4096  # a cluster keeps this many, and deletes the oldest ones
 _BETWEEN_PRUNINGS: Final = TXN_OPS_MAX // 2
 
 

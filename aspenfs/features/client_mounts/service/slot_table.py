@@ -25,8 +25,9 @@ from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, prefix_end, put
 
 LIFE_MS: Final = KEPT_NS // 10**6
-TABLES_MAX: Final = 16_384  # of a cluster; then the one that has been unused for longest is deleted
-_CALL_SLOTS: Final = 2 * CALLS_MAX + DOUBTS_MAX  # those of handles follow
+# In a cluster with this many tables, a new one replaces the one that has been unused for longest.
+TABLES_MAX: Final = 16_384
+_CALL_SLOTS: Final = 2 * CALLS_MAX + DOUBTS_MAX  # the slots of handles follow those of calls
 
 
 async def take_over(store: Store, name: bytes, client: str, tag: int = 0) -> Head:
@@ -83,9 +84,13 @@ class SlotTable:
         handles: Collection[int],
     ) -> None:
         self.head, self._prefix = head, prefix_of(head, b"s")
-        # By number: the call's name, or "" for any that returns no inode; and its result.
+        # Maps a call's number to its name, or "" for any that returns no inode, and to its result.
+        # It has the calls in doubt that have run, each until the client repeats it.
         self.done = {number: ("", result) for number, result in answered if number in doubts}
+        # Maps a handle to the numbers of its last landed and its last failed write, as of this connection's
+        # start.
         self._written: dict[int, tuple[int, int]] = {}
+        # Maps a handle to the key of its slot, from its first write until its release.
         self._of_handles: dict[int, bytes] = {}
         taken = set[bytes]()
         for key, row in head.store.scan(self._prefix, prefix_end(self._prefix)):
@@ -98,7 +103,8 @@ class SlotTable:
                         self._of_handles[handle] = key
             elif number in doubts:
                 self.done[number] = name, result
-                taken.add(key)  # until the next connection: this one may end before the call is repeated
+                # The slot stays taken, since this connection may end before the call is repeated.
+                taken.add(key)
         self._free = deque(key for key in map(self._key, range(_CALL_SLOTS)) if key not in taken)
         taken.update(self._of_handles.values())
         self._free_of_handles: list[bytes] = []

@@ -14,7 +14,7 @@ from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.vfs.inodes import ROOT_INODE
 
 _AGAIN_S: Final = 1.0
-_REST_S: Final = 0.1  # between two checks, since each change in the mounted directory asks for one
+_REST_S: Final = 0.1  # checks are this far apart, since each change in the mounted directory requests one
 
 
 async def follow_subtree(remote: RemoteExport, subtree: str) -> None:

@@ -5,8 +5,8 @@ import types
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Final
 
-_FREE_S: Final = 0.005  # of processor time between two awaits; ordinary calls take less
-_REST_FACTOR: Final = 4  # so such a client gets a fifth of the loop
+_FREE_S: Final = 0.005  # a call may take this much processor time between two awaits; ordinary ones take less
+_REST_FACTOR: Final = 4  # a throttled client thus gets a fifth of the loop
 _REST_S_MAX: Final = 1.0
 
 

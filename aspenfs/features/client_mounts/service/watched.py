@@ -23,8 +23,8 @@ from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource,
 from aspenfs.vfs.inotify.watches import NOWHERE
 from aspenfs.vfs.tree import Tree
 
-WATCHES_MAX: Final = 8192  # of one connection
-WATCHED_NAMES_MAX: Final = 65_536  # in all of them
+WATCHES_MAX: Final = 8192  # one connection has at most this many watches
+WATCHED_NAMES_MAX: Final = 65_536  # all watches of a connection together show at most this many names
 
 
 @dataclass(slots=True, eq=False)
@@ -60,8 +60,10 @@ class WatchedInodes:
 
     def __init__(self, feed: ChangeFeed, cache: ClientCache, notify: Callable[[Any], None]) -> None:
         self._feed, self._cache, self._notify = feed, cache, notify
-        self._watches: dict[int, _Watch] = {}  # by key
-        # By inode: its own watches, and in files/ its names in watched directories.
+        # Maps the client's key to its watch, from `add` until the client removes it or it is dropped.
+        self._watches: dict[int, _Watch] = {}
+        # Maps an inode to its own watches, and in files/ to its names in watched directories.
+        # `_keep` updates it with each change of a watch's `shown`.
         self._places: dict[tuple[Tree, int], set[tuple[_Watch, bytes]]] = {}
         self._position = self._name_count = 0
         self._lock = trio.Lock()

@@ -24,8 +24,11 @@ class WriteMarks:
 
     def __init__(self, files: FilesScope) -> None:
         self._tree = files.tree
-        self._writers: dict[int, tuple[Session, Notify]] = {}  # the last one of each inode
-        self._running = Counter[int]()  # changes of bytes, by inode
+        # Maps an inode to the session that has last changed its bytes. An entry goes with that session's
+        # connection, or as the oldest beyond `_FILES_MAX`.
+        self._writers: dict[int, tuple[Session, Notify]] = {}
+        # Maps an inode to the count of running changes of its bytes, while there are any.
+        self._running = Counter[int]()
         files.tree.writer.before_txn.append(self._before_txn)
 
     def begin(self, session: Session, notify: Notify, call: WireCall) -> int:

@@ -26,12 +26,13 @@ from aspenfs.lru import Lru
 from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S
 from aspenfs.vfs.tree import Attr
 
-SECRET_S: Final = 10.0  # after which a secret in use is fetched again, which the audit trail records
+SECRET_S: Final = 10.0  # after this time a secret in use is fetched again, which the audit trail records
 KEPT_BYTES_MAX: Final = 64 * MIB
-_ANSWER_BYTES: Final = 4 * KIB  # besides its content; so the kept inodes are fewer than a member records
+# An answer counts this much besides its content, so fewer inodes are kept than a member records.
+_ANSWER_BYTES: Final = 4 * KIB
 _LISTED_NAME_BYTES: Final = 128
-_ENVIRONMENT: Final = ENVIRONMENT.partition(b"/")[2]  # below secrets/
-_NAMES_MAX: Final = 16_384  # as many as a member records inodes
+_ENVIRONMENT: Final = ENVIRONMENT.partition(b"/")[2]  # this path is relative to secrets/
+_NAMES_MAX: Final = 16_384  # a member records as many inodes
 
 
 class Question(NamedTuple):
@@ -101,9 +102,16 @@ class ReadCache:
         self.now_s, self._is_strict = now_s, is_strict
         self.outage: ClientOutage | None = None
         self.confirmed_s = self._files_confirmed_s = -math.inf
-        self.answers = OrderedDict[Answer, None]()  # the least recently used first
+        # This has all answers, the least recently used first. One comes when its question is first kept or
+        # inherited, and stays even if it is void. It goes by `drop`, as when the cache exceeds
+        # `KEPT_BYTES_MAX`.
+        self.answers = OrderedDict[Answer, None]()
+        # Maps an inode and a question to each of `answers`.
         self._by_inode: dict[RemoteInode, dict[Question, Answer]] = {}
-        self._derived: dict[Answer, bytes] = {}  # about fields and environment files, with the path and "/"
+        # Maps those of `answers` that concern fields or environment files to their path, which ends in "/".
+        self._derived: dict[Answer, bytes] = {}
+        # Maps a directory and a name to the directory's stamp and the inode that a lookup has found. An entry
+        # counts while that stamp holds, and goes when a lookup finds the name absent.
         self._names: Lru[tuple[RemoteInode, bytes], tuple[object, RemoteInode]] = Lru(_NAMES_MAX)
         self.size = 0
         self.connected(export)
@@ -113,6 +121,7 @@ class ReadCache:
     def connected(self, export: Export) -> None:
         paths = [path for path in export.reachable if path.tree != SNAPSHOTS]
         self._read_only_paths = {path.id for path in paths if not path.is_writable}
+        # Maps the id of each exported path to that path below its tree.
         self._tops = {path.id: b"/".join(path.names) for path in paths}
         self._allows_stale = export.cached_reads and not self._is_strict
         self._outage_paths = {path.id for path in paths if export.outage_s}

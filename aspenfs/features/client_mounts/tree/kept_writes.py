@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 
-_CALL_BYTES: Final = 1024  # that a kept write takes besides its data
+_CALL_BYTES: Final = 1024  # a kept write takes this much memory besides its data
 
 
 class _State(NamedTuple):
@@ -27,11 +27,17 @@ class KeptWrites:
     """`count` is called with each change of the memory that it takes."""
 
     def __init__(self, count: Callable[[int], None]) -> None:
-        self.calls: dict[int, tuple[RemoteCall, int]] = {}  # by order, each with the bytes appended before it
+        # Maps a write's order to its call and the bytes appended before it, until it is committed or given
+        # up.
+        self.calls: dict[int, tuple[RemoteCall, int]] = {}
+        # Maps a ctime to the state that it names. `before` and `writing` add entries, which displace the
+        # oldest ones.
         self._states: dict[int, _State] = {}
         self._count, self._appended = count, 0
-        self._last_dropped = self.resized_by = 0  # the orders of calls
-        self._only_appends = True  # and none has failed, so the file's size counts them
+        # These are the orders of the last dropped change and the last truncation.
+        self._last_dropped = self.resized_by = 0
+        # All writes are appends and none has failed, so the file's size counts them.
+        self._only_appends = True
 
     def add(self, call: RemoteCall) -> None:
         data, appends = call.arguments.data, call.arguments.appends

@@ -24,7 +24,8 @@ from aspenfs.features.client_mounts.tree.link import CallEvent, RemoteCall
 from aspenfs.vfs.values.files import O_DRAFT
 
 Ask = Callable[[Mapping[Any, RemoteCall]], Awaitable[Mapping[Any, RemoteCall]]]
-Missing = dict[RemoteInode, list[RemoteCall] | None]  # the writes that each file lacks; None if it is unknown
+# Maps an inode to the writes that it lacks, or to None if they are unknown or cannot be repeated.
+Missing = dict[RemoteInode, list[RemoteCall] | None]
 
 
 def read_receipt(files: RemoteFiles, receipt: Receipt, doubts: Sequence[RemoteCall]) -> None:

@@ -15,7 +15,7 @@ PATH: Final = "sys/clients"
 async def clients(server: ClientServer, visit: Visit, caller: Authorizer) -> Mapping[str, Any] | None:
     if not caller.may_sudo(SecretsOperation.READ, PATH):
         return None
-    await caller.check(SecretsOperation.READ, PATH)  # for its audit record
+    await caller.check(SecretsOperation.READ, PATH)  # this writes the audit record
     found = await ask_all(server, SESSIONS, None, server.sessions())
     rows = [{**one, "state": "connected" if one["connected"] else "away"} for one in found["sessions"]]
     present = {one["client"] for one in rows}

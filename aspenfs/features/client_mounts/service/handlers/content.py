@@ -22,7 +22,8 @@ from aspenfs.vfs.values.files import DraftFile, KeyChange, KeyFile, Value
 T = TypeVar("T")
 _KEEPING_MODES: Final = (0, FALLOC_ZERO_RANGE, FALLOC_PUNCH_HOLE)
 _ALLOCATE_MODES: Final = {0, FALLOC_ZERO_RANGE, *(mode | FALLOC_KEEP_SIZE for mode in _KEEPING_MODES)}
-_COPY_BYTES_MAX: Final = 64 * MIB  # of one call, which runs to its end even after a revocation
+# One call copies at most this much, since it runs to its end even after a revocation.
+_COPY_BYTES_MAX: Final = 64 * MIB
 
 
 async def _change_data(call: ClientCall, opened: Opened, change: Awaitable[T]) -> T:
@@ -155,7 +156,8 @@ async def copy(
 
 async def flush(call: ClientCall, handle: int) -> None:
     opened = call.file(handle)
-    if isinstance(opened.target, DraftFile) and opened.target.draft_size:  # from a client of 0.3.0
+    # A client of release 0.3.0 stores a draft by its flush.
+    if isinstance(opened.target, DraftFile) and opened.target.draft_size:
         await opened.target.commit()
     await opened.target.flush(0)
     await effects.commit(call)

@@ -15,7 +15,9 @@ from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCal
 from aspenfs.features.client_mounts.service.client_cache import Known
 from aspenfs.vfs.tree import Step
 
-_STEPS_A_TURN: Final = 64  # of a path; one that needs a walk to the exported directory counts as 16
+# This many steps are checked in one turn of the loop. One that needs a walk to the exported directory counts
+# as 16.
+_STEPS_A_TURN: Final = 64
 
 
 async def check_path(call: ClientCall, reached: Known) -> None:
@@ -35,7 +37,7 @@ async def check_path(call: ClientCall, reached: Known) -> None:
     else:
         await call.coherence.barrier()
     changed, inside, work = list[int](), set[int](), 0
-    for index, (parent, name, child) in reversed(list(enumerate(path))):  # from the top down
+    for index, (parent, name, child) in reversed(list(enumerate(path))):  # the topmost step goes first
         if work >= _STEPS_A_TURN:
             work = 0
             await trio.lowlevel.checkpoint()
