@@ -29,7 +29,7 @@ one CPU are 1.5 to 2.5 times as fast as on two.
 
 try:
     from aspenfs.fuse import tap as tap
-except (AttributeError, ValueError) as error:  # of ctypes, for a function and for a variable
+except (AttributeError, ValueError) as error:  # ctypes raises these for a missing function or variable
     if "undefined symbol" not in str(error):
         raise
     raise SystemExit(

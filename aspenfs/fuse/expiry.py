@@ -16,7 +16,7 @@ from typing import Final
 
 from aspenfs.fuse import handshake, mounts, tap
 
-SINCE: Final = (6, 2)  # Linux; earlier ones take the flag for padding and invalidate
+SINCE: Final = (6, 2)  # earlier releases of Linux take the flag for padding, and invalidate
 INVAL_ENTRY: Final = 3  # linux/fuse.h, enum fuse_notify_code
 EXPIRE_ONLY: Final = 1
 # struct fuse_notify_inval_entry_out: the directory, the length of the name, flags. The name follows, with a

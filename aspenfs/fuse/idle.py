@@ -14,12 +14,12 @@ import trio
 
 from aspenfs.host import polling
 
-SPIN_US: Final = 50  # default bound of the spin before a blocking wait
+SPIN_US: Final = 50  # by default, the spin before a blocking wait takes at most this long
 
 _SLICE_S: Final = 0.000_25  # serve this long between visits while trio has something to run
 _VISIT_S: Final = 0.004  # visit at least this often while requests keep coming
-_BLOCK_S_MAX: Final = 5.0  # then look again, should anything have escaped the checks below
-_SPIN_BACKOFF_MAX: Final = 255  # waits without a spin after a row of spins in vain
+_BLOCK_S_MAX: Final = 5.0  # a wait ends after this time, should anything have escaped the checks below
+_SPIN_BACKOFF_MAX: Final = 255  # after a row of spins in vain, at most this many waits skip theirs
 
 
 class RunnableTasks(trio.abc.Instrument):

@@ -28,8 +28,10 @@ from aspenfs.vfs.values.writer import WriterHandle
 
 log = logging.getLogger(__name__)
 
-GRACE_S: Final = 2.0  # after a signal; a call that is only slow, as in an election, gets its true answer
-_LOOK_S, _EXITING_S = 0.5, 0.01  # between two looks; the latter while a killed process closes its files
+# A call gets this long after a signal, so one that is only slow, as in an election, gets its true answer.
+GRACE_S: Final = 2.0
+# These are the pauses between two looks. The second applies while a killed process closes its files.
+_LOOK_S, _EXITING_S = 0.5, 0.01
 # And GETATTR, READLINK, STATFS, GETXATTR, LISTXATTR, READDIRPLUS, STATX. A READ may be a page fault's.
 _REPEATABLE: Final = frozenset({LOOKUP, OPEN, OPENDIR, 3, 5, 17, 22, 23, 44, 52})
 _TMPFILE: Final = 51
@@ -55,7 +57,9 @@ def _is_news(record: logging.LogRecord) -> bool:
 class Interrupts:
     def __init__(self, operations: Operations, notifier: Notifier) -> None:
         self._operations, self._notifier = operations, notifier
-        self._since_s: dict[int, float] = {}  # by request: when it was first seen with a signal
+        # Maps the id of a waiting request to the time at which it was first seen with a signal, or with all
+        # workers busy. Each look rebuilds it.
+        self._since_s: dict[int, float] = {}
 
     async def run(self) -> None:
         logging.getLogger("pyfuse3").addFilter(_is_news)

@@ -13,7 +13,9 @@ from typing import Final
 from aspenfs.lru import Lru
 
 DIRECTORIES_MAX: Final = 10_000
-_FRESH: Final = 0.5  # of the attributes' time to live: a program looks at the entries after the listing
+# A listing is fresh for this part of the attributes' timeout, since a program looks at the entries
+# afterwards.
+_FRESH: Final = 0.5
 
 
 class ListingAges:
@@ -23,6 +25,7 @@ class ListingAges:
 
     def __init__(self, timeout_s: Callable[[int], float]) -> None:
         self._timeout_s = timeout_s
+        # Maps a directory's inode to the start of its last listing, until other directories displace it.
         self._began_s = Lru[int, float](DIRECTORIES_MAX)
 
     def began(self, inode: int) -> None:

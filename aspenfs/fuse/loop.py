@@ -25,8 +25,9 @@ from aspenfs.fuse.turns import DONE, DOZE_S, ReadLock, SessionNursery, WorkerTur
 
 logger = logging.getLogger(__name__)
 
-PINNED: Final = {"pyfuse3": "3.5.", "trio": "0.35."}  # the series whose insides this was written against
-WORKERS: Final = limits.REQUESTS_IN_FLIGHT_MAX  # for pyfuse3.main, as min_tasks and as max_tasks
+# Maps a package to the series of releases whose internals the hook relies on.
+PINNED: Final = {"pyfuse3": "3.5.", "trio": "0.35."}
+WORKERS: Final = limits.REQUESTS_IN_FLIGHT_MAX  # `pyfuse3.main` gets this as min_tasks and as max_tasks
 SPIN_US: Final = idle.SPIN_US
 SELF_TEST_S: Final = 20.0  # it takes 10 ms, but the machine may be busy, and the mount lives with the outcome
 

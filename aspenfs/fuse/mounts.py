@@ -30,7 +30,7 @@ OUR_TYPES: Final = frozenset({"fuse", "fuse.aspen"})
 _STATFS: Final = "import os, sys\ntry: os.statvfs(sys.argv[1])\nexcept OSError as e: sys.exit(e.errno % 256)"
 PROBE_S: Final = 2.0  # a live daemon answers within this, or counts as hung
 
-_STACKED_MAX: Final = 16  # mounts one over the other that `recover_stale` takes away in one call
+_STACKED_MAX: Final = 16  # `recover_stale` removes at most this many stacked mounts in one call
 _MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8  # umount2(2)
 
 
@@ -46,7 +46,7 @@ class MountState(enum.Enum):
 
 def find_mount(directory: str | os.PathLike[str]) -> MountInfo | None:
     """Returns the topmost mount exactly at `directory`, or None. Never accesses that mount."""
-    if not directory:  # of a member without a mount
+    if not directory:  # a member may run without a mount
         return None
     wanted = os.path.abspath(directory)
     mounts = read_mounts()

@@ -37,11 +37,11 @@ logger = logging.getLogger(__name__)
 # The kernel does not know the inode or name; or the mount is gone, and its caches with it. libfuse returns
 # ENOSYS until it has handled INIT, before which the kernel has cached nothing.
 _HARMLESS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENOTCONN, errno.EBADF, errno.ENOSYS})
-WORKERS: Final = 4  # threads; one of them never waits for a name
+WORKERS: Final = 4  # one of these threads never waits for a name
 NAMES_A_STEP: Final = 64
-INODES_A_STEP: Final = 16  # what waits behind one that the kernel holds up
-_EVERYTHING: Final = -1  # no inode
-AGAIN_S: Final = 0.02  # after which an answer that was on its way has arrived
+INODES_A_STEP: Final = 16  # this bounds what waits behind an inode that the kernel holds up
+_EVERYTHING: Final = -1  # in `_noted`, this stands for the invalidation of all inodes
+AGAIN_S: Final = 0.02  # after this time, an answer that was on its way has arrived
 
 
 class InvalidateInode(Protocol):
@@ -57,11 +57,11 @@ class InvalidateEntry(Protocol):
 
 
 class NotifierStatistics(NamedTuple):
-    pending: int  # inodes and names that wait for a thread
-    calls: int  # calls to the kernel
-    unknown: int  # of these, the kernel did not know the inode or the name
+    pending: int  # this many inodes and names wait for a thread
+    calls: int  # this many calls were made to the kernel
+    unknown: int  # in this many calls, the kernel lacked the inode or the name
     overflows: int
-    busy_s: float  # how long the longest call under way has taken; 0.0 if there is none
+    busy_s: float  # the longest call under way has taken this long; it is 0.0 without one
 
 
 class _Work(NamedTuple):
@@ -74,7 +74,7 @@ class _Work(NamedTuple):
     inodes: Mapping[int, bool] = {}
     again: Set[int] = frozenset()
     everything: bool = False
-    periods: Sequence[int] = ()  # in which each of them was noted
+    periods: Sequence[int] = ()  # the invalidations were queued in these periods
 
 
 class Notifier:
@@ -110,31 +110,40 @@ class Notifier:
         self._expiring = expiring
         # Held for a few dictionary operations only, never across a call to the kernel.
         self._changed = threading.Condition(threading.Lock())
-        self._inodes: dict[int, bool] = {}  # inode -> its data too
-        self._entries: dict[int, dict[bytes, bool]] = {}  # directory -> name -> it has changed, not only may
-        self._names = 0  # in all of them
-        self._again: deque[tuple[float, int]] = deque()  # when, and which inode
+        # Maps a queued inode to whether its pages must go too. An entry goes when a thread takes it, or when
+        # all inodes are invalidated instead.
+        self._inodes: dict[int, bool] = {}
+        # Maps a directory and a queued name to True for an invalidation and False for an expiry, until a
+        # thread takes it.
+        self._entries: dict[int, dict[bytes, bool]] = {}
+        self._names = 0  # this counts the names in `_entries`
+        # Each pair has a time, and the inode to invalidate again then.
+        self._again: deque[tuple[float, int]] = deque()
         self._everything = False
-        # How many invalidations of each inode are queued or in progress, and how many of those include its
-        # pages. Read without the lock: one dictionary lookup is atomic.
+        # These count each inode's invalidations that are queued or in progress, and those that include its
+        # pages. They are read without the lock: one dictionary lookup is atomic.
+        # An entry goes when its count reaches 0.
         self._untold: dict[int, int] = {}
         self._old_pages: dict[int, int] = {}
         self._all_untold = 0
-        # How many invalidations of each period are unfinished. Each call of `mark` ends a period.
+        # `_left` counts the unfinished invalidations of each period. Each call of `mark` ends a period.
         self._period = 0
-        self._left: dict[int, int] = {}
-        self._noted: dict[int | tuple[int, bytes], int] = {}  # of what waits for a thread: in which period
-        self._busy: set[int] = set()  # inodes at which a thread is
-        self._waiting_for_names = 0  # threads at a name
+        self._left: dict[int, int] = {}  # a period has an entry only while its count is above 0
+        # Maps an inode, or a directory and a name, to the period in which it was queued, until a thread takes
+        # it.
+        self._noted: dict[int | tuple[int, bytes], int] = {}
+        self._busy: set[int] = set()  # a thread is working on each of these inodes
+        self._waiting_for_names = 0  # this many threads are working on names
         self._idle = 0
         self._stopping = False
         # Threads of their own: the writes for which they wait need threads, too.
         self._write_backs = trio.CapacityLimiter(4)
         self._waiting_write_backs: set[trio.CancelScope] = set()
         self._threads: list[threading.Thread] = []
-        self._began_s: dict[int, float] = {}  # by thread: the call under way
+        # Maps a thread's id to the start of its call to the kernel, while that runs.
+        self._began_s: dict[int, float] = {}
         self._kernel_calls = self._unknown = self._overflows = 0
-        self._warned: set[int | None] = set()
+        self._warned: set[int | None] = set()  # these errnos have been logged
 
     @classmethod
     def without_kernel(cls) -> Self:

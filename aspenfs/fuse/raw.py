@@ -82,6 +82,7 @@ class RawCalls:
         self._handlers, self._initialised, self._fast_paths = handlers, initialised, fast_paths
         self.endless = endless or StreamingFiles()  # its reads are interrupted from here too
         self._echo = Uninterruptible(echo)
+        # Maps a request's id to the scope that an INTERRUPT cancels, from its arrival until its handler ends.
         self._under_way: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
 

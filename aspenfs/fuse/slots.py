@@ -21,15 +21,19 @@ from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
 
 log = logging.getLogger(__name__)
 
-SLOTS_MAX: Final = 16_384  # as in tap.c; nearly all of them are for callers that wait for a lock
+# This must equal the number in tap.c. Nearly all slots are for callers that wait for a lock.
+SLOTS_MAX: Final = 16_384
 # The table of the requests that only wait for a commit or an upload. A WRITE has the number of its bytes,
 # and a request whose error could not be sent has the negated errno.
 SYNCING: Final = "syncing"
 _LEDGER_HALF_BYTES: Final = 4 << 30  # only the pages in use take memory
 # struct shared of tap.c: slots in use, bytes of one, and the ledger's end when the last request was read.
 _SHARED: Final = struct.Struct("=IIQ")
-_REPEATED_AT, _FIRST_AT = 1 << 15, 1 << 16  # a byte for each slot; the first slot
-_PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")  # of a request; 256 before Linux 6.13
+# The marks of repeated requests, a byte for each slot, begin at the first offset, and the slots at the
+# second.
+_REPEATED_AT, _FIRST_AT = 1 << 15, 1 << 16
+# This file has the limit of a request's pages, which is 256 before Linux 6.13.
+_PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
 
 _FORGETS: Final = frozenset({2, 42})
 _UNANSWERED: Final = _FORGETS | {36}  # INTERRUPT
@@ -45,9 +49,9 @@ _SLOW: Final = _READS | {43, 47, 53}
 _NAMES_AT: Final = {6: 0, 8: 16, 9: 8, 10: 0, 11: 0, 12: 8, 13: 8, 35: 16, 45: 16}
 _RENAMES: Final = frozenset({12, 45})
 _U64: Final = struct.Struct("=Q")
-_WRITE_FLAGS: Final = struct.Struct("=20xI8xI")  # of the request, and of the open file
-_WRITE_CACHE: Final = 1  # the pages of a mapping
-_ARGUMENTS_BYTES_MAX: Final = 16 + 2 * 4096  # of a rename
+_WRITE_FLAGS: Final = struct.Struct("=20xI8xI")  # a WRITE has its own flags, and those of the open file
+_WRITE_CACHE: Final = 1  # this flag marks the pages of a mapping
+_ARGUMENTS_BYTES_MAX: Final = 16 + 2 * 4096  # this suffices for the two names of a rename
 
 
 def create() -> tuple[int, int]:
@@ -81,8 +85,11 @@ class Slots:
         self.device = device
         self._memory, self._ledger_memory = _map(slots), _map(ledger)
         _, self._slot_bytes, read_at = _SHARED.unpack_from(self._memory)
-        self._has_new_forget = read_at == _U64.unpack_from(self._ledger_memory)[0]  # nothing recorded since
+        # A FORGET in the slots has had no effect yet if the ledger has recorded nothing since the last
+        # request was read.
+        self._has_new_forget = read_at == _U64.unpack_from(self._ledger_memory)[0]
         self.ledger = Ledger(memoryview(self._ledger_memory), self._is_waiting, self._discard)
+        # `Operations` fills this table, and `take_over` removes the requests that it does not repeat.
         self._syncing = self.ledger.table(SYNCING)
         tap.share(_address(self._memory), _address(self._ledger_memory))
 

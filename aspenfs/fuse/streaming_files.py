@@ -31,14 +31,20 @@ _ALWAYS_READY: Final = _READABLE | select.POLLOUT | select.POLLWRNORM
 class StreamingFiles:
     def __init__(self, polled: dict[int, int] | None = None) -> None:
         """`polled` is a table of the ledger: by handle, the kernel's number for waking its pollers."""
+        # An entry comes and goes with that of `_handles`. `wake_inherited` removes those of the previous
+        # daemon.
         self._polled = {} if polled is None else polled
-        self._reads: dict[int, trio.CancelScope] = {}  # by request
+        # Maps the id of a READ to the scope that interrupts it, while it runs.
+        self._reads: dict[int, trio.CancelScope] = {}
+        # Maps a file to the handle that wakes its pollers, from the first poll that brings one until its
+        # release.
         self._handles: dict[OpenFile, pyfuse3.PollHandle] = {}
+        # Maps a polled file to the scope of the task that waits for its data, while that task runs.
         self._armed: dict[OpenFile, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
         self._has_waited = trio.Event()
         self._hands_over = False
-        self.reads_left = 0  # that stay in their slots for the successor
+        self.reads_left = 0  # this many reads stay in their slots for the successor
 
     def start(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery

@@ -27,8 +27,8 @@ _INVAL_INODE_OUT: Final = struct.Struct("=Qqq")  # inode, offset, length
 _NOTIFY_INVAL_INODE: Final = 2
 _STORE_BYTE: Final = struct.Struct("=Ii8x QQI4x c")  # length, code; inode, offset, size; the byte
 _NOTIFY_STORE: Final = 4
-HEAD_BYTES: Final = 128  # as in tap.c
-ARGUMENTS: Final = HEADER.size  # where a request's arguments begin
+HEAD_BYTES: Final = 128  # this must equal the size in tap.c
+ARGUMENTS: Final = HEADER.size  # a request's arguments begin at this offset
 
 
 class FuseInHeader(NamedTuple):
@@ -45,7 +45,8 @@ class FuseInHeader(NamedTuple):
     padding: int
 
 
-Interceptor = Callable[[FuseInHeader, bytes], bool]  # of a request's header and arguments: whether it answers
+# An interceptor gets a request's header and arguments, and returns whether it answers the request.
+Interceptor = Callable[[FuseInHeader, bytes], bool]
 
 
 class TapError(errors.AspenError):

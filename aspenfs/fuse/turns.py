@@ -25,7 +25,7 @@ from aspenfs.fuse.idle import IdleWaiter, RunnableTasks, private_parts_missing
 SessionLoop = Callable[..., Coroutine[Any, Any, None]]
 DOZE_S: Final = 0.01
 _SETTLING_VISITS: Final = 2
-_NO_STEPS: Final = cast("Generator[Any, Any, None]", iter(()))  # exhausted for good, so it can be shared
+_NO_STEPS: Final = cast("Generator[Any, Any, None]", iter(()))  # an exhausted iterator can be shared
 
 
 class _Done:
@@ -33,7 +33,7 @@ class _Done:
 
     __slots__ = ()
 
-    __await__ = _NO_STEPS.__iter__  # a bound built-in, which needs no Python frame
+    __await__ = _NO_STEPS.__iter__  # a bound built-in needs no Python frame
 
 
 DONE: Final = cast("Awaitable[None]", _Done())
@@ -58,19 +58,19 @@ class WorkerTurns:
     def __init__(self, spin_us: int, no_spin: Callable[[], bool], doze_s: float = DOZE_S) -> None:
         self.spin_us, self.no_spin, self.doze_s = spin_us, no_spin, doze_s
         self.nursery: trio.Nursery | None = None
-        self._context = contextvars.copy_context()  # that of `pyfuse3.main`
-        self._running: _Worker | None = None  # whose code runs now
+        self._context = contextvars.copy_context()  # each worker starts in the context of `pyfuse3.main`
+        self._running: _Worker | None = None  # this worker's code runs now
         self._holder: _Worker | None = None
         self._serving = False
-        self._parked: list[_Worker] = []  # a stack: the last one's read buffer is the warmest
+        self._parked: list[_Worker] = []  # the last one goes on first, since its read buffer is the warmest
         self._unborn: list[tuple[SessionLoop, tuple[object, ...], str | None]] = []
         self._closing = False
         self._runnable = RunnableTasks()
         self._waiter: IdleWaiter | None = None
-        self._watching = False  # the instrument is there
-        self._settling = 0  # visits until it has seen every task that is runnable
+        self._watching = False  # `_runnable` is installed as an instrument of trio
+        self._settling = 0  # after this many further visits, `_runnable` has every runnable task
         self.direct = False
-        self.cause: str | None = None  # why not `direct`
+        self.cause: str | None = None  # this explains why `direct` is False
         self._fd = -1
         self.hand_overs = self.visits = self.dozes = 0
 

@@ -22,9 +22,10 @@ NAME_CHANGES: Final = frozenset({6, 8, 9, 10, 11, 12, 13, 35, 45})
 # SETATTR, SETXATTR, REMOVEXATTR, FALLOCATE, and both COPY_FILE_RANGEs
 _CHANGES: Final = NAME_CHANGES | {WRITE, 4, 21, 24, 43, 47, 53}
 _BEHIND_CHANGES: Final = frozenset({LOOKUP, FLUSH, 20, 44})  # and FSYNC, READDIRPLUS
-_SECOND_INODE_AT: Final = {12: 0, 13: 0, 45: 0, 47: 2, 53: 2}  # among the words
+# Maps the opcode of a rename, link or copy to the index of its second inode in `Request.words`.
+_SECOND_INODE_AT: Final = {12: 0, 13: 0, 45: 0, 47: 2, 53: 2}
 _WORDS: Final = struct.Struct("=4Q")
-_FLAGS: Final = struct.Struct("=I8xI4xI")  # of an OPEN, a RELEASE and a WRITE
+_FLAGS: Final = struct.Struct("=I8xI4xI")  # this reads the flags of an OPEN, of a RELEASE and of a WRITE
 _FLOCK_UNLOCK, _WRITE_CACHE = 2, 1
 _HOLD_S: Final = 30.0  # a member has given a change up by then; it may also wait for a held WRITE's page
 
@@ -46,7 +47,8 @@ class Request:
         self.is_internal = (header.uid, header.gid) == (0, ECHO_GID) or (
             self.opcode == WRITE and write_flags & _WRITE_CACHE
         )
-        self.arguments: tuple[Any, ...] = ()  # of an abandoned request's handler, like the next two
+        # These three have the arguments, the result and the end of the handler, if the request is abandoned.
+        self.arguments: tuple[Any, ...] = ()
         self.result: Any = None
         self.over = trio.Event()
 
@@ -63,9 +65,13 @@ class Request:
         return self.opcode == FLUSH and bool(CALLERS.is_killed(self.header.pid))
 
 
-suspended: Final[dict[trio.lowlevel.Task, bytes]] = {}  # the start of the request that each task serves
+# Maps a task to the first bytes of its request, until `ended`. A worker's entry comes when its handler first
+# suspends, and that of a task of `raw.py` at its start.
+suspended: Final[dict[trio.lowlevel.Task, bytes]] = {}
+# Maps a task to its request, from the reply EINTR until `ended`.
 abandoned: Final[dict[trio.lowlevel.Task, Request]] = {}
-signalled: Final[set[int]] = set()  # the requests for which the kernel has sent INTERRUPT
+# The kernel has sent INTERRUPT for the requests with these ids. `interrupts.py` drops those that have ended.
+signalled: Final[set[int]] = set()
 
 
 def ended(task: trio.lowlevel.Task) -> None:
