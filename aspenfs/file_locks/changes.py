@@ -37,7 +37,7 @@ class LockChange:
 
     def __init__(self, change: Callable[[Table], Table] = _unchanged) -> None:
         self._change = change
-        self.over: Signal | None = None  # set when it is committed, or could not be for a while
+        self.over: Signal | None = None  # it is set after the first attempt to commit the change
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         """Returns the table with this change applied. Appends any further compares for its commit to
@@ -160,7 +160,7 @@ class LockRequest(LockChange):
     def __init__(self, wanted: Lock, *, waits: bool) -> None:
         super().__init__()
         self.wanted, self.waits = wanted, waits
-        self.before: Table | None = None  # the table without it
+        self.before: Table | None = None  # the file had this table before the request
         self.error: errors.AspenError | None = None
         self.is_dropped = self.needs_recall = False
         self.awaits_delegations = False  # it is woken by every change of the rows, not only by its grant

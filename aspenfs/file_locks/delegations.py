@@ -78,9 +78,9 @@ def covers(delegation: Lock, locks: Table) -> bool:
 class _Use:
     """How this node has locked a file lately. The time is that of the round after the last grant."""
 
-    in_a_row: int = 0  # grants since another node has changed the file's locks
-    without_writer: int = 0  # grants since another node has had or awaited an exclusive lock
-    is_used: bool = True  # since the last round
+    in_a_row: int = 0  # this counts the grants since another node has changed the file's locks
+    without_writer: int = 0  # this counts those since another node has had or awaited an exclusive lock
+    is_used: bool = True  # the file was locked since the last round
     last_ns: int = 0
 
 
@@ -92,9 +92,12 @@ class LockDelegations:
     """
 
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
+        # An entry comes with the commit that takes the delegation, and goes by `close`.
         self.open: dict[int, tuple[Validity, Lock]] = {}
-        self.taken = self.grants = 0  # delegations, and locks that needed no commit
+        self.taken = self.grants = 0  # these count the delegations, and the locks that needed no commit
         self._now = monotonic_ns
+        # Maps a file to its recent use, from a grant until it is idle for `LOCK_IDLE_MS` or its delegation is
+        # closed.
         self._uses: dict[int, _Use] = {}
         self._has_ended = False
 

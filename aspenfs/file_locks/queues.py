@@ -27,7 +27,7 @@ from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.locks.table import Table, with_waiters_granted
 
-_AGAIN_PAUSES: Final = 100  # before a failed change is retried
+_AGAIN_PAUSES: Final = 100  # a failed change is retried after this many pauses
 
 
 class LockQueues:
@@ -41,8 +41,12 @@ class LockQueues:
         self.volume, self.store, self.session = tables.volume, tables.store, tables.session
         self.tables, self.delegations = tables, delegations
         self._written, self._delegation_after = written, delegation_after
+        # Maps a file to its uncommitted changes, in order. An entry comes with the first change, and the task
+        # that works on the queue removes it when it is empty.
         self.by_file: dict[int, list[LockChange]] = {}
-        self.in_doubt: set[int] = set()  # files whose last transaction failed, but may still commit
+        # The last transaction of these files has failed, but may still commit. Their next change settles that
+        # first.
+        self.in_doubt: set[int] = set()
 
     def is_changing(self, ino: int) -> bool:
         """Whether a change of the file's locks is queued, or has an unknown outcome."""
@@ -93,7 +97,7 @@ class LockQueues:
                         await tasks.pause()
             del self.by_file[ino]
         except Exception:
-            tasks.spawn(partial(self._run, ino))  # for the changes that were queued since
+            tasks.spawn(partial(self._run, ino))  # further changes may have been queued since
             raise
 
     async def _attempt(self, ino: int) -> bool:
@@ -143,7 +147,8 @@ class LockQueues:
             table = with_waiters_granted(table)
             table += unopposed(lapsed, table)
             stored, delegation = table, self._delegation_after(rows, table, changes)
-            validity = self.tables.validity  # before the proposal, which decides only the earlier ones
+            # This is read before the proposal, whose commit settles only the earlier proposals.
+            validity = self.tables.validity
             if delegation:
                 stored = (*(lock for lock in table if lock.host != own), *delegation)
             elif rows.delegation(own) or ino in self.delegations.open:

@@ -23,8 +23,12 @@ class Reclaims:
         self._queues, self._tables = queues, queues.tables
         self._volume, self._session = queues.volume, queues.session
         self._fences, self._locks = queues.volume.fences, queues.volume.fences.locks
-        self.of_clients: dict[int, None] = queues.volume.table("files.lost handles")  # that must reclaim
-        self._is_whole: dict[Compare, bool] = {}  # by the fence of each ended session: no lock is lost since
+        # These handles of clients had locks when this node's session ended, so their clients must reclaim. An
+        # entry goes when its handle is released or its client departs.
+        self.of_clients: dict[int, None] = queues.volume.table("files.lost handles")
+        # Maps the fence of an ended session to whether no lock has been lost since. An entry comes when the
+        # session's locks lapse, and never goes.
+        self._is_whole: dict[Compare, bool] = {}
 
     def note_lapsed(self) -> None:
         """Marks the files whose session has ended, and gives up the locks of clients on them."""

@@ -140,7 +140,7 @@ def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
         for key, record in volume.store.range(prefix, prefix_end(prefix))
     }
     sessions, parts = dict[int, int](), dict[int, Table]()
-    left: Table = ()  # by absent hosts
+    left: Table = ()  # absent hosts have left these locks
     for host, record in records.items():
         session, table = unpack(host, record.value)
         if is_live(volume, host, session):

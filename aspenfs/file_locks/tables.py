@@ -25,14 +25,18 @@ class LockTables:
     def __init__(self, volume: LockHost, session: LockSession) -> None:
         self.volume, self.store, self.session = volume, volume.store, session
         self._fences, self._locks = volume.fences, volume.fences.locks
+        # Maps a file to this node's requests that wait in `LockWaits.granted`, while there are any.
         self.waiting: dict[int, list[LockRequest]] = {}
-        # The locks of each file, while this node has been alone since the mount. None: they are in rows.
+        # Maps a file to its locks while this node has been alone since the mount, and is None otherwise.
+        # An entry goes with the file's last lock, or when its locks move into rows.
         self.kept: dict[int, Table] | None = None
         self.all_kept = False  # nothing is in rows, apart from the files `in_rows`
         self.in_rows: set[int] = set()  # the locks of clients must outlast a power loss
+        # The entry "kept" shows a successor whether this node keeps its locks in memory.
         self.facts = volume.table("files.locks")
-        # For a successor, by file: its session, whether its locks are kept in memory, and this node's locks.
-        # Under a delegation these are the only copy.
+        # Maps a file to its session, whether its locks are kept in memory, and this node's locks.
+        # A successor inherits them. Under a delegation these are the only copy.
+        # A file has an entry while this node holds a lock on it.
         self.records: dict[int, HeldLocks] = volume.table("files.held locks", _decode_record)
 
     @property
@@ -132,7 +136,7 @@ class LockTables:
         """
         if by_kernel:
             await self.declare(lock_rows.BY_KERNEL)
-        elif self.kept is not None:  # as the previous daemon has declared
+        elif self.kept is not None:  # the previous daemon has declared it already
             return
         elif self.store.alone and self.session.created and "kept" not in self.facts:
             await self.declare(lock_rows.in_memory(self.session.created))

@@ -20,7 +20,7 @@ from aspenfs.state_machine.levels import LOCK_DELEGATIONS, SHARED_LOCKS
 from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision
 from aspenfs.vfs.locks.table import Lock, Table, deadlock_cycle, is_request
 
-_POLL_S: Final = 0.02  # for the end of a delegation whose holder does not answer
+_POLL_S: Final = 0.02  # a delegation whose holder does not answer is checked this often
 
 
 class LockWaits:
@@ -97,7 +97,7 @@ class LockWaits:
         for lock in deadlock_cycle(request, list(tables.values())):
             key = lock_key(next(ino for ino, table in tables.items() if lock in table), lock.host)
             row = self.store.get(key)
-            revision = 0 if row is None else row.mod_revision  # none yet: it is kept in memory
+            revision = 0 if row is None else row.mod_revision  # a lock that is kept in memory has no row yet
             compares.append(compare_mod_revision(key, EQUAL, revision))
         return compares
 
