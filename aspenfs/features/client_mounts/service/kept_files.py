@@ -75,7 +75,8 @@ class KeptFiles:
         """Lets all files and keys go, and returns their number."""
         count = len(self.held - {0}) + len(self._rows)
         await self.hold(wanted=lambda: set[int]())
-        await self.copy(wanted=lambda: {}, kept=lambda number, row: None)
+        no_keys: Unlinked = {}
+        await self.copy(wanted=lambda: no_keys, kept=lambda number, row: None)
         return count
 
     async def _run(self, *operations: Operation) -> None:
