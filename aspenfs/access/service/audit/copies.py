@@ -5,6 +5,7 @@ The trail in `trail.py` is the record that counts. A copy follows it in a thread
 
 import errno
 import logging
+import math
 import os
 import stat
 from contextlib import suppress
@@ -22,34 +23,55 @@ from aspenfs.host.problem import ClusterProblem
 log = logging.getLogger(__name__)
 
 _START: Final = b'{"record":'
+_RETRY_S: Final = 5.0
 
 
 async def copy_records(
     core: AccessCore, batches: trio.MemoryReceiveChannel[bytes], problems: dict[str, ClusterProblem]
 ) -> None:
-    """Appends each batch to the file of each device. `problems` gets those whose last write has failed."""
+    """Appends each batch to the file of each device. `problems` gets those whose last write has failed.
+
+    That write is repeated until another batch comes. Otherwise an idle member would keep its problem after
+    the file was fixed, or after another member deleted the device.
+    """
     devices: Devices = {}
-    async for batch in batches:
+    batch = b""
+    failed: set[str] = set()  # the devices that lack `batch`
+    while True:
+        with trio.move_on_after(_RETRY_S if failed else math.inf) as waiting:
+            try:
+                batch = await batches.receive()
+            except trio.EndOfChannel:
+                return
         with suppress(errors.AspenError):  # a sealed node goes on with the devices that it knew
             devices = await core.opened().audit_devices.table()
         for name in problems.keys() - devices.keys():
             del problems[name]
-        for name, device in devices.items():
-            try:
-                await trio.to_thread.run_sync(
-                    partial(_append, device["file_path"], batch), abandon_on_cancel=True
-                )
-                problems.pop(name, None)
-            except OSError as error:
-                text = f"the audit device {name}/ cannot write {device['file_path']}: {error.strerror}"
+        is_retry = waiting.cancelled_caught
+        due = [name for name in devices if name in failed or not is_retry]
+        failed = set()
+        for name in due:
+            if problem := await _copy(name, devices[name]["file_path"], batch):
                 if name not in problems:
-                    log.warning("%s", text)
-                problems[name] = conditions.AUDIT_DEVICE_FAILING(
-                    text,
-                    f"fix the file, or do without it: `aspen secrets delete sys/audit/{name}`; "
-                    "`aspen audit tail` has all records",
-                    subject=conditions.HOST,
-                )
+                    log.warning("%s", problem.cause)
+                problems[name] = problem
+                failed.add(name)
+            else:
+                problems.pop(name, None)
+
+
+async def _copy(name: str, path: str, batch: bytes) -> ClusterProblem | None:
+    """Appends a batch to a device's file, and returns the problem if that fails."""
+    try:
+        await trio.to_thread.run_sync(partial(_append, path, batch), abandon_on_cancel=True)
+    except OSError as error:
+        return conditions.AUDIT_DEVICE_FAILING(
+            f"the audit device {name}/ cannot write {path}: {error.strerror}",
+            f"fix the file, or do without it: `aspen secrets delete sys/audit/{name}`; "
+            "`aspen audit tail` has all records",
+            subject=conditions.HOST,
+        )
+    return None
 
 
 def _append(path: str, batch: bytes) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from aspenfs import errors
 from aspenfs.access.service.audit.copies import copy_records
@@ -51,3 +52,30 @@ async def test_a_device_gets_the_records_and_no_other_file_is_changed(tmp_path, 
         await until(lambda: not trail.copy_problems)
         nursery.cancel_scope.cancel()
     assert foreign.read_text() == "another program's"
+
+
+@pytest.mark.parametrize("remedy", ["fix the file", "delete the device"])
+def test_each_remedy_ends_the_problem_of_a_member_without_further_records(logs, remedy):
+    file = logs[0]
+    file.write_text("another program's")
+    record = b'{"record":1}\n'
+
+    async def main():
+        secrets = await Secrets().init()
+        await secrets("update", "sys/audit/copy", device(file))
+        problems = {}
+        sender, batches = trio.open_memory_channel(1)
+        async with trio.open_nursery() as nursery, sender:
+            nursery.start_soon(copy_records, secrets.core, batches, problems)
+            await sender.send(record)
+            await until(lambda: problems)
+            if remedy == "fix the file":
+                file.write_text("")
+            else:
+                await secrets("delete", "sys/audit/copy")
+            clock.jump(60)
+            await until(lambda: not problems)
+
+    clock = trio.testing.MockClock(rate=1)
+    trio.run(main, clock=clock)
+    assert (file.read_bytes() == record) == (remedy == "fix the file")
