@@ -22,21 +22,26 @@ _PERIOD_S: Final = 1
 SLOW_METHODS: Final = frozenset({
     "account.end", "account.end-others", "account.list", "account.revoke-token", "account.show",
     "backup", "check", "chunks.check", "state.compare", "state.digest",
-    "client.list", "client.revoke", "export.delete", "export.list",
+    "client.list", "client.revoke", "export.create", "export.delete", "export.list",
     "forge.channel.create", "forge.channel.delete", "forge.channel.unrecord",
     "forge.delete", "forge.fsck", "forge.gc", "forge.list", "forge.mirror", "forge.rename", "forge.show",
+    "forge.import_finish", "forge.import_prune", "forge.import_refs", "forge.import_stored",
     "hook.dead", "hook.discard", "hook.dry_run", "hook.redrive", "hook.remove", "hook.replay",
     "kv.compact", "kv.erase", "kv.guard", "kv.history", "lease.list", "lease.revoke",
-    "quota.remove", "quota.set",
+    "quota.list", "quota.remove", "quota.set",
     "secrets.check", "secrets.leftovers",
     "snapshot.delete", "snapshot.diff", "snapshot.list", "snapshot.restore",
     "topic.delete", "topic.delete_group", "topic.groups", "topic.list", "topic.redrive", "topic.seek",
-    "tracker.diff", "tracker.list", "tracker.merge", "tracker.reflog", "tracker.waiting",
+    "tracker.diff", "tracker.dismiss", "tracker.list", "tracker.merge", "tracker.open_patch",
+    "tracker.open_thread", "tracker.reflog", "tracker.review", "tracker.rollback", "tracker.show",
+    "tracker.threads", "tracker.waiting",
     "trash.empty", "trash.list", "trash.restore",
 })
 # fmt: on
 # The routes of Vault's API that work through all tokens, leases or certificates of a kind.
 _SLOW_ROUTE: Final = re.compile(r"/(tidy|revoke[\w-]*|remount|rotate)(/|$)")
+# Grants and changes of identities work through all members of a group.
+_SLOW_PREFIXES: Final = ("identity/", "auth/unix/")
 
 
 def is_slow(request: ControlRequest) -> bool:
@@ -54,7 +59,11 @@ def _is_slow_route(operation: object, path: object) -> bool:
     # A deletion may be that of an engine with its secrets, or of a login with its tokens.
     if operation in ("list", "delete"):
         return True
-    return operation == "update" and isinstance(path, str) and _SLOW_ROUTE.search(path) is not None
+    if not isinstance(path, str):
+        return False
+    if operation == "read":
+        return path.endswith("/crl/rotate")  # Vault's API rebuilds a revocation list by a read
+    return operation == "update" and (path.startswith(_SLOW_PREFIXES) or bool(_SLOW_ROUTE.search(path)))
 
 
 def beside_keepalives(handler: Handler, send: Callable[[Call], Awaitable[None]]) -> Handler:

@@ -41,9 +41,10 @@ def served(method, *, has_leader=True):
             daemon.stop()
 
 
-def test_a_slow_request_outlasts_the_timeout_and_gets_no_items():
-    with served("trash.empty") as client:
-        assert client.call("trash.empty") == ("done", [])
+@pytest.mark.parametrize("method", ["trash.empty", "quota.list"])
+def test_a_slow_request_outlasts_the_timeout_and_gets_no_items(method):
+    with served(method) as client:
+        assert client.call(method) == ("done", [])
 
 
 @pytest.mark.parametrize(("method", "has_leader"), [("sync", True), ("trash.empty", False)])
@@ -78,6 +79,10 @@ def test_a_long_check_shows_its_progress_even_without_a_leader(monkeypatch, caps
         ("secrets.request", {"operation": "list", "path": "auth/token/accessors"}, True),
         ("secrets.request", {"operation": "update", "path": "sys/leases/revoke-prefix/pki"}, True),
         ("secrets.request", {"operation": "update", "path": "secret/data/db"}, False),
+        ("secrets.request", {"operation": "update", "path": "identity/grants"}, True),
+        ("secrets.request", {"operation": "update", "path": "auth/unix/users/gid-50"}, True),
+        ("secrets.request", {"operation": "read", "path": "pki/crl/rotate"}, True),
+        ("secrets.request", {"operation": "read", "path": "secret/data/db"}, False),
         ("secrets.request", {"operation": "update", "path": 5}, False),
     ],
 )
