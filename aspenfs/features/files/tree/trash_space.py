@@ -143,6 +143,7 @@ class TrashSpace:
             if self._is_paused():
                 steps.append("nothing expires until `aspen pruning resume`")
         steps.append("`aspen trash list` shows what it holds, and `aspen trash empty PATH` deletes that")
+        steps.append("if the space does not return, see `aspen snapshot list`")
         return "; ".join(steps)
 
 

@@ -61,6 +61,7 @@ async def test_the_largest_name_loses_its_oldest_versions_and_each_keeps_its_new
     (warning,) = disk.space.warnings()
     assert "11%" in warning.cause
     assert "expire-early" not in warning.advice
+    assert "aspen snapshot list" in warning.advice
 
 
 @alone_and_in_a_cluster
