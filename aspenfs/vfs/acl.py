@@ -24,7 +24,7 @@ _ENTRY: Final = struct.Struct("<HHI")
 
 class AclEntry(NamedTuple):
     tag: int
-    permissions: int  # rwx as in one digit of a mode
+    permissions: int  # the bits are those of one digit of a mode
     id: int
 
 

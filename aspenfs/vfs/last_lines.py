@@ -22,7 +22,7 @@ from aspenfs.vfs.values.failures import CUT_LINE
 from aspenfs.vfs.values.whole_values import WholeValues
 
 _PROCESSES_MAX: Final = 64  # a line remembers only its latest processes
-_UNKNOWN: Final = 0  # stands for a process that cannot be seen, and so is never seen to close
+_UNKNOWN: Final = 0  # it stands for a process that cannot be seen, and so is never seen to close
 
 
 class LineWriter(OpenFile, ABC):
@@ -32,7 +32,7 @@ class LineWriter(OpenFile, ABC):
     label = ""  # its path in its tree, for the log
     opening_thread = 0
     needs_space = False  # its lines fail on a full disk
-    line_number = 0  # grows with each write that ends a line
+    line_number = 0  # it grows with each write that ends a line
 
     @property
     @abstractmethod

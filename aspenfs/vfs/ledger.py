@@ -23,7 +23,7 @@ FORMAT: Final = 1  # this version covers the ledger with all its tables, the slo
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
 # The table of refused threads, whose new keys also count only with their reply.
 REFUSED: Final = "paths.refused"
-WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
+WORDS_BYTES: Final = 1 << 16  # this is a multiple of every page size
 _ANSWERS_AT: Final = 4096
 GROWTH_BYTES_MIN: Final = 1 << 18  # the log grows by at least this much between two compactions
 _FIRST_STEP_BYTES: Final = 1 << 16  # a compaction begins with this much, so most need no second step

@@ -173,7 +173,7 @@ class Watches:
             await self._step()
             return await self.source.read(self.ino(inode), self._step)
         except errors.AccessDenied:
-            self._doubted.discard(inode)  # until the policies change
+            self._doubted.discard(inode)  # comparing it is useless until the policies change
             for place in [place for place in self.unclosed if place[0] == inode]:
                 del self.unclosed[place]
             return None

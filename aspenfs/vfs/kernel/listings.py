@@ -101,8 +101,8 @@ class _Directory:
 
     def __init__(self) -> None:
         self.stretches: list[_Stretch] = []
-        self.begun = 0  # number of the pass that last ended the older stretches
-        self.gathering = 0  # passes under way
+        self.begun = 0  # the pass with this number has last ended the older stretches
+        self.gathering = 0  # this many passes are under way
         self.begin(0, None)
         self.closed = True
 
@@ -239,8 +239,11 @@ class Listings:
         """Fills a stretch by one pass over the tree's names, and sorts it. Does not suspend for a small
         directory.
         """
+        # Maps the upper bits of a place to the places and names that have them. The highest buckets go while
+        # there are too many names for one stretch.
         buckets: dict[int, list[tuple[int, bytes]]] = {}
-        low, below = stretch.low & _HASH, 1 << PLACE_BITS  # no bucket has so high a number
+        low = stretch.low & _HASH
+        below = 1 << PLACE_BITS  # no bucket has so high a number
         count = 0
         names, behind = tree.list_names(ino, None, self._step)
         if behind is None:

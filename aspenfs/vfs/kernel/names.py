@@ -42,7 +42,7 @@ class Entry(Record):
     bypassers: frozenset[int] = frozenset()  # the threads that have since looked up the directory's new name
     is_removed: bool = False  # a call of this kernel removes or has removed it, while it was cached
     # Only a directory's entry uses the following fields.
-    expires_ns: int = 0  # when the kernel's timeout ends; 0: unknown
+    expires_ns: int = 0  # the kernel's timeout ends at this time, which is 0 if it is unknown
     expired_until_ns: int = 0  # when it was last given a timeout after the earlier one had ended
     wanted_until: int = 0  # the tick until which a rename needs it to have a timeout
     # It exists during this kernel's RENAME of the directory, and is set at its end.
@@ -229,7 +229,7 @@ class KernelNames:
             self.dropped(name)
         elif entry.state != DORMANT:
             self.contend(entry)
-            if entry.state == CACHED and not self._coherence.is_uncached:  # or its timeout has run out
+            if entry.state == CACHED and not self._coherence.is_uncached:  # else its timeout has run out
                 self.outdate(entry, self._ageing.next_change() if is_certain else 0)
 
     def all_changed(self, directory: int | None = None) -> None:

@@ -15,7 +15,7 @@ from aspenfs.vfs.locks.table import Lock, Table
 
 log = logging.getLogger(__name__)
 _BYTE: Final = 128
-_TRIES: Final = 60  # SQLite tries 100 times, and this many refusals are logged as one that lasts
+_TRIES: Final = 60  # a refusal is logged after this many of SQLite's 100 tries
 REFUSAL: Final = "another host has this SQLite database open in WAL mode"
 
 

@@ -68,7 +68,9 @@ class WalkChecks:
         if call is not None and call.is_refused:
             if call.renew(name, inode):  # it must not become outdated before the repeated request
                 is_cached, call.renewed_at[inode] = False, self._ageing.changes
-            elif is_cached:  # the name gets a timeout now, so a later walk may pass it unseen
+            elif is_cached:
+                # The thread has looked this name up before, or is in another call by now. The name may get a
+                # timeout and become outdated, and then the earlier LOOKUP must not excuse its use.
                 call.renewed.pop(name, None)
             self._refusals.note_walked(call, name, inode)
         # A directory that is about to be renamed keeps its timeout (`KernelRenames._want_timeouts`).

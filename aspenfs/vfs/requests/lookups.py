@@ -103,9 +103,8 @@ class Lookups:
             if tree is not self.inodes.root_tree:
                 raise
             return self._top_of_damaged(name)
-        if (
-            tree.checks_paths and self.inodes.locate(parent)[0] is tree
-        ):  # no host can change a tree's own name
+        # A tree's own name is in the root directory, where no host can change it.
+        if tree.checks_paths and self.inodes.locate(parent)[0] is tree:
             return await self._found(tree, place, attr, caller, directory, moves)
         inode, timeouts, attr = self.entry(tree, attr)
         self.journals.given(parent, name, inode)

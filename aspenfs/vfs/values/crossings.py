@@ -12,7 +12,7 @@ from aspenfs.vfs.tree import Attr, Caller, Tree
 
 _NAMES_MAX: Final = 1000  # a directory with more below it counts as private
 
-TreeEntry = tuple[Tree, int, bytes]  # with the parent and the name
+TreeEntry = tuple[Tree, int, bytes]  # an entry has its tree, its parent and its name
 
 
 async def check_crossing(source: TreeEntry, target: TreeEntry, caller: Caller | None) -> None:

@@ -17,7 +17,7 @@ class DraftState(Enum):
     WRITTEN = auto()  # it has bytes to store; a key's timer runs
     ABANDONED = auto()  # its writer was killed or may have been, or its open was interrupted
     FAILED = auto()  # it was refused, and later writes would leave a gap
-    EDIT_FAILED = auto()  # likewise, but it began with a key's stored value, which is still whole
+    EDIT_FAILED = auto()  # it was refused, but began with a key's stored value, which is still whole
     EDIT_REPORTED = auto()  # the program has had that error, and may start again under a new exclusive lock
 
 

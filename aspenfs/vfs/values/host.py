@@ -15,12 +15,13 @@ from aspenfs.vfs.tasks import Tasks
 class ValueHost(NamedTuple):
     tasks: Tasks
     clock: Clock  # its monotonic time stands still while the daemon cannot answer
-    check_store: Callable[[], Awaitable[None]] | None  # raises NoQuorum or NoSpace; a client has none
+    check_store: Callable[[], Awaitable[None]] | None  # it raises NoQuorum or NoSpace; a client has none
     is_paused: Callable[[], bool]  # whether the daemon reads no requests yet, or no more
     device: Callable[[], int | None]  # the mount's minor number
     sees_locks: bool  # if it is False, the kernel keeps locks to itself
     maps_direct_io: bool  # a file with direct I/O can have a shared mapping
-    try_barrier: Callable[[Collection[int] | None], bool] | None = None  # passes one if that needs no waiting
+    # It passes a barrier if that needs no waiting.
+    try_barrier: Callable[[Collection[int] | None], bool] | None = None
     callers: Callers = CALLERS
     has_requests: Callable[[], bool] = lambda: False  # whether the kernel has queued one that is not read yet
     lease_ns: Callable[[], int] = lambda: 0  # see `NodeStore.lease_ns`
