@@ -22,7 +22,8 @@ ANY_FORM: Final = f"[0-9]+|(?:{_PART})+"
 WITH_UNIT: Final = f"0|(?:{_PART})+"  # where 14 taken for seconds instead of days would destroy something
 HOOK_FORM: Final = "[0-9]{1,6}(?:ms|s|m|h)"
 VAULT_FORM: Final = r"(?:[0-9]+(?:\.[0-9]+)?(?:ns|us|µs|ms|s|m|h|d))+"
-OUTAGE_S_MIN, OUTAGE_S_MAX = 5, 365 * 86_400  # it takes up to 4 s to tell an outage from an election
+OUTAGE_S_MIN = 5  # it takes up to 4 s to tell an outage from an election
+OUTAGE_S_MAX = 365 * 86_400
 
 
 def parse_duration_s(text: str, form: str = ANY_FORM) -> float | None:

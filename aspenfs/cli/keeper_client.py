@@ -128,12 +128,12 @@ class KeptMount:
         return answer
 
     def _check(self, options: MountOptions) -> None:
-        """Raises InvalidArgument if no successor could run with `options`, while the old daemon still serves.
+        """Raises InvalidArgument for `options` that a restart cannot apply, before the old daemon stops.
 
         It first refuses what needs a new mount: the fixed fields, and flags of the kernel that this caller
-        cannot change. Then it checks what the successor needs to start. inotify, the unseal file and the
-        files for TLS are checked only if they are new, so that a flaw which the mount has already blocks no
-        upgrade.
+        cannot change. Then it checks inotify, the unseal file and the places of the files for TLS, each only
+        if its option is new or changed. A member's own files are checked at every restart, since a flaw in
+        them would stop the successor.
         """
         running = self.options
         fixed = [name for name in FIXED_FIELDS if getattr(options, name) != getattr(running, name)]

@@ -147,7 +147,7 @@ def restore(
         click.echo(_REVIVED, err=True)
     else:
         _print_result(made, directory.path, chunks, pause_hooks)
-    # A backup with --keep-objects lacks the chunks that the object store was to keep until then.
+    # A backup with --keep-objects lacks the chunks of the object store, which keeps them only for a time.
     if 0 < made.header.kept_until_ns < time.time_ns():
         click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)
     if made.lost:

@@ -123,7 +123,8 @@ def delete_in_steps(write: Callable[..., ControlResponse], prefix: bytes) -> Ite
     start, more = prefix, True
     while more:
         result = write("kv.delete_range", start=start, end=prefix_end(prefix)).result
-        start, more = result.get("next", start), result["more"]  # a daemon of release 0.1.0 has no `next`
+        start = result.get("next", start)  # a daemon of release 0.1.0 has no `next`
+        more = result["more"]
         yield result["deleted"]
 
 

@@ -11,7 +11,10 @@ from typing import Final
 
 from aspenfs.console.output import Failure, escape_bytes
 
-EXIT_TIMEOUT, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 126, 127  # as timeout(1)
+# The exit codes are those of timeout(1).
+EXIT_TIMEOUT = 124
+EXIT_NOT_EXECUTABLE = 126
+EXIT_NOT_FOUND = 127
 STOPPING: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _PASSED_ON: Final = (*STOPPING, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _SIGNALLED: Final = 128

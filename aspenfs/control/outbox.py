@@ -26,7 +26,8 @@ class ControlOutbox:
     ) -> None:
         self._stream, self._budget = stream, budget or UnreadBudget()
         self._encode = protocol.encode_in_parts if in_parts else protocol.encode
-        self._frames, self._done = b"", 0  # of the last write, if the socket took only so many bytes of it
+        self._frames = b""  # the last write, if the socket took only a part of it
+        self._done = 0  # how many of its bytes the socket took
         self._filled, self._drained = trio.Event(), trio.Event()
         self._queue, self._producers = trio.StrictFIFOLock(), trio.StrictFIFOLock()
         self._scope = trio.CancelScope()

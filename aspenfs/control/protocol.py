@@ -40,7 +40,8 @@ HEADER_BYTES = 4
 CLIENT_ID_BYTES = 16
 NUMBER_MAX = (1 << 63) - 1  # of revisions, leases and counts
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of Linux is 108 bytes with its closing NUL
-_BEFORE_ID, _BEFORE_ITEM = b"\x82\xa2id", b"\xa4item"  # msgpack: a map of two, and its keys
+_BEFORE_ID = b"\x82\xa2id"  # msgpack: a map of two, and its first key
+_BEFORE_ITEM = b"\xa4item"  # its second key
 
 # A new packer costs more than a small message. Several threads pack, so each takes one from this list.
 _idle_packers: list[msgpack.Packer] = []

@@ -26,7 +26,8 @@ Route = tuple[Sequence[bytes], int, bytes]  # the names down to a directory, its
 
 _CAPABILITIES: Final = {"DAC_OVERRIDE": 1, "FOWNER": 3, "SETGID": 6, "SYS_PTRACE": 19, "SYS_ADMIN": 21}
 _CLOCK_READS: Final = 8  # in a row, which take less than eight ticks
-_OPEN_TREE, _MOUNT_SETATTR = 428, 442  # system calls of Linux 5.2 and 5.12
+_OPEN_TREE = 428  # a system call of Linux 5.2
+_MOUNT_SETATTR = 442  # a system call of Linux 5.12
 _OPEN_TREE_CLONE = _MOUNT_ATTR_RDONLY = _PR_SET_PDEATHSIG = 1
 _AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _MS_PRIVATE = -100, 0x100, 0x1000, 1 << 18
 _ONLY_MTIME: Final = (ctypes.c_long * 4)(0, (1 << 30) - 2, 0, (1 << 30) - 1)  # UTIME_OMIT, UTIME_NOW

@@ -8,7 +8,13 @@ import stat
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 1, 2, 4, 8, 16, 32  # the tags of an ACL's entries
+# These six are the tags of an ACL's entries.
+USER_OBJ = 1
+USER = 2
+GROUP_OBJ = 4
+GROUP = 8
+MASK = 16
+OTHER = 32
 _WRITE: Final = 2
 _SEARCH: Final = 1
 

@@ -27,8 +27,10 @@ from aspenfs.state_machine.types import Compare, Operation
 
 FORMAT = 1
 TXN, LEASE_GRANT, LEASE_KEEPALIVE, LEASE_REVOKE, LEASE_EXPIRE, COMPACT, NOOP, CHECKPOINT, LEVEL = range(1, 10)
-EPOCH, GROUP = 10, 11  # from feature level 3 on
-SPARE, ERASE = 12, 13  # from feature level 6 on
+EPOCH = 10  # from feature level 3 on
+GROUP = 11  # from feature level 3 on
+SPARE = 12  # from feature level 6 on
+ERASE = 13  # from feature level 6 on
 CLIENT_BYTES = 16
 
 _HISTORY_KEY_BYTES_MAX = KEY_BYTES_MAX + 2

@@ -65,7 +65,9 @@ def past_values(
     the history.
     """
     live = state.get(key)
-    has_left = False  # it carries over to older versions, which were the same file
+    # A deletion or a move decides this for the older versions too, back to the previous deletion or move.
+    # An editor's save continues the file, so it can set the flag, but never clears it.
+    has_left = False
     found = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
     most = len(found) + spared.VALUES_MAX
     closed_in = cache(partial(_closed_in_backup, state, key, None if whole else _BACKUP_VERSIONS_MAX))

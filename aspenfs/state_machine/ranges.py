@@ -76,7 +76,8 @@ async def count(
     that each step has seen. Without `swap_files`, it reads the few keys with such names to leave those out.
     """
     total, position = 0, start
-    stops, seen = list[bytes](), list[int]()  # where each step has ended, and at which revision it ran
+    stops = list[bytes]()  # where each step has ended
+    seen = list[int]()  # at which revision each step ran
     swap_names = set[bytes]()
     while position < end:
         seen.append(await pause())

@@ -7,7 +7,9 @@ from aspenfs import errors
 from aspenfs.state_machine.swap_files import has_swap_name
 from aspenfs.stored.actions import SKIPPED
 
-NOT_KEPT, FAILED = "not kept", "failed"  # beside RESTORED, UNCHANGED and SKIPPED of `actions.py`
+# These two outcomes add to RESTORED, UNCHANGED and SKIPPED of `actions.py`.
+NOT_KEPT = "not kept"
+FAILED = "failed"
 NO_FORMER: Final = "it has no earlier value"
 TOO_OLD: Final = "its oldest known value is newer than that time"
 CREATED_LATER: Final = "it did not exist at that time, and stays"

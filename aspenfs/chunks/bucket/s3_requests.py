@@ -276,9 +276,10 @@ class S3Requests:
     ) -> errors.AspenError:
         """Translates a store's error response for the object `name`. The first case that fits decides.
 
-        First come the outcomes that the caller has `expected`. A full store is next, since its status may
-        look like a passing failure or a refusal. Then come the failures that a retry may mend, which are
-        BucketUnavailable. All others are lasting refusals.
+        First comes a missing, existing or short object, if the caller has `expected` that status. A full
+        store is next, since a 507 would count as a passing failure, and a 403 as a refusal. Then come the
+        failures that a retry may mend, which are BucketUnavailable. Of the rest, an expected 400 or 501
+        without a known cause is NotSupported, and all others are BucketRefused.
         """
         status, code = _status_and_code(response)
         answer, path = f"{status} {code}".strip(), f"{self._address.url}/{name}"

@@ -41,7 +41,8 @@ from aspenfs.host.directory_lock import locked_directory
 from aspenfs.host.paths import StateDirectory
 
 HTTPS_PORT: Final = 8200
-_ROLE_S, _LOOK_S = 60.0, 0.2  # for a change of this member's role, and between the attempts
+_ROLE_S = 60.0  # how long a change of this member's role may take
+_LOOK_S = 0.2  # the pause between two attempts
 TRADE: Final = "whoever gets this host's disk, or an image of it, can read all secrets without a share"
 
 

@@ -124,7 +124,8 @@ class PeerNetwork:
         self.address_book = AddressBook()
         self._advertise = tuple(advertise)
         self._incarnations = IncarnationTracker(self._channels)
-        self._knows_level, self._level = knows_level, levels.FIRST  # the latter is in force
+        self._knows_level = knows_level
+        self._level = levels.FIRST  # the level that is in force
         self._known_levels: dict[int, int] = {}  # the highest level of each peer, from its greeting
         self._links: dict[tuple[int, LinkKind], PeerLink] = {}
         self._incoming: dict[IncomingChannel, None] = {}  # oldest first

@@ -54,7 +54,8 @@ _CLIENT_GREETINGS = (PeerFrameType.ATTACH, PeerFrameType.LOGIN, PeerFrameType.LO
 
 SIGN_OF_LIFE = frames.encode(PeerFrameType.PONG, (0,))
 
-_LINES_MAX, _LINES_S = 20, 10  # at most so many log lines about refused clients in so many seconds
+_LINES_MAX = 20  # the log gets at most so many lines about refused clients in _LINES_S
+_LINES_S = 10
 
 
 class ServerOwner(Protocol):

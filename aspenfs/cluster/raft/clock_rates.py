@@ -80,7 +80,9 @@ def rate_between(first: ClockReading, second: ClockReading) -> RateBounds | None
     if shortest <= 0:
         return None
     gone = max(0, second.peer_ns - first.peer_ns)  # a clock that went back stands still, to say the least
-    low, high = gone * _MILLION // longest, -(-gone * _MILLION // shortest)  # rounded outward
+    # Both bounds are rounded outward.
+    low = gone * _MILLION // longest
+    high = -(-gone * _MILLION // shortest)
     return RateBounds(low - _MILLION, high - _MILLION, shortest)
 
 

@@ -394,7 +394,8 @@ class Replica:
             try:
                 self._written = self._owner.write(ready.truncate_after, ready.entries, ready.hard_state)
             except errors.NoSpace:
-                self._stalled, self.alone = ready, False  # the retries need ticks
+                self._stalled = ready
+                self.alone = False  # the retries need ticks
                 self.reads.release_lease()
                 return False
             self._stalled = None

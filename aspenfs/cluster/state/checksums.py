@@ -20,7 +20,9 @@ from aspenfs.errors import Corrupt
 
 SEAL: Final = 0xFE
 RESIDUE: Final = crc32c(bytes(4))  # of anything that is followed by its own CRC-32C
-HEAD, TAIL = 5, -4  # the value lies between them
+# The value lies between these two offsets.
+HEAD = 5
+TAIL = -4
 
 _SEAL: Final = bytes([SEAL])
 _ADVICE: Final = "`aspen status` shows what to do"

@@ -158,7 +158,8 @@ class StateDb:
         self._in_doubt = False
         self._is_halted = False  # see `resume`
         self._last_loaded = b""
-        self._released, self._release_at_s = 0, 0.0  # up to this transaction; not again before this time
+        self._released = 0  # space has been released up to this transaction
+        self._release_at_s = 0.0  # none is released again before this time
         self._begin()
         # The pages just read may come from the page cache of a process that died before its sync.
         self._written_index = self.applied_index

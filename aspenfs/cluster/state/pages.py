@@ -36,8 +36,13 @@ _LAST: Final = Struct("<QQ")  # last page, transaction
 _NUMBER: Final = Struct("<Q")
 _TREES_AT: Final = _PAGE.size + _META.size
 _MAGIC, _VERSION = 0xBEEFC0DE, 1
-_BRANCH, _LEAF, _OVERFLOW, _HEAD = 1, 2, 4, 8  # flags of a page
-_BIG, _SUBTREE = 1, 2  # flags of a node: its value has pages of its own; it is a tree
+# These four are the flags of a page.
+_BRANCH = 1
+_LEAF = 2
+_OVERFLOW = 4
+_HEAD = 8
+_BIG = 1  # flag of a node: its value has pages of its own
+_SUBTREE = 2  # flag of a node: it is a tree
 _NUMBERS: Final = 8  # flag of a tree: its keys are numbers
 _NO_ROOT: Final = (1 << 64) - 1
 _PAGE_BYTES_MIN, _PAGE_BYTES_MAX = 512, 65_536
@@ -89,7 +94,9 @@ class _Walk:
     """The settings and counters of a walk over one tree."""
 
     def __init__(self, tree: _Tree, look: PageVisitor, *, numbers: bool) -> None:
-        self.tree, self.look, self.numbers = tree, look, numbers  # numbers: keys are little-endian u64
+        self.tree = tree
+        self.look = look
+        self.numbers = numbers  # whether the keys are little-endian u64
         self.branch_pages = self.leaf_pages = self.overflow_pages = self.entries = 0
 
 

@@ -120,7 +120,8 @@ class ReadView:
         """
         keys = value_bytes = 0
         damaged: list[bytes] = []
-        after, end = b"", False  # a damaged row ends the walk, which resumes after it
+        after = b""  # a damaged row ends the walk, which resumes after it
+        end = False
         while not end:
             try:
                 for _, raw in self.rows(after):

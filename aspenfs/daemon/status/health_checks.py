@@ -31,7 +31,9 @@ _DAMAGED: Final = (
     "run `aspen check` to see which files they belong to, and restore those, or delete them with their "
     "copies in snapshots and trash"
 )
-_KEPT_S_MIN, _KEPT_S_MAX = 2.0, 60.0  # how long the findings of a check are used again
+# The findings of a check are used again for a time between these two.
+_KEPT_S_MIN = 2.0
+_KEPT_S_MAX = 60.0
 _CPU_SHARE: Final = 1 / 2000  # that one check may take of a node at rest
 
 log = logging.getLogger(__name__)

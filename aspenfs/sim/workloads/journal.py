@@ -145,7 +145,9 @@ class JournalWorkload:
 
     async def _work(self) -> None:
         async def step(stream: EventStream) -> bool:
-            row, cursor = stream.store.get(_CURSOR), stream.cursor(_NAME)  # this node may lag
+            # This node may lag, and so lack either.
+            row = stream.store.get(_CURSOR)
+            cursor = stream.cursor(_NAME)
             if row is None or cursor is None:
                 return False
             page = await self._read(stream, cursor)

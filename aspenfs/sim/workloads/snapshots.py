@@ -28,7 +28,8 @@ from aspenfs.state_machine.types import delete_range, prefix_end, put
 
 _SNAPSHOTS_MAX: Final = 4  # about: several nodes may take one at the same time
 _NAMES: Final = 6  # so that a name is used again, also while its former snapshot is being deleted
-_BATCHES, _BATCH_KEYS = 6, 100  # together more than one step of a deletion examines
+_BATCHES = 6  # together they have more keys than one step of a deletion examines
+_BATCH_KEYS = 100
 _CONTENTS: Final = 4  # so that files and snapshots share chunks
 
 
