@@ -84,7 +84,7 @@ def print_line(
         click.echo(
             "note: it works on this host alone, since the members have only loopback addresses", err=True
         )
-    if made.get("owner") != owner:  # last, since a rotation has ended the former token
+    if made.get("owner") != owner:  # this comes last, since a rotation has ended the former token
         advice = f"run `aspen restart`, and then `aspen client rotate {made['client']} --owner {owner}`"
         raise Failure("this daemon is older than the command, and ignores --owner", advice=advice)
 

@@ -132,7 +132,7 @@ class ChangeFeed:
         self.writers.tick()
         if not self.changed.is_set():
             if not self.followers:
-                self._lose_all()  # frees the memory
+                self._lose_all()  # this frees the memory
             return
         await trio.sleep(_GATHER_S)
         self.changed, began_s = trio.Event(), time.thread_time()

@@ -141,7 +141,8 @@ class ClientChannel(PeerChannel):
                 self._login_due = token, trio.current_time() + _LOGIN_S
             if self.cause or trio.current_time() > self._login_due[1]:
                 return False
-            self.notify((Notice.EXPIRY, 0))  # repeatedly, since it can overtake the answer to a login
+            # The notice is repeated, since it can overtake the answer to a login.
+            self.notify((Notice.EXPIRY, 0))
             await trio.sleep(_LOGIN_POLL_S)
         return True
 
@@ -246,7 +247,7 @@ class ClientChannel(PeerChannel):
         if self.session.kept is not None:  # its slots fence its buffered writes
             return
         for opened in self.session.handles.values():
-            if opened.is_changed and opened.path.tree == FILES:  # its buffered writes too
+            if opened.is_changed and opened.path.tree == FILES:  # its buffered writes must not land either
                 self.session.member.files.tree.gate.abandon(opened.ino)
 
     def keep_unnamed(self) -> None:
@@ -475,7 +476,8 @@ class ClientChannel(PeerChannel):
                 await trio.sleep(0.002)
             if syncs:
                 await self.session.commit(self.session.handles, synced, uploads=not returns)
-            if not (returns or self.session.may_reclaim):  # before the client can ask another member
+            if not (returns or self.session.may_reclaim):
+                # The locks must go before the client can ask another member.
                 await self.session.leave_locks(self.session.handles.values())
             elif not returns:
                 await self.cache.park_removed()

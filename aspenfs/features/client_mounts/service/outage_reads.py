@@ -25,7 +25,9 @@ log = logging.getLogger(__name__)
 
 _POLL_S: Final = 0.25
 _SILENT_POLLS: Final = 15  # an election takes less. They are counted, since a sleep of this host is no outage
-_REST_S_MIN, _REST_S_MAX = 1.0, 10.0  # these bound the pause after a refresh, which gets a fifth of the time
+# These two bound the pause after a refresh, which gets a fifth of the time.
+_REST_S_MIN = 1.0
+_REST_S_MAX = 10.0
 # Maps a call to its rank in a refresh. These go first, since their answers save later calls.
 _FIRST: Final = {"listing": 0, "lookup": 1, "getattr": 2}
 

@@ -87,8 +87,8 @@ class SlotTable:
         # Maps a call's number to its name, or "" for any that returns no inode, and to its result.
         # It has the calls in doubt that have run, each until the client repeats it.
         self.done = {number: ("", result) for number, result in answered if number in doubts}
-        # Maps a handle to the numbers of its last landed and its last failed write, as of this connection's
-        # start.
+        # Maps a handle to the numbers of its last landed write and of the last failed one before that, as of
+        # this connection's start.
         self._written: dict[int, tuple[int, int]] = {}
         # Maps a handle to the key of its slot, from its first write until its release.
         self._of_handles: dict[int, bytes] = {}

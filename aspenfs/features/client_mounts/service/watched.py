@@ -168,7 +168,7 @@ class WatchedInodes:
         See `test_a_watch_shows_no_name_that_its_client_may_not_list`.
         """
         keyspaces = {event.key[:2] for revision in revisions for event in revision.events}
-        # This maps a tree, an inode and a name to the position of their last move.
+        # This maps a tree, an inode and a name to the position of their last change that passes `_is_move`.
         moves = {
             (tree, *change[:2]): position
             for position, revision in enumerate(revisions, start)

@@ -24,8 +24,8 @@ class WriteMarks:
 
     def __init__(self, files: FilesScope) -> None:
         self._tree = files.tree
-        # Maps an inode to the session that has last changed its bytes. An entry goes with that session's
-        # connection, or as the oldest beyond `_FILES_MAX`.
+        # Maps an inode to the last session without slots that has changed its bytes. An entry goes with that
+        # session's connection, or as the oldest beyond `_FILES_MAX`.
         self._writers: dict[int, tuple[Session, Notify]] = {}
         # Maps an inode to the count of running changes of its bytes, while there are any.
         self._running = Counter[int]()
@@ -56,5 +56,6 @@ class WriteMarks:
     def _before_txn(self, ino: int, ctime: int, next_ctime: int) -> None:
         if ino in self._writers:
             session, notify = self._writers[ino]
-            if session.open_counts[ino] == self._tree.open_files.counts.get(ino):  # so the write is its own
+            if session.open_counts[ino] == self._tree.open_files.counts.get(ino):
+                # No one else here has the file open, so the write is this session's own.
                 notify((Notice.WRITING, ino, ctime, next_ctime))

@@ -6,7 +6,7 @@ from typing import Any, Final
 from aspenfs.vfs.values.files import O_DRAFT
 
 WRITES: Final = frozenset({"write", "write_behind"})
-# The changes whose caller needs the first entry of the answer, and all others.
+# The callers of `WITH_INODE` need the first entry of the answer. `_CHANGES` has the other changes.
 WITH_INODE: Final = frozenset({"open", "create", "mknod", "mkdir", "symlink", "link", "setattr"})
 _OF_HANDLES: Final = WRITES.union(("allocate", "copy", "replace", "store", "resize_draft"))
 _CHANGES: Final = _OF_HANDLES.union(("unlink", "rmdir", "rename", "setxattr", "removexattr"))
@@ -17,7 +17,7 @@ def is_change(name: str, arguments: Any) -> bool:
     if name == "open":
         return bool(arguments.flags & (os.O_TRUNC | O_DRAFT) == os.O_TRUNC)
     if name == "create":
-        return arguments.name is not None  # not O_TMPFILE
+        return arguments.name is not None  # O_TMPFILE has no name
     return name in _CHANGES or name in WITH_INODE
 
 

@@ -176,7 +176,7 @@ async def fsync(call: ClientCall, handle: int, data_only: bool) -> DraftCopy | N
     if failure is not None:
         raise failure
     if call.session.tag:
-        await call.give_files(opened)  # the state onto which the client may replay its next write
+        await call.give_files(opened)  # the client may replay its next write onto this state
     return opens.draft_of(call, opened.target)
 
 

@@ -31,6 +31,7 @@ from aspenfs.features.secrets.api import SecretWriter
 T = TypeVar("T")
 _SHOWS_BYTES: Final = frozenset({"lookup", "lookup_all", "listing", "getattr", "open", "read", "seek"})
 _MODULES: Final = attributes, content, locks, lookups, names, opens, sessions, watches
+# Maps a call's name to the function that runs it.
 HANDLERS: Final = {name: vars(one)[name] for one in _MODULES for name in CALLS if name in vars(one)}
 
 

@@ -48,7 +48,7 @@ async def lock(call: ClientCall, handle: int, fields: WireLock, waits: bool = Fa
     _check_kind(opened, lock)
     call.session.check_lock_room()
     await retry_refusal(call.coherence, partial(tree.lock, opened.ino, lock, waits=waits))
-    if opened.is_released:  # while the call waited
+    if opened.is_released:  # the client has closed it while the call waited
         raise errors.BadHandle("the file was closed")
     call.session.note_locks(opened, partial(with_lock, wanted=lock))
     opened.target.lock_granted()

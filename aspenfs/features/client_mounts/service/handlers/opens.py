@@ -65,7 +65,7 @@ async def open_known(
     await call.coherence.before_read(tree, known.ino)
     attr = await call.existing(known)
     check_regular(attr)
-    if known.has_left:  # though another handle has it open
+    if known.has_left:  # it is refused even if another handle has it open
         raise errors.Stale("this key is no longer inside the export")
     if not (is_again and call.user.owns(attr)):
         try:

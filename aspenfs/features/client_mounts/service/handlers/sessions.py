@@ -62,5 +62,6 @@ async def sync(call: ClientCall) -> None:
 
 
 async def detach(call: ClientCall) -> None:
-    call.session.outcomes, call.session.is_unmounted = None, True  # nobody will ask for a receipt
+    call.session.outcomes = None  # nobody will ask for a receipt
+    call.session.is_unmounted = True
     await call.session.close(call.session.take_all())
