@@ -34,9 +34,9 @@ def expiring() -> Iterator[Callable[[int, bytes], None]]:
     """Yields a function `expire(directory, name)` for the one mount of this process. That function may block
     on the directory's lock, and raises OSError ENOENT if the kernel has not cached the name.
     """
-    # A descriptor of our own: a thread that the kernel has blocked until after the session's close must not
-    # write to a file that has reused the session's descriptor number. It stays open only briefly, because the
-    # connection lives as long as its last descriptor.
+    # This takes a descriptor of its own: a thread that the kernel has blocked until after the session's close
+    # must not write to a file that has reused the session's descriptor number. It stays open only briefly,
+    # because the connection lives as long as its last descriptor.
     descriptor = os.dup(mounts.dev_fuse_fds()[0])
 
     def expire(inode_p: int, name: bytes) -> None:

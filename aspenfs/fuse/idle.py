@@ -16,8 +16,8 @@ from aspenfs.host import polling
 
 SPIN_US: Final = 50  # by default, the spin before a blocking wait takes at most this long
 
-_SLICE_S: Final = 0.000_25  # serve this long between visits while trio has something to run
-_VISIT_S: Final = 0.004  # visit at least this often while requests keep coming
+_SLICE_S: Final = 0.000_25  # requests are served this long between visits while trio has something to run
+_VISIT_S: Final = 0.004  # trio is visited at least this often while requests keep coming
 _BLOCK_S_MAX: Final = 5.0  # a wait ends after this time, should anything have escaped the checks below
 _SPIN_BACKOFF_MAX: Final = 255  # after a row of spins in vain, at most this many waits skip theirs
 
@@ -31,7 +31,7 @@ class RunnableTasks(trio.abc.Instrument):
 
     def __init__(self) -> None:
         self.tasks: set[trio.lowlevel.Task] = set()
-        # Bound methods of the set itself: no Python frame on either event.
+        # The set's own bound methods need no Python frame on either event.
         self.task_scheduled = self.tasks.add  # type: ignore[assignment, method-assign]
         self.before_task_step = self.tasks.discard  # type: ignore[assignment, method-assign]
 
@@ -76,7 +76,7 @@ class IdleWaiter:
         not block. No task runs during the call, but poller callbacks do, and so do other threads while it
         blocks or spins.
 
-        A trip through trio's scheduler costs more than most requests, but other tasks must not starve. While
+        A trip through trio's scheduler for each request is costly, but other tasks must not starve. While
         any is runnable, requests are served for `_SLICE_S` after each visit, and this never blocks. Otherwise
         it spins, and then blocks until a request, an event of the loop, or trio's next deadline.
         """

@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 GRACE_S: Final = 2.0
 # These are the pauses between two looks. The second applies while a killed process closes its files.
 _LOOK_S, _EXITING_S = 0.5, 0.01
-# And GETATTR, READLINK, STATFS, GETXATTR, LISTXATTR, READDIRPLUS, STATX. A READ may be a page fault's.
+# The numbers are GETATTR, READLINK, STATFS, GETXATTR, LISTXATTR, READDIRPLUS, STATX. A READ may be a page
+# fault's.
 _REPEATABLE: Final = frozenset({LOOKUP, OPEN, OPENDIR, 3, 5, 17, 22, 23, 44, 52})
 _TMPFILE: Final = 51
 _TMPFILE_OUT: Final = struct.Struct("=Q120xQ")  # inode, handle

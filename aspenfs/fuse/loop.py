@@ -53,7 +53,7 @@ class LoopHook:
     def open_nursery(self) -> SessionNursery:
         """Begins a session and returns its nursery. pyfuse3 calls this once per run of `main`."""
         self.session = session = WorkerTurns(self.spin_us, self.no_spin, self.doze_s)
-        # Bound once per session: one attribute look-up less for each request.
+        # Binding once per session saves an attribute look-up for each request.
         self.wait_readable = session.wait_readable
         self.notify_closing = session.notify_closing
         return SessionNursery(session)
@@ -154,7 +154,7 @@ def self_test() -> str | None:
             for doze_s in (DOZE_S, 0.0):
                 trio.run(_exercise, ours, theirs, doze_s)
             outcome[0] = None
-        except BaseException as error:  # whatever it is: do not use the hook
+        except BaseException as error:  # any failure rules the hook out
             outcome[0] = f"self-test: {error!r}"
 
     thread = threading.Thread(target=run, name="fuse-loop-self-test", daemon=True)
@@ -172,7 +172,7 @@ async def _exercise(ours: socket.socket, theirs: socket.socket, doze_s: float) -
     served: list[bytes] = []
     lock: list[ReadLock] = []
 
-    async def session_loop(nursery: SessionNursery) -> None:  # shaped like pyfuse3's
+    async def session_loop(nursery: SessionNursery) -> None:  # it imitates the loop of pyfuse3
         if not lock:
             lock.append(hook.Lock())
         while not ended.is_set():

@@ -31,7 +31,10 @@ _STATFS: Final = "import os, sys\ntry: os.statvfs(sys.argv[1])\nexcept OSError a
 PROBE_S: Final = 2.0  # a live daemon answers within this, or counts as hung
 
 _STACKED_MAX: Final = 16  # `recover_stale` removes at most this many stacked mounts in one call
-_MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8  # umount2(2)
+# These are flags of umount2(2).
+_MNT_FORCE = 1
+_MNT_DETACH = 2
+_UMOUNT_NOFOLLOW = 8
 
 
 class MountState(enum.Enum):
@@ -107,8 +110,8 @@ def probe(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> M
     mount = find_mount(directory)
     if mount is None or mount.fs_type not in OUR_TYPES:
         return MountState.ABSENT
-    # statfs, since the kernel may answer a stat from its cache. In a child, since nothing can end a
-    # thread that waits for an answer.
+    # The probe is a statfs, since the kernel may answer a stat from its cache. A child makes it, since
+    # nothing can end a thread that waits for an answer.
     status = _child_status(_STATFS, mount.mountpoint, timeout_s)
     if status is None:
         return MountState.HUNG
@@ -149,7 +152,7 @@ def _child_status(code: str, argument: str, timeout_s: float) -> int | None:
         pause_s = min(2 * pause_s, 0.05)
     os.kill(child, signal.SIGKILL)
     time.sleep(pause_s)
-    os.waitpid(child, os.WNOHANG)  # reaps it if the request was not yet read; else init does, in the end
+    os.waitpid(child, os.WNOHANG)  # this reaps it if the request was not yet read; else init does, in the end
     return None
 
 
@@ -197,7 +200,7 @@ def dev_fuse_fds() -> list[int]:
             if os.readlink(f"/proc/self/fd/{name}") == "/dev/fuse":
                 found.append(int(name))
         except FileNotFoundError:
-            continue  # the one that listed the directory
+            continue  # the descriptor that listed the directory is closed by now
     return sorted(found)
 
 
@@ -217,7 +220,7 @@ def abort(connection: int, *, fusectl: Path = FUSECTL) -> None:
             try:
                 _umount2(mount.mountpoint, _MNT_FORCE | _UMOUNT_NOFOLLOW)
             except OSError as error:
-                if error.errno != errno.EBUSY:  # still in use, but aborted
+                if error.errno != errno.EBUSY:  # after EBUSY the mount is still in use, but aborted
                     raise
             return
     raise OSError(errno.ENXIO, f"no fuse connection {connection}")

@@ -108,7 +108,7 @@ class Notifier:
         self._invalidate_inode = invalidate_inode
         self._invalidate_entry = invalidate_entry
         self._expiring = expiring
-        # Held for a few dictionary operations only, never across a call to the kernel.
+        # This lock is held for a few dictionary operations only, never across a call to the kernel.
         self._changed = threading.Condition(threading.Lock())
         # Maps a queued inode to whether its pages must go too. An entry goes when a thread takes it, or when
         # all inodes are invalidated instead.
@@ -136,7 +136,7 @@ class Notifier:
         self._waiting_for_names = 0  # this many threads are working on names
         self._idle = 0
         self._stopping = False
-        # Threads of their own: the writes for which they wait need threads, too.
+        # Write-backs get threads of their own, since the writes for which they wait need threads, too.
         self._write_backs = trio.CapacityLimiter(4)
         self._waiting_write_backs: set[trio.CancelScope] = set()
         self._threads: list[threading.Thread] = []
@@ -165,7 +165,8 @@ class Notifier:
 
     def start(self) -> None:
         assert not self._threads, "a notifier is started once"
-        # Daemon threads: one that the kernel does not let go must not keep the process from its exit.
+        # They are daemon threads, since one that the kernel does not let go must not keep the process from
+        # its exit.
         for number in range(self._workers):
             thread = threading.Thread(target=self._run, name=f"fuse-notifier-{number}", daemon=True)
             self._threads.append(thread)
@@ -213,7 +214,7 @@ class Notifier:
             if noted is None:
                 _count_up(self._untold, inode)
                 self._note(inode)
-                self._wake()  # once: a further thread would find no work
+                self._wake()  # a further thread would find no work
             if data and not noted:
                 _count_up(self._old_pages, inode)
             inodes[inode] = data or bool(noted)
@@ -459,9 +460,9 @@ class Notifier:
             return 0
         except OSError as error:
             if error.errno == errno.EINVAL and (self._stopping or not self._threads):
-                return errno.ENOSYS  # no session any more, or none yet; a successor invalidates everything
+                return errno.ENOSYS  # the session has ended or not begun; a successor invalidates everything
             if error.errno not in _HARMLESS and error.errno not in self._warned:
-                # A cache that may be stale until its timeout; once is enough, it will not be alone.
+                # A cache may now be stale until its timeout. Such failures repeat, so one is logged.
                 self._warned.add(error.errno)
                 logger.warning("invalidation failed: inode=%d error=%s", inode, error)
             return error.errno or errno.EIO

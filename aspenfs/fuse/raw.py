@@ -41,12 +41,12 @@ class RawRequest(NamedTuple):
     arguments: bytes
 
 
-# Returns the reply's payload, or raises FUSEError (`operations.errors_to_errno` makes one of an aspenfs
-# error). A handler that is cancelled, because a signal has come for its caller, may still return: its answer
-# counts.
+# A handler returns the reply's payload, or raises FUSEError (`operations.errors_to_errno` makes one of an
+# aspenfs error). A handler that is cancelled, because a signal has come for its caller, may still return: its
+# answer counts.
 Handler = Callable[[RawRequest], Awaitable[bytes]]
-# A synchronous handler, which saves the cost of a task. It returns None to leave the request to the
-# `Handler`.
+# A fast path is a synchronous handler, which saves the cost of a task. It returns None to leave the request
+# to the `Handler`.
 FastPath = Callable[[RawRequest], bytes | None]
 
 

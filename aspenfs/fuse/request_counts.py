@@ -14,7 +14,10 @@ from aspenfs.fuse import tap
 from aspenfs.histogram import BOUNDS_NS, WORDS, Histogram, Timings
 from aspenfs.vfs.inodes import INO_BITS, MountInodes
 
-_TREES, _OPCODES, _PENDING_MAX = 32, 64, 16_384  # these must equal the sizes in tap.c
+# These three must equal the sizes in tap.c.
+_TREES = 32
+_OPCODES = 64
+_PENDING_MAX = 16_384
 _NAMES: Final = """other lookup forget getattr setattr readlink symlink other mknod mkdir unlink rmdir rename
     link open read write statfs release other fsync setxattr getxattr listxattr removexattr flush init opendir
     readdir releasedir fsyncdir getlk setlk setlkw access create interrupt bmap destroy ioctl poll other

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 # This must equal the number in tap.c. Nearly all slots are for callers that wait for a lock.
 SLOTS_MAX: Final = 16_384
-# The table of the requests that only wait for a commit or an upload. A WRITE has the number of its bytes,
+# This table has the requests that only wait for a commit or an upload. A WRITE has the number of its bytes,
 # and a request whose error could not be sent has the negated errno.
 SYNCING: Final = "syncing"
 _LEDGER_HALF_BYTES: Final = 4 << 30  # only the pages in use take memory
@@ -44,8 +44,8 @@ _LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
 _READS: Final = frozenset({1, 3, 5, 15, 17, 22, 23, 27, 31, 52})
 # FALLOCATE and both COPY_FILE_RANGEs can be repeated, and end with a sync under O_DSYNC or `-o sync`.
 _SLOW: Final = _READS | {43, 47, 53}
-# The changes of names, and where their names begin: SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK,
-# CREATE, RENAME2.
+# Maps the opcode of a change of names to the offset of its names: SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR,
+# RENAME, LINK, CREATE, RENAME2.
 _NAMES_AT: Final = {6: 0, 8: 16, 9: 8, 10: 0, 11: 0, 12: 8, 13: 8, 35: 16, 45: 16}
 _RENAMES: Final = frozenset({12, 45})
 _U64: Final = struct.Struct("=Q")

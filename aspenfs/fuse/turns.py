@@ -107,7 +107,7 @@ class WorkerTurns:
 
     async def _work(self, worker: _Worker, loop: SessionLoop, args: tuple[object, ...]) -> None:
         worker.task = trio.lowlevel.current_task()
-        # Without the wrapper that makes a trio task of it, which `_steps` is: a frame less to go through.
+        # `_steps` replaces the wrapper that makes a trio task of it, which saves a frame.
         loop = getattr(loop, "__wrapped__", loop)
         try:
             await self._steps(worker, loop(*args))
@@ -135,7 +135,7 @@ class WorkerTurns:
             try:
                 argument = yield trap
                 step = coroutine.send
-            except BaseException as error:  # goes into the worker, like in `yield from`
+            except BaseException as error:  # it goes into the worker, as with `yield from`
                 argument = error
                 step = coroutine.throw
 
@@ -180,7 +180,7 @@ class WorkerTurns:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def release(self, *_: object) -> Awaitable[None]:
-        # Wakes nobody: whoever read a request goes on to serve it, and most handlers never suspend.
+        # This wakes nobody: whoever read a request goes on to serve it, and most handlers never suspend.
         self._serving = self._holder is self._running
         return DONE
 

@@ -21,7 +21,7 @@ LOOKUP, OPEN, WRITE, RELEASE, FLUSH, OPENDIR, RELEASEDIR, SETLKW = 1, 14, 16, 18
 NAME_CHANGES: Final = frozenset({6, 8, 9, 10, 11, 12, 13, 35, 45})
 # SETATTR, SETXATTR, REMOVEXATTR, FALLOCATE, and both COPY_FILE_RANGEs
 _CHANGES: Final = NAME_CHANGES | {WRITE, 4, 21, 24, 43, 47, 53}
-_BEHIND_CHANGES: Final = frozenset({LOOKUP, FLUSH, 20, 44})  # and FSYNC, READDIRPLUS
+_BEHIND_CHANGES: Final = frozenset({LOOKUP, FLUSH, 20, 44})  # the numbers are FSYNC and READDIRPLUS
 # Maps the opcode of a rename, link or copy to the index of its second inode in `Request.words`.
 _SECOND_INODE_AT: Final = {12: 0, 13: 0, 45: 0, 47: 2, 53: 2}
 _WORDS: Final = struct.Struct("=4Q")
