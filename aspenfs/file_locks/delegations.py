@@ -23,12 +23,12 @@ from aspenfs import limits
 from aspenfs.file_locks.parking import tag_of
 from aspenfs.vfs.locks.table import END_MAX, Lock, Table, blocking_locks
 
-# The owners of a delegation, before and after its recall through the log. The kernel's are never negative.
+# A delegation has these owners before and after its recall through the log. The kernel's are never negative.
 NODE: Final = -1
 RECALLED: Final = -2
 _NS_PER_MS: Final = 1_000_000
 
-# What must not have changed since a delegation was taken: the node's session, and `Store.abandoned_total`. A
+# The node's session and `Store.abandoned_total` must not have changed since a delegation was taken. A
 # write that has timed out may still commit, and only a later commit keeps it from the next holder's turn.
 Validity = tuple[int, int]
 

@@ -51,8 +51,9 @@ class DelegationHolder:
         """Returns the entries of the delegation that this node keeps or takes when `changes` turn `rows` into
         `table`; none if its locks belong into its row.
 
-        A delegation that nothing ends stays as long as it covers this node's locks. Otherwise the node may
-        take a new one, as when it needs an exclusive lock under a shared delegation.
+        A `DelegationEnd`, a recall, a waiting request or an invalid delegation leaves the node without one.
+        Otherwise it keeps a delegation that covers its locks, or may take a new one, as when it needs an
+        exclusive lock under a shared delegation.
         """
         own = self.store.node_id
         held = rows.delegation(own)

@@ -13,10 +13,10 @@ from aspenfs.state_machine.types import Compare, Operation, TxnResult
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tasks import Tasks
 
-# Requests to the holder of a delegation.
+# The holder of a delegation gets these requests.
 RECALL_LOCKS: Final = "delegation.recall_locks"  # the body is the number of a file
 LIST_LOCKS: Final = "delegation.list_locks"  # the answer is a list of files, each with a lock row
-# Answers.
+# The holder gives these answers.
 FAILED, BUSY, DONE = range(3)
 # Nothing is wrong with the request: this node reaches no majority, or its disk is full.
 TRANSIENT: Final = (errors.ClusterError, errors.StoreError, errors.NoSpace)

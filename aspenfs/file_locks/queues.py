@@ -109,7 +109,8 @@ class LockQueues:
         try:
             await self._written(ino)
             if ino in self.volume.fences.tenures or self.volume.is_under_way(ino):
-                # All work, since a lock may protect other files. A loss is reported to descriptors, not here.
+                # This waits for all work, since a lock may protect other files. A loss is reported to
+                # descriptors, not here.
                 await self.store.ahead.drain()
             if ino in self.delegations.open and any(isinstance(change, LockRequest) for change in some):
                 await self.store.barrier()  # in place of the commit, it shows that the session still exists

@@ -42,7 +42,9 @@ from aspenfs.vfs.locks.table import Lock, Table
 FORMAT: Final = 1
 _HEAD: Final = struct.Struct("<BBq")  # format, whether anybody waits, revision that made the session
 _LOCK: Final = struct.Struct("<QQqqqqIB")  # owner, handle, start, end, since, turn, pid, kind
-_FLOCK, _EXCLUSIVE, _DELEGATION = 1, 2, 4  # the owner of a delegation is stored without its sign
+_FLOCK = 1
+_EXCLUSIVE = 2
+_DELEGATION = 4  # the owner of a delegation is stored without its sign
 
 
 def pack(session: int, table: Sequence[Lock]) -> bytes:

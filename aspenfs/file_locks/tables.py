@@ -27,8 +27,9 @@ class LockTables:
         self._fences, self._locks = volume.fences, volume.fences.locks
         # Maps a file to this node's requests that wait in `LockWaits.granted`, while there are any.
         self.waiting: dict[int, list[LockRequest]] = {}
-        # Maps a file to its locks while this node has been alone since the mount, and is None otherwise.
-        # An entry goes with the file's last lock, or when its locks move into rows.
+        # Maps a file to its locks, if this node was alone at the mount. It is None otherwise, and once others
+        # have joined and `use_rows` has run. An entry goes with the file's last lock, or when its locks move
+        # into rows.
         self.kept: dict[int, Table] | None = None
         self.all_kept = False  # nothing is in rows, apart from the files `in_rows`
         self.in_rows: set[int] = set()  # the locks of clients must outlast a power loss
@@ -167,7 +168,9 @@ class LockTables:
 
     async def use_rows(self) -> None:
         if self.kept is not None:
-            self.kept, self.facts["kept"] = None, False  # first: from now on no lock is kept in memory
+            # No lock may be kept in memory once the declaration is on its way.
+            self.kept = None
+            self.facts["kept"] = False
         await self.declare(None)
 
     async def declare(self, value: bytes | None) -> None:
