@@ -50,7 +50,8 @@ def _resolved(path: str) -> str:
     if path.startswith("/"):
         real = os.path.realpath(path)
         if any(real.startswith(f"{mount.mountpoint}/") for mount in aspen_mounts()):
-            return real + "/" * (path.endswith("/") or os.path.isdir(real))
+            is_folder = path.endswith("/") or os.path.isdir(real)
+            return f"{real}/" if is_folder else real
     return path
 
 

@@ -122,7 +122,9 @@ class _Reader:
     def _add(self, path: str, values: JSON, *, is_whole: bool = False) -> None:
         """`is_whole` means that a write may reset the fields that it does not give, as in Vault."""
         for field in values.keys() - {"name"}:
-            command = f"aspen secrets write {shlex.quote(path)} {field}=VALUE" + " OTHER_FIELDS..." * is_whole
+            command = f"aspen secrets write {shlex.quote(path)} {field}=VALUE"
+            if is_whole:
+                command += " OTHER_FIELDS..."
             self.found.append(Setting(f"secrets.{path}.{field}", values[field], CLUSTER, command))
 
     async def _by_id(self, kind: str) -> dict[str, JSON]:

@@ -61,7 +61,8 @@ class FailedLogins:
             raise errors.Overloaded("too many failed logins at once from this address: try again in a minute")
         reserved = limits if wait_ns else {}  # a turn counts as a failure until its login has succeeded
         self._count(reserved)
-        self._waiting += bool(reserved)
+        if reserved:
+            self._waiting += 1
         try:
             yield wait_ns / 1e9
             self._count(reserved, -1)
@@ -71,7 +72,8 @@ class FailedLogins:
             self._count({same: INTERVAL_NS, **({} if reserved else limits)})
             raise
         finally:
-            self._waiting -= bool(reserved)
+            if reserved:
+                self._waiting -= 1
 
     def _wait_ns(self, key: tuple[object, ...], interval_ns: int) -> int:
         """Returns the time until a bucket has room for one more failure."""

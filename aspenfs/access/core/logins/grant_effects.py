@@ -147,6 +147,9 @@ class GrantJudge:
 
         Each entry has a `path` with its `capabilities` on `hosts`, but not on those in `except`. `rule` is
         set if the grants alone do not explain them.
+
+        Rights can differ between hosts, so it judges a process of the user on each host. `found` maps each
+        outcome, which is a path, its capabilities and the rule, to the hosts that have it.
         """
         ids, found = self._ids(wanted), dict[tuple[str, tuple[str, ...], str], list[str]]()
         paths = dict.fromkeys([*(path for _, some in granted for path in some), *named])
@@ -165,6 +168,7 @@ class GrantJudge:
                         found.setdefault((path, words, rule), []).append(host)
             for difference in await self._differences(subject, told):
                 found.setdefault(difference, []).append(host)
+        # A named path at which nothing is left on any host still gets an entry, which shows that.
         found |= {(path, (), ""): hosts for path in named if all(path != key[0] for key in found)}
         return [
             {

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import fields
@@ -172,6 +172,14 @@ class UserGrants:
         return warnings
 
 
+class _Remainder(NamedTuple):
+    """Lines that `disallow` has removed from a grant, and must allow again on `hosts`."""
+
+    lines: Sequence[GrantLine]
+    hosts: Sequence[str]
+    account: str
+
+
 class GrantDraft:
     """One attempt at the request `data` for the rule `name`. It reads and writes nothing itself.
 
@@ -309,37 +317,64 @@ class GrantDraft:
         return replace(self.wanted, name=name, policies=[name], hosts=sorted({*hosts}))
 
     def disallow(self, paths: Sequence[str], *, only_writes: bool) -> None:
-        """Raises InvalidArgument if a path was not allowed, or cannot be taken away as it is named."""
-        kept: list[tuple[list[GrantLine], Sequence[str], str]] = []  # the arguments for `_allow`
-        missing, named = {*paths}, self.wanted.hosts
+        """Takes `paths`, or only the right to write them, away on the hosts that the request names.
+
+        A grant's hosts never change. So its lines are removed whole, and the rights that must stay are then
+        allowed again: those on its other hosts, and with `only_writes` the right to read.
+
+        Raises InvalidArgument if a path was not allowed, or cannot be taken away as it is named.
+        """
+        remainders: list[_Remainder] = []
+        missing = {*paths}
         for grant in self.grants():
-            had = grant_texts.capabilities(self.texts[grant.name])
-            found = [
-                path for path in paths if {*had.get(path, ())} - {"deny", *(READS if only_writes else ())}
-            ]
-            others = [host for host in grant.hosts if not any(fnmatchcase(host, one) for one in named)]
-            if found and (wider := [host for host in others if any(fnmatchcase(one, host) for one in named)]):
-                raise errors.InvalidArgument(
-                    f"{found[0]} is allowed on the hosts {wider[0]!r}: disallow it on all of those, and "
-                    "allow it again on some"
-                )
-            if found and len(others) < len(grant.hosts):
-                missing -= {*found}
-                undoing = (one for path, one in grant_texts.undelete_paths(paths).items() if path in found)
-                gone = grant_texts.stored_lines(self.texts[grant.name], [*found, *undoing])
-                self._remove(grant, [*found, *(one.path for one in gone)])
-                if others:
-                    kept.append((gone, others, grant.account))
-                if only_writes:
-                    reads = [one.for_reading() for one in gone if one.path in found]
-                    kept.append((reads, grant.hosts, grant.account))
+            found = self._allowed_by(grant, paths, only_writes=only_writes)
+            if not found:
+                continue
+            others = self._spared_hosts(grant, found[0])
+            is_on_named_host = len(others) < len(grant.hosts)
+            if not is_on_named_host:
+                continue
+            missing -= {*found}
+            undoing = (one for path, one in grant_texts.undelete_paths(paths).items() if path in found)
+            gone = grant_texts.stored_lines(self.texts[grant.name], [*found, *undoing])
+            self._remove(grant, [*found, *(one.path for one in gone)])
+            if others:
+                remainders.append(_Remainder(gone, others, grant.account))
+            if only_writes:
+                reads = [one.for_reading() for one in gone if one.path in found]
+                remainders.append(_Remainder(reads, grant.hosts, grant.account))
         if missing:
             raise errors.InvalidArgument(
                 f"no grant allows exactly {'writing ' if only_writes else ''}{min(missing)} on these hosts, "
                 "so nothing was changed: `aspen access show USER` lists all rights"
             )
-        for arguments in kept:
-            self._allow(*arguments)
+        for lines, hosts, account in remainders:
+            self._allow(lines, hosts, account)
+        self._drop_emptied_grants()
+
+    def _allowed_by(self, grant: UnixUser, paths: Sequence[str], *, only_writes: bool) -> list[str]:
+        """Returns those of `paths` at which a grant has a capability to take away."""
+        had = grant_texts.capabilities(self.texts[grant.name])
+        ignored = {"deny", *READS} if only_writes else {"deny"}
+        return [path for path in paths if {*had.get(path, ())} - ignored]
+
+    def _spared_hosts(self, grant: UnixUser, path: str) -> list[str]:
+        """Returns the hosts of a grant that the request does not name. `path` is for the message.
+
+        Raises InvalidArgument if it names only part of a pattern: no rule can hold on "web-* but not web-1".
+        """
+        named = self.wanted.hosts
+        others = [host for host in grant.hosts if not any(fnmatchcase(host, one) for one in named)]
+        wider = [host for host in others if any(fnmatchcase(one, host) for one in named)]
+        if wider:
+            raise errors.InvalidArgument(
+                f"{path} is allowed on the hosts {wider[0]!r}: disallow it on all of those, and "
+                "allow it again on some"
+            )
+        return others
+
+    def _drop_emptied_grants(self) -> None:
+        """Takes each emptied policy from its rule, and deletes the rule unless it has other policies."""
         for grant in self.grants():
             if grant.name in self.changed and not self.texts[grant.name]:
                 policies = [policy for policy in grant.policies if policy != grant.name]

@@ -18,16 +18,18 @@ A copy in memory would be lost at a restart, and would miss later changes. Refus
 would stop pushes and queues after each reboot.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import msgpack
 
 from aspenfs import limits
+from aspenfs.access.core.identity.former_names import FormerNames
 from aspenfs.access.core.identity.index import IDENTITY, generated_name
 from aspenfs.access.core.identity.people import template_values
 from aspenfs.access.core.identity.reused_names import INHERITED, withheld_values
-from aspenfs.access.core.identity.rows import ENTITY, GROUP
+from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityRows, IdentitySubject
+from aspenfs.access.core.logins.users import UnixUser
 from aspenfs.access.core.policies import policy_store
 from aspenfs.access.core.policies.rules import DENY, AclRule
 from aspenfs.access.core.storage import ENTRIES
@@ -135,36 +137,79 @@ def _without(revisions: Mapping[bytes, int], keys: frozenset[bytes]) -> dict[byt
 
 
 async def _derive(opened: UnsealedCore, rules: dict[str, _Rules]) -> tuple[tuple[bytes, ...], dict[str, Any]]:
-    """Returns those of `_MARKS` on which the rows depend, and the content of the rows by name."""
-    denying = {name for name, found in rules.items() if any(bits & DENY for _, bits in found)}
+    """Returns those of `_MARKS` on which the rows depend, and the content of the rows by name.
+
+    `rules` has the rules for `AREAS` by policy. The rows are in clear, so there are none unless a local user
+    can hold a policy that denies. Otherwise they have the held policies, the rules of auth/unix, entities and
+    groups that give them, and the values for their templates.
+    """
+    denying = _denying_policies(rules)
     if not denying:
         return (), {}
-    identities, users = opened.identities, await opened.users.all()
+    identities = opened.identities
+    users = await opened.users.all()
+    holders = await _local_holders(identities)
+    held = {"default"}.union(*(one.policies for one in users), *(one.policies for one in holders))
+    if not held & denying:
+        return (_USERS, _EDITED), {}
+
+    # The policy root has no rules, but `Acl` recognizes it by its name.
+    rules = {name: rules.get(name, []) for name in sorted(held) if name in rules or name == "root"}
+    templated = _templated_paths(rules)
+    rows: dict[str, Any] = {f"policy/{name}": found for name, found in rules.items()}
+    rows |= _user_rows(users, rules, has_templates=bool(templated))
+    for holder in holders:
+        values = _needed_values(holder, templated, identities.former_names)
+        policies = sorted(rules.keys() & holder.policies)
+        if policies or values:
+            rows[f"holder/{holder.id}"] = policies, values
+    depends_on_logins = ".aliases." in templated  # a login can change the metadata of its alias
+    return (_USERS, _CHANGED if depends_on_logins else _EDITED), rows
+
+
+def _denying_policies(rules: Mapping[str, _Rules]) -> set[str]:
+    return {name for name, found in rules.items() if any(bits & DENY for _, bits in found)}
+
+
+def _templated_paths(rules: Mapping[str, _Rules]) -> str:
+    """Returns the paths that have templates as one text, which can be searched for a template's name."""
+    return " ".join(path for found in rules.values() for path, _ in found if "{{" in path)
+
+
+async def _local_holders(identities: IdentityRows) -> list[IdentitySubject]:
+    """Returns the entities that can be a local user, by an alias or by a chosen name, and all groups."""
     index = identities.index
     chosen = (name for name in index.below("entity-name") if not name.startswith(generated_name(ENTITY, "")))
     entities = sorted({*index.below("account"), *(index.named(ENTITY, name) for name in chosen)})
     ids = [*((ENTITY, one) for one in entities), *((GROUP, one) for one in index.below(GROUP))]
-    holders = [holder for kind, id_ in ids if (holder := await identities.get(kind, id_))]
-    held = {"default"}.union(*(one.policies for one in users), *(one.policies for one in holders))
-    if not held & denying:
-        return (_USERS, _EDITED), {}
-    rules = {name: rules.get(name, []) for name in sorted(held) if name in rules or name == "root"}
-    templated = " ".join(path for found in rules.values() for path, _ in found if "{{" in path)
-    rows: dict[str, Any] = {f"policy/{name}": found for name, found in rules.items()}
+    return [holder for kind, id_ in ids if (holder := await identities.get(kind, id_))]
+
+
+def _user_rows(
+    users: Iterable[UnixUser], rules: Mapping[str, _Rules], *, has_templates: bool
+) -> dict[str, Any]:
+    rows: dict[str, Any] = {}
     for user in users:
-        if (policies := sorted(rules.keys() & user.policies)) or templated:  # its name is a template's value
+        policies = sorted(rules.keys() & user.policies)
+        if policies or has_templates:  # the name of a rule of auth/unix can be a template's value
             account = [user.account] if user.account else []
             rows[f"user/{user.name}"] = user.uid, user.gid, policies, user.hosts, *account
-    for holder in holders:
-        values = sorted(item for item in template_values(holder).items() if item[0] in templated)
-        if templated:
-            values += sorted(
-                item for item in template_values(holder).items() if item[0].startswith(INHERITED)
-            )
-            values += [(template, "") for template in withheld_values(holder, identities.former_names)]
-        if (policies := sorted(rules.keys() & holder.policies)) or values:
-            rows[f"holder/{holder.id}"] = policies, values
-    return (_USERS, _CHANGED if ".aliases." in templated else _EDITED), rows
+    return rows
+
+
+def _needed_values(
+    holder: IdentitySubject, templated: str, former_names: FormerNames
+) -> list[tuple[str, str]]:
+    """Returns the templates that occur in `templated`, each with the holder's value.
+
+    If there is any template, it adds which reused names are inherited or withheld (`reused_names.py`).
+    """
+    offered = template_values(holder).items()
+    values = sorted((template, text) for template, text in offered if template in templated)
+    if templated:
+        values += sorted((template, text) for template, text in offered if template.startswith(INHERITED))
+        values += [(template, "") for template in withheld_values(holder, former_names)]
+    return values
 
 
 def _is_local(path: str) -> bool:

@@ -118,6 +118,12 @@ class Acl:
         values: Iterable[tuple[str, str]] = (),
         limit: "Acl | None" = None,
     ) -> None:
+        """Fills in the templates, merges the rules for the same path, and builds the indexes.
+
+        `_exact` and the trie `_wild` find the one rule that applies to a path. Among wildcard rules, `_ranks`
+        decides. Additive rules take no part in that, and have the trie `_additive`. The trie `_granting` has
+        the rules of both kinds that lead a caller through directories (`reaches`, `named_in`).
+        """
         policies, known = tuple(policies), dict(values)
         self.is_root = any(policy.name == "root" for policy in policies)
         self.limit = None if self.is_root else limit

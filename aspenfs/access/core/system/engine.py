@@ -120,6 +120,11 @@ class SystemEngine:
     # --- on an unsealed node ---
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        """Serves a route of sys/. A case that returns nothing is answered with DONE.
+
+        The cases are the patterns of `routes.py`. `name` is the value of the pattern's parameter, and is used
+        only where there is at most one.
+        """
         found = routes.find("system", request.path, request.operation)
         if found is None:
             raise no_route(f"sys/{request.path}")

@@ -96,15 +96,15 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
         paths = versioned_paths(mount.path, name) if has_versions else paths
         engine, data, listing = (
             opened.mounts.engine(mount),
-            "data/" * has_versions,
-            "metadata/" * has_versions,
+            "data/" if has_versions else "",
+            "metadata/" if has_versions else "",
         )
         with suppress(errors.NotFound):
             if not await engine.exists(data + name):
                 await engine.handle(SecretsRequest(SecretsOperation.LIST, listing + name))
                 is_folder = True
             exists = True
-    if not any(may_see(subject, one + "/*" * is_folder) for one in paths):
+    if not any(may_see(subject, f"{one}/*" if is_folder else one) for one in paths):
         raise errors.AccessDenied(
             f"permission denied: no policy allows list on {RECORDS_PATH}, or anything there"
         )
