@@ -89,6 +89,7 @@ def run(arguments: argparse.Namespace) -> None:
         "the recent changes": (since_ns, ""),
         "those of keys": (since_ns, "kv"),
         "those of secrets": (since_ns, "secrets"),
+        "the newest of everything": (0, ""),
         "the newest of all keys": (0, "kv"),
         "the newest of all secrets": (0, "secrets"),
     }

@@ -8,7 +8,7 @@ the first and the last line are read.
 import json
 import re
 from collections.abc import Hashable, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -26,6 +26,7 @@ PAGE_BYTES: Final = 1 * MIB
 _READ_BYTES_MAX: Final = 8 * MIB  # after which a page opens no further file
 _TIME: Final = re.compile(rb'"time":"([ -!#-~]*)"')
 _READS: Final = b'read"', b'list"'
+_VERSION: Final = re.compile(rb',"version":[1-9]')
 _ENCRYPTED: Final = re.compile(rb'","encrypted_path":"([^"]+)"')
 
 
@@ -174,10 +175,11 @@ class _Page:
 
     def _take(self, whole: bytes, before: int) -> int:
         """Adds a file's records. Returns the number of the last one if that has filled the page, else 0."""
-        encrypted = _encrypted_paths(whole)
-        for line in reversed(self._candidates(whole)):
-            if self._only_changes and line.partition(b'"operation":"')[2].startswith(_READS):
-                continue
+        lines = self._candidates(whole)
+        if self._only_changes:
+            lines = list(filter(_may_be_administration, lines))
+        encrypted = cache(partial(_encrypted_paths, whole))  # most files have no wanted record
+        for line in reversed(lines):
             try:
                 if self._repeated and self._counts_repetition(line):
                     continue
@@ -185,7 +187,7 @@ class _Page:
                 record["record"] = record.pop("source", record["record"])
                 if record["record"] >= before or not self._query.selects(record, self._uid):
                     continue
-                record["encrypted_path"] = encrypted.get(record["path"], "")
+                record["encrypted_path"] = encrypted().get(record["path"], "")
                 if self._only_changes and record["uid"] is not None:
                     record["account"] = self._user_name(record["uid"])
                     record["login"] = self._user_name(record.get("login_uid", record["uid"]))
@@ -236,6 +238,13 @@ class _Page:
                 after = whole.index(b"\n", at) + 1
                 lines[start] = whole[start:after]
         return [lines[start] for start in sorted(lines)]
+
+
+def _may_be_administration(line: bytes) -> bool:
+    """Rules out the bulk of a trail without parsing it: reads, and the writes of secrets' versions."""
+    if _VERSION.search(line) and b'"details":' not in line:
+        return False
+    return not line.partition(b'"operation":"')[2].startswith(_READS)
 
 
 def _sameness(fields: list[bytes]) -> Hashable:

@@ -76,7 +76,7 @@ def test_each_read_stays_counted_and_all_that_differs_stays_a_record(place):
         "token": "t",
     }
     others = [READ._replace(**{name: value}) for name, value in differences.items()]
-    others += [READ._replace(operation="update")] * 2
+    others += [READ._replace(operation="update", version=0)] * 2
     trail = aged(place, *others)
     before = found(place)
     waiting = {file: file.read_bytes() for file in numbered(place.directory, WAITING)}
