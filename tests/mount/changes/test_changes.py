@@ -9,6 +9,7 @@ import pytest
 
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import choose_socket
+from aspenfs.stored.changes import SAVE_NS
 from tests.support.forge.gits import make
 from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
@@ -156,13 +157,15 @@ def test_renames_modes_appends_and_expiries_have_their_writers(cluster):
 
 def test_a_renamed_secret_has_no_command_that_would_delete_its_only_name(cluster):
     top = "secrets/secret/moved"
-    cluster[1].sh(f"mkdir {top}; cd {top}; echo 1 | tee a b used taken; echo 2 | tee a b; rm used")
-    cluster[2].sh(f"cd {top}; mv a used; mv b taken")
+    cluster[1].sh(f"mkdir {top}; cd {top}; echo 1 | tee a b c used taken; echo 2 | tee a b; rm used")
+    time.sleep(SAVE_NS / 1e9)  # a younger one counts as a temporary file
+    cluster[2].sh(f"cd {top}; mv a used; mv b taken; mv c d")
     found = lines(cluster[3], top, by="n2")
     assert [(line["action"], line["detail"], bool(line["undo"])) for line in found] == [
         ("renamed", f"to {top}/used, version 2", False),
         ("changed", "version 2", True),
         ("renamed", f"to {top}/taken, version 2", False),
+        ("renamed", f"to {top}/d", False),
     ]
     token = cluster.server.token("fay", rule("secret/metadata/moved/a", "read"))
     assert "to another place" in browse(cluster.server, token, "/changes")

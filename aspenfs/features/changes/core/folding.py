@@ -11,6 +11,7 @@ changes in order of time.
 """
 
 import re
+from bisect import bisect
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
 from itertools import takewhile
@@ -73,9 +74,11 @@ def _join_renames(changes: list[Change]) -> list[Change]:
         for at, rename in enumerate(own):
             if rename.action != RENAMED or not rename.target:
                 continue
-            if life := _temporary_life(own, at):
+            # The target's changes near that time: a heartbeat by renames has thousands of others.
+            arrival = _arrival(rename, _around(rename.time_ns, by_name.get((rename.kind, rename.target), [])))
+            if _is_step_of_save(rename, arrival) and (life := _temporary_life(own, at)):
                 dropped.update(life)
-            elif arrival := _arrival(rename, by_name.get((rename.kind, rename.target), [])):
+            elif arrival:
                 if arrival.kind == SECRET and arrival.action == CHANGED:
                     continue  # only the arrival's line has a command that brings the replaced value back
                 dropped.update((rename, arrival))
@@ -83,11 +86,22 @@ def _join_renames(changes: list[Change]) -> list[Change]:
     return [one for one in changes if one not in dropped] + joined
 
 
+def _around(time_ns: int, changes: list[Change]) -> list[Change]:
+    first = bisect(changes, time_ns - SAVE_NS, key=lambda one: one.time_ns)
+    end = bisect(changes, time_ns + SAVE_NS, key=lambda one: one.time_ns)
+    return changes[first:end]
+
+
+def _is_step_of_save(rename: Change, arrival: Change | None) -> bool:
+    """A download may take a while before it replaces a value, but a person also corrects a new name."""
+    replaces_value = arrival is not None and arrival.action == CHANGED
+    age_ns_max = _TEMPORARY_NS if replaces_value else SAVE_NS
+    return rename.time_ns - rename.created_ns <= age_ns_max and rename.name not in _originals(rename.target)
+
+
 def _temporary_life(changes: list[Change], at: int) -> list[Change]:
-    """Returns a name's changes up to the rename `at`, if its renamer has only just made it, all alone."""
+    """Returns a name's changes up to the rename `at`, if its renamer has made it all alone."""
     rename = changes[at]
-    if rename.time_ns - rename.created_ns > _TEMPORARY_NS or rename.name in _originals(rename.target):
-        return []
     backwards = map(changes.__getitem__, range(at, -1, -1))
     life = list(takewhile(lambda one: one.time_ns >= rename.created_ns, backwards))
     # A key from before the list's time may be another writer's.

@@ -28,6 +28,20 @@ def test_a_folders_removal_ends_at_another_writers_deletion():
     ]
 
 
+def test_a_young_key_counts_as_temporary_only_if_it_replaces_a_value():
+    def commands(arrival):
+        ann = Writer(person="ann")
+        changes = [
+            Change(KEY, b"a", "created", 1, ann, 1, 1),
+            Change(KEY, b"a", "renamed", 3 * 10**9, ann, 2, 2, target=b"b", created_ns=1),
+            Change(KEY, b"b", arrival, 3 * 10**9, ann, 2, 2),
+        ]
+        return [as_json(one)["undo"].replace("aspen kv rollback --undo ", "") for one in folded(changes)]
+
+    assert commands("created") == ["1 a", "2 a && 2 b"]
+    assert commands("changed") == ["2 b"]
+
+
 def test_a_name_like_a_backup_is_left_out_only_beside_its_writers_save():
     found = lines("ann changed db", "ann created db.bak", "bob created db.new")
     assert [writer for writer, _ in found] == ["ann", "bob"]
