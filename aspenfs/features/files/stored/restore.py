@@ -231,17 +231,12 @@ class FilesRestore(_Pass):
     ) -> list[bytes]:
         """If the name is that of a database with a journal on either side, restores all of these files or
         none, and returns their names. SQLite destroys a database beside a journal of another time.
+
+        A dry run over the files decides whether they are skipped, are left as they are, or are replaced.
         """
-        job, old, live, files = self._job, self._old, self._live, list[_Member]()
-        for suffix in (*units.JOURNALS, b""):
-            if suffix or files:
-                one = entry_at(old, old.child(old_parent, old_name + suffix), source.path + suffix)
-                other = entry_at(live, live.child(parent, name + suffix), one.path)
-                if one.ino or other.ino:
-                    files.append((name + suffix, one, other))
-        if any(one.is_directory or other.is_directory for _, one, other in files) or not any(
-            [await _has_header(old, one.ino) or await _has_header(live, other.ino) for _, one, other in files]
-        ):
+        job = self._job
+        files = self._with_journals(old_parent, old_name, parent, name, source)
+        if not await self._is_database(files):
             return []
         kept: dict[int, int] = {}
         plan, planned = await self._pass(parent, files, kept, is_dry_run=True)
@@ -249,19 +244,50 @@ class FilesRestore(_Pass):
         if not source.ino and not job.deletes:
             pass  # the database is newer than the snapshot, and keeps its journals
         elif counts[SKIPPED] or (counts[DELETED] and source.ino and not job.overwrites):
+            # The removal of a newer journal changes the database too, so it needs --overwrite.
             await self._report.note(SKIPPED, source.path, reason=DIFFERS)
         elif job.is_dry_run or counts[UNCHANGED] == len(files):
             await self._accept(plan, planned)
         else:
-            changed = [(each, one, other) for each, one, other in files if kept.get(one.ino) != other.ino]
-            async with self._changes.stage(parent, files[-1][2]) as stage:
-                made = [(each, one, one._replace(ino=0)) for each, one, _ in files if one.ino]
-                copy, _ = await self._pass(stage, made, kept)
-                moved = [each for each, one, _ in changed if one.ino]
-                replaced = [each for each, _, other in changed if other.ino]
-                await self._changes.publish_files(stage, parent, moved, replaced)
+            copy = await self._replace_together(parent, files, kept)
             await self._accept(copy, planned)
         return [each for each, _, _ in files]
+
+    def _with_journals(
+        self, old_parent: int, old_name: bytes, parent: int, name: bytes, source: Entry
+    ) -> list[_Member]:
+        """Returns the journals that a name has on either side, and then its file; nothing if it has none."""
+        files: list[_Member] = []
+        for suffix in (*units.JOURNALS, b""):
+            if suffix or files:
+                one = entry_at(
+                    self._old, self._old.child(old_parent, old_name + suffix), source.path + suffix
+                )
+                other = entry_at(self._live, self._live.child(parent, name + suffix), one.path)
+                if one.ino or other.ino:
+                    files.append((name + suffix, one, other))
+        return files
+
+    async def _is_database(self, files: Sequence[_Member]) -> bool:
+        """Whether none of these is a directory, and one has a header of SQLite on either side."""
+        if any(one.is_directory or other.is_directory for _, one, other in files):
+            return False
+        headers = [
+            await _has_header(self._old, one.ino) or await _has_header(self._live, other.ino)
+            for _, one, other in files
+        ]
+        return any(headers)
+
+    async def _replace_together(self, parent: int, files: Sequence[_Member], kept: dict[int, int]) -> _Pass:
+        """Restores files into a stage, and publishes those that differ. Returns the pass that made them."""
+        changed = [(each, one, other) for each, one, other in files if kept.get(one.ino) != other.ino]
+        async with self._changes.stage(parent, files[-1][2]) as stage:
+            made = [(each, one, one._replace(ino=0)) for each, one, _ in files if one.ino]
+            copy, _ = await self._pass(stage, made, kept)
+            moved = [each for each, one, _ in changed if one.ino]
+            replaced = [each for each, _, other in changed if other.ino]
+            await self._changes.publish_files(stage, parent, moved, replaced)
+        return copy
 
     async def _restore_directory(self, parent: int, name: bytes, source: Entry, target: Entry) -> bool:
         """If the directory must return in one step, restores or skips it, and returns True."""

@@ -1,6 +1,7 @@
 """Compares forge/ between two revisions. It reads no objects, so repacking is no change."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
+from typing import NamedTuple
 
 from aspenfs.features.forge.core import policy_file, rows
 from aspenfs.features.forge.core.names import PATCHES
@@ -22,36 +23,66 @@ from aspenfs.stored.actions import ADDED, MODIFIED, REMOVED, RENAMED
 from aspenfs.stored.job import Diff, PagedRows, paired, rows_below
 
 
+class _Side(NamedTuple):
+    """A repository at one of the two revisions."""
+
+    name: bytes
+    id: bytes
+    settings: RepositorySettings
+
+
 async def diff(job: Diff) -> None:
+    """Reports the repositories that were removed, renamed, changed or added.
+
+    Each old repository is paired with the new one of its id, or else with a restored copy of the same name.
+    An old one without a partner was removed, and a new one without a partner was added.
+    """
     report = job.report
-    before, after = await ids_by_name(job.old, report), await ids_by_name(job.new, report)
-    names_after = {identity: name for name, identity in after.items()}
+    before = await ids_by_name(job.old, report)
+    after = await ids_by_name(job.new, report)
+    unpaired = {identity: name for name, identity in after.items()}
     touched = {key[3 : 3 + rows.ID_BYTES] for key in job.changed if key.startswith(rows.KEYSPACE)}
     for name, old_id in before.items():
         await report.pause()
-        new_id, old = old_id if old_id in names_after else after.get(name, b""), _settings(job.old, old_id)
-        new = _settings(job.new, new_id)
-        is_copy = new_id != old_id  # which a restore has made, if it has the same time of creation
-        if (
-            not old
-            or not new
-            or (is_copy and (old.created_ns != new.created_ns or new_id in before.values()))
-        ):
-            if subject_of(name, job.names) is not None:
-                await report.note(REMOVED, path_of(name))
-            continue
-        new_name = names_after.pop(new_id)
-        wanted = [one for either in (new_name, name) if (one := subject_of(either, job.names)) is not None]
-        if wanted and new_name != name:
-            await report.note(RENAMED, path_of(new_name), old_path=path_of(name))
-        if wanted and (is_copy or old_id in touched or new.kind == PIJUL or _has_first_counts(job, new_id)):
-            async for action, subject, shown in _changes(job, old_id, new_id, old, new):
-                if is_within(subject, wanted[0]):
-                    await report.note(action, path_of(name if action == REMOVED else new_name, shown))
-    for name in names_after.values():
+        new_id = old_id if old_id in unpaired else after.get(name, b"")
+        old = _side(job.old, name, old_id)
+        new = _side(job.new, unpaired.get(new_id, b""), new_id)
+        if old and new and _is_same_repository(old, new, before.values()):
+            del unpaired[new_id]
+            await _report_pair(job, old, new, is_touched=old_id in touched)
+        elif subject_of(name, job.names) is not None:
+            await report.note(REMOVED, path_of(name))
+    for name in unpaired.values():
         if subject_of(name, job.names) is not None:
             await report.note(ADDED, path_of(name))
         await report.pause()
+
+
+def _side(source: PagedRows, name: bytes, identity: bytes) -> _Side | None:
+    settings = _settings(source, identity)
+    return _Side(name, identity, settings) if settings else None
+
+
+def _is_same_repository(old: _Side, new: _Side, old_ids: Collection[bytes]) -> bool:
+    """Whether `new` is `old` or a restored copy of it, which has a new id and the same time of creation."""
+    if new.id == old.id:
+        return True
+    return old.settings.created_ns == new.settings.created_ns and new.id not in old_ids
+
+
+async def _report_pair(job: Diff, old: _Side, new: _Side, *, is_touched: bool) -> None:
+    """Reports the rename and the changes of a repository, if the job asks for either of its names."""
+    wanted = [one for name in (new.name, old.name) if (one := subject_of(name, job.names)) is not None]
+    if not wanted:
+        return
+    if new.name != old.name:
+        await job.report.note(RENAMED, path_of(new.name), old_path=path_of(old.name))
+    is_copy = new.id != old.id
+    may_differ = is_copy or is_touched or new.settings.kind == PIJUL or _has_first_counts(job, new.id)
+    if may_differ:
+        async for action, subject, shown in _changes(job, old.id, new.id, old.settings, new.settings):
+            if is_within(subject, wanted[0]):
+                await job.report.note(action, path_of(old.name if action == REMOVED else new.name, shown))
 
 
 def _settings(source: PagedRows, identity: bytes) -> RepositorySettings | None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from aspenfs.features.kv.tree.attributes import is_symlink
 from aspenfs.features.kv.tree.inodes import DirectoryInode
-from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, MeteredRows, components
+from aspenfs.features.kv.tree.key_space import MARKERS, Component, KeySpace, MeteredRows, components
 from aspenfs.limits import MIB, NAME_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Record
@@ -37,12 +37,41 @@ def entries(
 ) -> Iterator[tuple[Position, Record | None]]:
     """Yields a directory's entries after `position`, each as its position and its record, which is None for a
     directory.
+
+    A component that is both a key and a directory is listed as the directory. One that is too long for a name
+    is reached through the continuation directory of its first piece, which is listed once for all components
+    that share it.
     """
-    prefix, least = directory.prefix, directory.name_bytes_min
+    prefix = directory.prefix
+    least = directory.name_bytes_min
     after = None if position is None or position[1] == _VALUE else position[0]
     keys = components(rows or space.store, KEYS + prefix, after)
     markers = components(rows or space.store, MARKERS + prefix, after)
-    key, marker = next(keys, None), next(markers, None)
+    for raw, record, below, continued in _merged(keys, markers):
+        # A short component outside a continuation is within all limits, so it is not measured.
+        size = escaped_bytes(raw) if least or len(raw) >= PIECE_RAW_BYTES_MIN else 0
+        if size >= PIECE_BYTES and (piece := first_piece(raw)) != raw:
+            # The continuation comes before the first component that extends `piece`, too long or not.
+            here = (piece, _CONTINUED)
+            if (position is None or position < here) and space.is_directory(prefix + piece):
+                yield here, None
+                position = here
+        if least <= size <= NAME_BYTES_MAX and (below or record is not None):
+            position = (raw, _WHOLE)
+            yield position, None if below else record
+        if continued and first_piece(raw) == raw:
+            position = (raw, _CONTINUED)
+            yield position, None
+
+
+def _merged(
+    keys: Iterator[Component], markers: Iterator[Component]
+) -> Iterator[tuple[bytes, Record | None, bool, bool]]:
+    """Yields each component of the keys and the markers once, in order: the component, the record of its key,
+    whether any key or marker is below it, and whether it has the marker of a continuation.
+    """
+    key = next(keys, None)
+    marker = next(markers, None)
     while key is not None or marker is not None:
         record: Record | None = None
         below = continued = False
@@ -58,19 +87,7 @@ def entries(
             marker = next(markers, None)
         if key is not None and key[0] == raw:
             key = next(keys, None)
-        size = escaped_bytes(raw) if least or len(raw) >= PIECE_RAW_BYTES_MIN else 0
-        if size >= PIECE_BYTES and (piece := first_piece(raw)) != raw:
-            # The first of those whose names begin with `piece`, long or not.
-            here = (piece, _CONTINUED)
-            if (position is None or position < here) and space.is_directory(prefix + piece):
-                yield here, None
-                position = here
-        if least <= size <= NAME_BYTES_MAX and (below or record is not None):
-            position = (raw, _WHOLE)
-            yield position, None if below else record
-        if continued and first_piece(raw) == raw:
-            position = (raw, _CONTINUED)
-            yield position, None
+        yield raw, record, below, continued
 
 
 def list_names(

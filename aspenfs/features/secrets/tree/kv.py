@@ -476,27 +476,20 @@ class KvSecretsView(EngineView, WrittenView):
         self._directories.make(path)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
-        """Deleted secrets keep their history, so their directory is only hidden: on all hosts, or below
+        """Removes a directory, after checking that it exists, is empty, and that the caller may remove it.
+
+        Deleted secrets keep their history, so their directory is only hidden: on all hosts, or below
         `levels.SECRET_DIRECTORIES` on this mount.
         """
-        has_history, is_stored = self._has_below(path), self._stored.has(path)
+        has_history = self._has_below(path)
+        is_stored = self._stored.has(path)
         if not (has_history or is_stored or path in self._empty):
             raise errors.NotFound(path)
-        if has_history:
-            may_know = path and who.may(SecretsOperation.LIST, self._directory(path))
-            if not may_know or await self.exists(path) or await self._folders.has_live_below(path):
-                raise errors.DirectoryNotEmpty(path)
-        if self._unstored_in(path) or self._stored.below(path, limit=1):
-            raise errors.DirectoryNotEmpty(path)
-        data = self._data(path)
-        may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
-        is_own = may_make and (not is_stored or await self._stored.is_made_by(path, who.identity))
-        delete = SecretsOperation.DELETE
-        may_delete = who.may(delete, data) or who.may_all(delete, f"{data}/")
-        if not (is_own or may_delete):
-            who.require(delete, data)
+        await self._check_empty(who, path, has_history=has_history)
+        may_delete = await self._check_may_remove(who, path, is_stored=is_stored)
         if is_stored:
             with who.record(SecretsOperation.DELETE, self._directory(path)):
+                # Somebody else may have removed the directory and made it anew since the check.
                 only_of = None if may_delete else who.identity
                 await self._stored.remove(path, has_history=has_history, only_of=only_of)
         elif has_history and self._core is not None and await stores_directories(self._core.store):
@@ -507,6 +500,29 @@ class KvSecretsView(EngineView, WrittenView):
         self._empty.pop(path, None)
         self._moves = deque((move for move in self._moves if move[0] != path), _MOVES_MAX)
         await self._keep_above(path)
+
+    async def _check_empty(self, who: Authorizer, path: str, *, has_history: bool) -> None:
+        """Raises DirectoryNotEmpty. Only a caller who may list it learns that all its secrets are deleted."""
+        if has_history:
+            may_know = path and who.may(SecretsOperation.LIST, self._directory(path))
+            if not may_know or await self.exists(path) or await self._folders.has_live_below(path):
+                raise errors.DirectoryNotEmpty(path)
+        if self._unstored_in(path) or self._stored.below(path, limit=1):
+            raise errors.DirectoryNotEmpty(path)
+
+    async def _check_may_remove(self, who: Authorizer, path: str, *, is_stored: bool) -> bool:
+        """Raises unless the caller may remove a directory. Returns whether that is by the right to delete.
+
+        The right to create is enough for a directory that the caller has made, or whose maker is not stored.
+        """
+        data = self._data(path)
+        may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
+        is_own = may_make and (not is_stored or await self._stored.is_made_by(path, who.identity))
+        delete = SecretsOperation.DELETE
+        may_delete = who.may(delete, data) or who.may_all(delete, f"{data}/")
+        if not (is_own or may_delete):
+            who.require(delete, data)
+        return may_delete
 
     async def remove(self, who: Authorizer, path: str) -> None:
         secret = await self._changeable(who, path)

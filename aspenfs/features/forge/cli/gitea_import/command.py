@@ -408,50 +408,33 @@ class _Import:
     # --- items ---
 
     def _import_item(self, issue: Json, comments: Sequence[Json], former_stamp: bytes | None) -> None:
-        number, known_notes, pull = issue["number"], len(self._notes), None
+        """Imports one issue or pull request, unless its stamp shows that an earlier run has done so.
+
+        The *stamp* is a digest of what the source's lists show of the item. The item is converted, stored and
+        compared with the source. Its stamp is stored last, and only if nothing is left to report, so that the
+        next run reads an interrupted or incomplete item again.
+        """
+        number = issue["number"]
+        known_notes = len(self._notes)
+        pull = None
         item, entries = self._converter.item(issue)
         entries += self._converter.comments(number, comments)
-        self._losses.add_fields("issue", number, issue)
-        self._losses.add_fields("comment", number, *comments)
-        if issue["state"] == "open" and self._source.count(f"/issues/{number}/dependencies"):
-            self._losses.add("dependencies", number)
+        self._note_losses(number, issue, comments)
         shown = _EDITION, item, entries, issue["state"], self._heads.get(number)
         stamp = sha256(msgpack.packb(shown)).digest()[:16]
-        # Gitea's lists do not show that a thread was resolved or edited.
-        if stamp == former_stamp and not (
-            issue.get("pull_request") and (issue["state"] == "open" or self._prunes)
-        ):
+        if stamp == former_stamp and not self._must_read_threads(issue):
             self._counts["unchanged"] += 1
             return
         if issue.get("pull_request"):
-            pull = self._source.get(f"/pulls/{number}")
-            reviews = [review for review, _ in self._source.listing(f"/pulls/{number}/reviews")]
-            self._add_fields(
-                "pull request", number, {name: pull[name] for name in pull.keys() - issue.keys()}
-            )
-            self._add_fields("review", number, *reviews)
+            pull, reviews = self._read_pull(number, issue)
             item, verdicts, on_lines = self._patch(item, pull, reviews)
             entries += [*verdicts, *self._dismissals(number, reviews)]
         entries.append(self._state(issue, pull))
         entries.sort(key=lambda entry: entry.created_ns)
         stored = self._call("item", item=item).result
-        changed = stored["changed"]
-        for start in range(0, len(entries), _BATCH):
-            changed += self._call("entries", number=number, entries=entries[start : start + _BATCH]).result[
-                "changed"
-            ]
+        changed = stored["changed"] + self._store_entries(number, entries)
         if pull and pull["state"] == "open":
-            # The field requested_reviewers can also list those who have answered.
-            latest = {
-                self._converter.person(one["user"]): one["state"]
-                for one in reviews
-                if one.get("user") and one["state"] not in ("PENDING", "COMMENT")
-            }
-            state = {
-                "is_draft": pull.get("draft"),
-                "reviewers": [name for name in latest if latest[name] == _REQUEST],
-            }
-            changed += self._call("entries", number=number, entries=[], **state).result["changed"]
+            changed += self._store_review_state(number, pull, reviews)
         if stored["number"] != number:
             self._changes[f"#{number} has the number {stored['number']} here, where its own was taken"] = None
         if len(self._notes) > known_notes:
@@ -463,8 +446,53 @@ class _Import:
         )
         if is_whole and not has_deleted and number not in self._unfinished:
             self._call("finish", number=number, stamp=stamp)
-        new = "new patches" if item.versions else "new issues"
-        self._counts[new if stored["is_new"] else "updated" if changed else "unchanged"] += 1
+        self._count_item(item, is_new=stored["is_new"], is_changed=bool(changed))
+
+    def _note_losses(self, number: int, issue: Json, comments: Sequence[Json]) -> None:
+        self._losses.add_fields("issue", number, issue)
+        self._losses.add_fields("comment", number, *comments)
+        if issue["state"] == "open" and self._source.count(f"/issues/{number}/dependencies"):
+            self._losses.add("dependencies", number)
+
+    def _must_read_threads(self, issue: Json) -> bool:
+        """Whether an equal stamp is not enough: Gitea's lists hide that a thread was resolved or edited."""
+        return bool(issue.get("pull_request")) and (issue["state"] == "open" or self._prunes)
+
+    def _read_pull(self, number: int, issue: Json) -> tuple[Json, list[Json]]:
+        """Returns a pull request and its reviews, and notes their fields that are not imported."""
+        pull = self._source.get(f"/pulls/{number}")
+        reviews = [review for review, _ in self._source.listing(f"/pulls/{number}/reviews")]
+        self._add_fields("pull request", number, {name: pull[name] for name in pull.keys() - issue.keys()})
+        self._add_fields("review", number, *reviews)
+        return pull, reviews
+
+    def _store_entries(self, number: int, entries: Sequence[SourceEntry]) -> int:
+        """Stores an item's entries in batches. Returns 0 if nothing has changed."""
+        changed = 0
+        for start in range(0, len(entries), _BATCH):
+            batch = entries[start : start + _BATCH]
+            changed += self._call("entries", number=number, entries=batch).result["changed"]
+        return changed
+
+    def _store_review_state(self, number: int, pull: Json, reviews: Sequence[Json]) -> int:
+        """Stores whether a patch is a draft, and its awaited reviewers. Returns 0 if nothing has changed."""
+        # The field requested_reviewers can also list those who have answered.
+        latest = {
+            self._converter.person(one["user"]): one["state"]
+            for one in reviews
+            if one.get("user") and one["state"] not in ("PENDING", "COMMENT")
+        }
+        state = {
+            "is_draft": pull.get("draft"),
+            "reviewers": [name for name in latest if latest[name] == _REQUEST],
+        }
+        return int(self._call("entries", number=number, entries=[], **state).result["changed"])
+
+    def _count_item(self, item: SourceItem, *, is_new: bool, is_changed: bool) -> None:
+        if is_new:
+            self._counts["new patches" if item.versions else "new issues"] += 1
+        else:
+            self._counts["updated" if is_changed else "unchanged"] += 1
 
     def _add_fields(self, kind: str, number: int, *answers: Json) -> None:
         if self._losses.add_fields(kind, number, *answers):

@@ -7,6 +7,7 @@ together with the patch's own refs.
 
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final
 from urllib.parse import unquote_plus
@@ -58,6 +59,54 @@ def is_patch_option(option: str) -> bool:
     return option.partition("=")[0] in OPTIONS
 
 
+@dataclass
+class _PatchUpdate:
+    """A patch as a push leaves it, with the events that lead there. A `body` of None keeps the stored one.
+
+    The event "opened" of a new patch also stands for its source branch and its first revision.
+    """
+
+    item: TrackerItem
+    body: str | None
+    author: str
+    now_ns: int
+    is_new: bool
+    events: list[ItemEvent] = field(default_factory=list)
+
+    @property
+    def action(self) -> str:
+        if self.is_new:
+            return "opened"
+        return "updated" if self.events else "unchanged"
+
+    def note(self, action: str, **details: str) -> None:
+        self.events.append(ItemEvent(action, self.author, self.now_ns, details))
+
+    def set_draft(self, is_draft: bool) -> None:
+        if self.item.is_draft != is_draft:
+            self.item = self.item.with_draft(is_draft)
+            self.note("drafted" if self.item.is_draft else "ready")
+
+    def follow(self, source: str, marks: dict[str, str]) -> None:
+        self.item = self.item._replace(marks=(*self.item.marks, *marks.values()))
+        if not self.is_new:
+            self.note("linked", source=source)
+
+    def revise(self, commit: str, base: bytes, marks: dict[str, str]) -> list[RefChange]:
+        """Adds a revision, unless the commit is the head already. Returns the changes of the patch's refs."""
+        item = self.item
+        if item.head == commit:
+            return []
+        revision = PatchRevision(len(item.revisions) + 1, commit, base.decode(), self.author, self.now_ns)
+        changes = _refs(item, revision)
+        # A mark begins with its kind, and the newest one of each kind is kept.
+        kept = {mark.partition(" ")[0]: mark for mark in (*item.marks, *marks.values())}
+        self.item = item._replace(revisions=(*item.revisions, revision), marks=tuple(kept.values()))
+        if not self.is_new:
+            self.note("revised", revision=str(revision.number), commit=commit)
+        return changes
+
+
 class PatchPush:
     """A push of one ref below refs/for/. It is reused across retries, so it allocates at most one patch
     number.
@@ -100,68 +149,80 @@ class PatchPush:
             )
 
     async def plan(self, plan: TxnBuilder, now_ns: int) -> tuple[list[RefChange], PatchPushResult]:
-        """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher."""
-        repository, author, commit = self._repository, self._who.name, self._commit.decode()
+        """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher.
+
+        It finds the open patch that the push updates, or else numbers a new one. Then it applies the push
+        options, the source branch and the commit, and collects events for the patch's history. A push without
+        an event writes nothing.
+        """
+        repository = self._repository
+        commit = self._commit.decode()
         if (draft := self._options.get("draft")) == "yes":
             await repository.store.require_level(levels.DRAFTS)
-        base = repository.refs.get(self._ref)
-        if self._trial and (pending := self._trial(self._ref)) and pending.old == base:
-            base = pending.new or base
-        if base is None or base.startswith(SYMBOLIC):
-            raise errors.Stale(f"the branch {self._branch} was deleted")
+        base = self._base()
         content = await read_commit(repository, self._commit)
         if await is_ancestor(repository, self._commit, base):
             raise errors.InvalidArgument(f"no new commits: {self._branch} contains {commit[:12]} already")
         subject, description = split_message(parse_commit(self._commit, content).message)
         if self._source:
-            marks, former = {"source": SOURCE_MARK + self._source}, self._find_for_source(plan)
+            marks = {"source": SOURCE_MARK + self._source}
+            former = self._find_for_source(plan)
         else:
             marks = self._marks(content, description)
             former = await self._find(plan, base, marks)
-        title, body = self._options.get("title"), self._options.get("description")
         if former is None:
             self._number = self._number or await self._issues.take_number()
-            item = TrackerItem(
-                self._number,
-                PATCH,
-                title or subject or commit[:12],
-                author,
-                now_ns,
-                branch=self._branch,
-                topic=self._options["topic"],
-            )
-            events, body = [ItemEvent("opened", author, now_ns, {})], description if body is None else body
+            update = self._opened(subject, description, now_ns)
         else:
-            item, events = former._replace(title=title or former.title), []
-            if item.title != former.title:
-                events.append(ItemEvent("retitled", author, now_ns, {"old": former.title, "new": item.title}))
-            if body not in (None, self._issues.body(item.number)):
-                events.append(ItemEvent("edited", author, now_ns, {}))
-        if draft and item.is_draft != (draft == "yes"):
-            item = item.with_draft(draft == "yes")
-            events.append(ItemEvent("drafted" if item.is_draft else "ready", author, now_ns, {}))
-        changes = []
-        if self._source and item.source != self._source:
-            item = item._replace(marks=(*item.marks, *marks.values()))
-            self._issues.check_may_follow(plan, item)
-            if former is not None:
-                events.append(ItemEvent("linked", author, now_ns, {"source": self._source}))
-        if item.head != commit:
-            revision = PatchRevision(len(item.revisions) + 1, commit, base.decode(), author, now_ns)
-            changes = _refs(item, revision)
-            kept = {mark.partition(" ")[0]: mark for mark in (*item.marks, *marks.values())}
-            item = item._replace(revisions=(*item.revisions, revision), marks=tuple(kept.values()))
-            if former is not None:
-                details = {"revision": str(revision.number), "commit": commit}
-                events.append(ItemEvent("revised", author, now_ns, details))
-        if events:
-            if not self._who.was(item.author, item.created_ns) and not repository.settings.may_write(
-                self._who
-            ):
-                raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
-            self._issues.write(plan, former, item, events, body)
-        action = "opened" if former is None else "updated" if events else "unchanged"
-        return changes, PatchPushResult(self._name, item.number, len(item.revisions), action)
+            update = self._edited(former, now_ns)
+        if draft:
+            update.set_draft(draft == "yes")
+        if self._source and update.item.source != self._source:
+            update.follow(self._source, marks)
+            self._issues.check_may_follow(plan, update.item)
+        changes = update.revise(commit, base, marks)
+        item = update.item
+        if update.events:
+            self._check_may_update(item)
+            self._issues.write(plan, former, item, update.events, update.body)
+        return changes, PatchPushResult(self._name, item.number, len(item.revisions), update.action)
+
+    def _base(self) -> bytes:
+        """Returns the tip of the target branch. A dry run takes the one that the same push will give it."""
+        base = self._repository.refs.get(self._ref)
+        if self._trial and (pending := self._trial(self._ref)) and pending.old == base:
+            base = pending.new or base
+        if base is None or base.startswith(SYMBOLIC):
+            raise errors.Stale(f"the branch {self._branch} was deleted")
+        return base
+
+    def _opened(self, subject: str, description: str, now_ns: int) -> _PatchUpdate:
+        """Begins a new patch. The commit's message gives the texts that the push options lack."""
+        author = self._who.name
+        title = self._options.get("title") or subject or self._commit.decode()[:12]
+        item = TrackerItem(
+            self._number, PATCH, title, author, now_ns, branch=self._branch, topic=self._options["topic"]
+        )
+        body = self._options.get("description", description)
+        update = _PatchUpdate(item, body, author, now_ns, is_new=True)
+        update.note("opened")
+        return update
+
+    def _edited(self, former: TrackerItem, now_ns: int) -> _PatchUpdate:
+        """Begins the update of a patch. Only push options change its texts."""
+        item = former._replace(title=self._options.get("title") or former.title)
+        body = self._options.get("description")
+        update = _PatchUpdate(item, body, self._who.name, now_ns, is_new=False)
+        if item.title != former.title:
+            update.note("retitled", old=former.title, new=item.title)
+        if body not in (None, self._issues.body(item.number)):
+            update.note("edited")
+        return update
+
+    def _check_may_update(self, item: TrackerItem) -> None:
+        is_author = self._who.was(item.author, item.created_ns)
+        if not is_author and not self._repository.settings.may_write(self._who):
+            raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
 
     def _marks(self, content: bytes, description: str) -> dict[str, str]:
         """Returns the lookup keys that tie this push to a patch, strongest first: topic, Change-Id, amended

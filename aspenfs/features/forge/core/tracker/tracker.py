@@ -229,6 +229,8 @@ class Tracker(IssueStore):
     ) -> TrackerItem:
         """Sets the given fields of an issue or patch. Raises Stale if a field no longer has its `expected`
         value. Only open patches take `target` and `draft`, which need `levels.DRAFTS`.
+
+        Each field that really changes adds an event to the history, and without an event nothing is written.
         """
         title = None if title is None else check_line("title", title)
         body = None if body is None else check_text("body", body)
@@ -237,21 +239,15 @@ class Tracker(IssueStore):
             await self._require_drafts(number, who)
 
         def build(plan: TxnBuilder) -> None:
-            former, events = self.item(number), []
+            former = self.item(number)
+            events = []
             self._check_editor(former, who)
-            now = {
-                "title": former.title,
-                "body": self.body(number),
-                "state": former.state,
-                "target": former.branch,
-            }
-            for field, value in (expected or {}).items():
-                if now[check_choice("expected", field, list(now))] != check_text(field, value):
-                    raise errors.Stale(f"the {field} of {former.kind} {number} has changed: read it again")
+            former_body = self.body(number)
+            self._check_expected(former, former_body, expected or {})
             item = former._replace(title=title or former.title, state=state or former.state)
             if item.title != former.title:
                 events.append(self._event("retitled", who, old=former.title, new=item.title))
-            if body not in (None, now["body"]):
+            if body not in (None, former_body):
                 events.append(self._event("edited", who))
             if target is not None and (branch := self._target(target)) != self._open_patch(number).branch:
                 item = self.retargeted(plan, item, branch)
@@ -260,22 +256,46 @@ class Tracker(IssueStore):
                 item = item.with_draft(draft)
                 events.append(self._event("drafted" if draft else "ready", who))
             if item.state != former.state:
-                if former.state == MERGED:
-                    raise errors.InvalidArgument(f"patch {number} is merged, and stays so")
-                if item.kind == PATCH and state == OPEN:
-                    self._require_refs(plan, item)
-                    if item.source:
-                        self.check_may_follow(plan, item)
-                events.append(self._event("closed" if state == CLOSED else "reopened", who))
+                events.append(self._change_state(plan, former, item, who))
             if events:
                 self.write(plan, former, item, events, body)
 
         await self._commit(who, build)
-        if state == OPEN and (item := self.item(number)).source:
-            # The branch may have moved while the patch was closed. If it is gone, the patch keeps its head.
+        if state == OPEN:
+            await self._catch_up_with_source(number, who)
+        return self.item(number)
+
+    @staticmethod
+    def _check_expected(former: TrackerItem, body: str, expected: Mapping[str, str]) -> None:
+        """Raises Stale if somebody has changed a field since the editor read it."""
+        now = {
+            "title": former.title,
+            "body": body,
+            "state": former.state,
+            "target": former.branch,
+        }
+        for field, value in expected.items():
+            if now[check_choice("expected", field, list(now))] != check_text(field, value):
+                raise errors.Stale(f"the {field} of {former.kind} {former.number} has changed: read it again")
+
+    def _change_state(
+        self, plan: TxnBuilder, former: TrackerItem, item: TrackerItem, who: Principal
+    ) -> ItemEvent:
+        """Checks that an item may be closed or reopened, and returns the event for that."""
+        if former.state == MERGED:
+            raise errors.InvalidArgument(f"patch {item.number} is merged, and stays so")
+        if item.kind == PATCH and item.state == OPEN:
+            self._require_refs(plan, item)
+            if item.source:
+                self.check_may_follow(plan, item)
+        return self._event("closed" if item.state == CLOSED else "reopened", who)
+
+    async def _catch_up_with_source(self, number: int, who: Principal) -> None:
+        """Revises a reopened patch whose branch has moved meanwhile. If that is gone, it keeps its head."""
+        item = self.item(number)
+        if item.source:
             with suppress(errors.InvalidArgument, errors.NotPermitted, errors.TooLarge, errors.Stale):
                 await self.open_patch(who, item.source, item.branch)
-        return self.item(number)
 
     def _check_editor(self, item: TrackerItem, who: Principal) -> None:
         self._require(self.may_edit(item, who), who, "is neither its author nor a writer")

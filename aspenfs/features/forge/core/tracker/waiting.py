@@ -6,7 +6,6 @@ the items that have changed since. Nothing is stored, so it also covers what old
 
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import suppress
-from functools import cache
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -53,6 +52,71 @@ class _Summary(NamedTuple):
     item: TrackerItem  # with its latest revision only
     authors: frozenset[tuple[str, int]]  # of all revisions, with their times
     open_threads: int
+
+
+class _UserView:
+    """Decides what the open items of one repository ask of one user. It serves a single request."""
+
+    def __init__(self, repository: Repository, who: Principal) -> None:
+        self._repository = repository
+        self._settings = repository.settings
+        self._who = who
+        self._name = who.name
+        self._issues = IssueStore(repository)
+        self._latest_ns = repository.former_names.latest_ns
+        self._reviews: dict[bytes, bool] = {}  # the answers of `_is_reviewer` so far, by branch
+
+    def groups_of(self, summary: _Summary) -> tuple[list[str], tuple[str, ...]]:
+        """Returns the groups in which an item waits, and the failed checks if it is the user's own patch.
+
+        A review is due if it was requested. It is also due for another's patch that is no draft, and whose
+        head the user has not reviewed, if the user has reviewed an earlier revision or reviews its branch.
+        """
+        item = summary.item
+        is_asked = not self._who.names.isdisjoint(self._issues.present_names(item, item.requested_reviewers))
+        groups = [ASSIGNED] if self._name in self._issues.assignees(item) else []
+        reviewed = {one.commit for one in item.reviews if self._was(one.author, one.created_ns)}
+        failed_checks: tuple[str, ...] = ()
+        is_own = any(self._was(*author) for author in summary.authors)
+        if is_own:
+            with_all_revisions = self._issues.item(item.number)
+            progress = progress_of(self._repository, with_all_revisions)
+            failed_checks = progress.failed_checks
+            if failed_checks or summary.open_threads or _has_objection_to_head(item):
+                groups.append(MEND)
+            elif progress.is_ready:
+                groups.append(READY)
+        elif item.kind == PATCH and item.head not in reviewed and not item.is_draft:
+            is_asked = is_asked or bool(reviewed) or self._is_reviewer(item.ref)
+        if is_asked:
+            groups.append(REVIEW)
+        return groups, failed_checks
+
+    def shown(self, summary: _Summary, failed_checks: tuple[str, ...]) -> WaitingItem:
+        item = summary.item
+        objectors = tuple(one.author for one in item.reviews if one.verdict == REQUEST_CHANGES)
+        since_ns = item.revisions[-1].created_ns if item.revisions else item.created_ns
+        facts = item.number, item.kind, item.title, item.author, since_ns
+        return WaitingItem(self._settings.name, *facts, objectors, summary.open_threads, failed_checks)
+
+    def _was(self, author: str, time_ns: int) -> bool:
+        """Whether the user had this name at that time. After the last change of any name, it is today's."""
+        return self._who.was(author, time_ns) if time_ns < self._latest_ns else author == self._name
+
+    def _is_reviewer(self, ref: bytes) -> bool:
+        """Whether the user reviews a branch. Writers do, unless each rule with approvals names reviewers."""
+        if ref not in self._reviews:
+            rules = rules_of(self._repository, self._settings, ref)
+            lists = [rule.reviewers for rule in rules if rule.approvals]
+            self._reviews[ref] = any(
+                allows(some, self._who) if some else self._settings.may_write(self._who)
+                for some in lists or [()]
+            )
+        return self._reviews[ref]
+
+
+def _has_objection_to_head(item: TrackerItem) -> bool:
+    return any(one.verdict == REQUEST_CHANGES and one.commit == item.head for one in item.reviews)
 
 
 class WaitingIndex:
@@ -124,40 +188,12 @@ class WaitingIndex:
         who: Principal,
         found: dict[str, list[WaitingItem]],
     ) -> None:
-        settings, name = repository.settings, who.name
-        issues, latest_ns = IssueStore(repository), repository.former_names.latest_ns
-
-        def was(author: str, time_ns: int) -> bool:
-            return who.was(author, time_ns) if time_ns < latest_ns else author == name
-
-        @cache
-        def is_reviewer(ref: bytes) -> bool:
-            lists = [rule.reviewers for rule in rules_of(repository, settings, ref) if rule.approvals]
-            return any(allows(some, who) if some else settings.may_write(who) for some in lists or [()])
-
-        for count, (item, authors, open_threads) in enumerate(summaries, 1):
-            objections = [one for one in item.reviews if one.verdict == REQUEST_CHANGES]
-            objectors = tuple(one.author for one in objections)
-            is_asked = not who.names.isdisjoint(issues.present_names(item, item.requested_reviewers))
-            groups = [ASSIGNED] if name in issues.assignees(item) else []
-            reviewed = {one.commit for one in item.reviews if was(one.author, one.created_ns)}
-            failed_checks: tuple[str, ...] = ()
-            if any(was(*author) for author in authors):
-                progress = progress_of(repository, issues.item(item.number))  # with all its revisions
-                failed_checks = progress.failed_checks
-                if failed_checks or open_threads or any(one.commit == item.head for one in objections):
-                    groups.append(MEND)
-                elif progress.is_ready:
-                    groups.append(READY)
-            elif item.kind == PATCH and item.head not in reviewed and not item.is_draft:
-                is_asked = is_asked or bool(reviewed) or is_reviewer(item.ref)
-            groups += [REVIEW] if is_asked else []
+        """Adds the items of one repository that wait for a user to their groups in `found`."""
+        view = _UserView(repository, who)
+        for count, summary in enumerate(summaries, 1):
+            groups, failed_checks = view.groups_of(summary)
             for group in groups:
-                since_ns = item.revisions[-1].created_ns if item.revisions else item.created_ns
-                facts = item.number, item.kind, item.title, item.author, since_ns
-                found[group].append(
-                    WaitingItem(settings.name, *facts, objectors, open_threads, failed_checks)
-                )
+                found[group].append(view.shown(summary, failed_checks))
             if not count % _STEP:
                 await self._pause()
 

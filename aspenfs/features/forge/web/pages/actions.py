@@ -67,7 +67,13 @@ async def _send(
 
 
 async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> str:
-    tracker, body, head = place.tracker, form.get("body", ""), form.get("head", "")
+    """Performs the action of the button that was pressed. Returns the URL fragment to show next, if any.
+
+    The button of a thread or line names its text field after a space.
+    """
+    tracker = place.tracker
+    body = form.get("body", "")
+    head = form.get("head", "")
     action, _, field = form.get("action", "").partition(" ")
     match action:
         case "comment":
@@ -79,7 +85,8 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
                 raise errors.InvalidArgument("comment: must not be empty")
             return fragment
         case "resolve" | "unresolve":
-            thread, state = number({"thread": field[5:]}, "thread"), RESOLVED if action == "resolve" else OPEN
+            thread = number({"thread": field[5:]}, "thread")
+            state = RESOLVED if action == "resolve" else OPEN
             await tracker.set_thread_state(item.number, thread, who, state, form.get(field, ""))
             form.pop(field, None)
             return f"#thread-{thread}"
@@ -96,7 +103,8 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             await tracker.edit_comment(item.number, comment, who, body, form.get("former_body", ""))
             return f"#comment-{comment}"
         case "labels" | "assignees" | "reviewers":
-            old, new = names_in(form.get(f"former_{action}", "")), names_in(form.get(action, ""))
+            old = names_in(form.get(f"former_{action}", ""))
+            new = names_in(form.get(action, ""))
             change = {"labels": tracker.label, "assignees": tracker.assign}.get(
                 action, tracker.request_review
             )
@@ -110,21 +118,7 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             await tracker.dismiss(item.number, who, form.get("reviewer", ""))
             return "#merge"
         case "merge":
-            if unsent.MESSAGE not in form:  # a page of release 0.5.0 has only the message
-                form[unsent.MESSAGE], body = form.pop(unsent.BODY, ""), ""
-            await tracker.merge(
-                item.number,
-                who,
-                head=head,
-                method=form.get("method", MERGE),
-                message=form[unsent.MESSAGE],
-                target=form.get("target"),
-                delete_branch="delete_branch" in form,
-            )
-            del form[unsent.MESSAGE]
-            await _send(place, item, who, form)
-            if body.strip():
-                await tracker.add_comment(item.number, who, body)
+            await _merge(place, item, who, form)
         case _ if action in VERDICTS:
             if action != WITHDRAW:  # the comments wait with a verdict that would be refused
                 tracker.check_shown(item.number, head, form.get("target"))
@@ -134,3 +128,25 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
         case _:
             raise errors.InvalidArgument("this page has no such form: reload it")
     return ""
+
+
+async def _merge(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> None:
+    """Merges a patch, and then sends the comments that were typed on its page."""
+    tracker = place.tracker
+    body = form.get("body", "")
+    if unsent.MESSAGE not in form:  # a page of release 0.5.0 has only the message
+        form[unsent.MESSAGE] = form.pop(unsent.BODY, "")
+        body = ""
+    await tracker.merge(
+        item.number,
+        who,
+        head=form.get("head", ""),
+        method=form.get("method", MERGE),
+        message=form[unsent.MESSAGE],
+        target=form.get("target"),
+        delete_branch="delete_branch" in form,
+    )
+    del form[unsent.MESSAGE]
+    await _send(place, item, who, form)
+    if body.strip():
+        await tracker.add_comment(item.number, who, body)
