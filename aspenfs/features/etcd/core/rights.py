@@ -36,7 +36,8 @@ def on_keys(capabilities: str, key: bytes, range_end: bytes = b"") -> Need:
     size = 0
     if range_end != b"\0":
         size = next((at for at, (a, b) in enumerate(zip(key, range_end, strict=False)) if a != b), len(key))
-        size += range_end == prefix_end(key[: size + 1])
+        if range_end == prefix_end(key[: size + 1]):  # all keys of the range share one more byte
+            size += 1
     return Need(capabilities.replace("read", "read list"), PREFIX, b"keys/" + key[:size])
 
 
@@ -45,7 +46,11 @@ def _on_contenders(capabilities: str, name: bytes) -> Need:
 
 
 def needs(method: str, request: Any) -> Iterator[Need]:
-    """Yields what one request needs. Raises KeyError for a method that is not listed here."""
+    """Yields what one request needs. Raises KeyError for a method that is not listed here.
+
+    A write that returns former values needs the right to read them. A transaction needs the rights of both
+    its branches, since either may run, and the right to read the keys that it compares.
+    """
     match method:
         case "Range":
             yield on_keys("read", request.key, request.range_end)
@@ -59,6 +64,7 @@ def needs(method: str, request: Any) -> Iterator[Need]:
             yield from (on_keys("read", one.key, one.range_end) for one in request.compare)
             for operation in (*request.success, *request.failure):
                 if field := operation.WhichOneof("choice"):
+                    # The field request_delete_range, for example, has a request of DeleteRange.
                     inner = field.removeprefix("request_").title().replace("_", "")
                     yield from needs(inner, getattr(operation, field))
         case "Compact":

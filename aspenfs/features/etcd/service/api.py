@@ -140,7 +140,8 @@ class EtcdApi:
 
     async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Returns the response of a method that has one. Raises EtcdError."""
-        self.call_count += method not in _WAITING
+        if method not in _WAITING:
+            self.call_count += 1
         began_ns, code = time.monotonic_ns(), ""
         try:
             if method == "Authenticate":

@@ -324,7 +324,8 @@ class FilesystemCheck:
         for key, record in self._rows(CHUNK_PREFIX):
             found = int.from_bytes(record.value[:8], "little", signed=True)
             right = self.references.get(key[3:], 0)
-            counted += right > 0
+            if right > 0:
+                counted += 1
             if found != right:
                 text = f"counted {found} times, named {right} times"
                 mend = merge(key, patch(0, layout.I64(right)))  # the chunk's location follows the count

@@ -61,6 +61,11 @@ class _Revision:
                 yield _event("create", [path], _mode(dirent))
 
     def of_inodes(self) -> Iterator[StreamEvent]:
+        """Yields the events "write" and "attributes", by comparing the old and the new row of each inode.
+
+        A file was written if its extents or its size have changed, and its new mtime is then no change of
+        attributes. A new inode is compared with itself, so it can yield only "write".
+        """
         parents = {change.key[3:11] for change in self._dirents}  # their times change with their entries
         for change in self._changes:
             number = change.key[3:]

@@ -110,7 +110,7 @@ class FileChanges:
             if isinstance(error.__cause__, type(error)):  # it has named a file in this stage
                 cause = error.__cause__
             if isinstance(error, errors.QuotaExceeded):
-                both = ", and for the present one until it is replaced" * bool(target.ino)
+                both = ", and for the present one until it is replaced" if target.ino else ""
                 raise type(error)(f"{path} was not restored: {cause}; make room for it{both}") from cause
             if isinstance(
                 error, errors.NoSpace | errors.TooManyLinks | errors.CrossTree | errors.NotSupported
@@ -245,7 +245,7 @@ class FileChanges:
                 continue
             if not self._is_dry_run:
                 await self._remove(parent, name, entry.is_directory)
-            await report.note(DELETED, entry.path + b"/" * entry.is_directory)
+            await report.note(DELETED, entry.path + (b"/" if entry.is_directory else b""))
 
     async def _remove(self, parent: int, name: bytes, is_directory: bool) -> None:
         remove = partial(self._tree.rmdir if is_directory else self._tree.unlink, parent, name)

@@ -98,6 +98,12 @@ class _Pass:
         return counts[RESTORED] + counts[OVERWRITTEN] + counts[DELETED]
 
     async def _restore(self, parent: int, name: bytes, source: Entry, target: Entry) -> None:
+        """Restores one name that the snapshot has, and reports the outcome.
+
+        A missing target is made, an equal one stays, and another one needs --overwrite. The entries of a
+        directory are queued for later. The copy of a file with several names is remembered, so that its other
+        names become hard links to it.
+        """
         job, ino, details = self._job, target.ino, {}
         copies = self.copies.get(source.ino, ())
         linked = ino if ino in copies else self._linkable(copies, parent)
@@ -120,13 +126,16 @@ class _Pass:
                 target = target._replace(ino=0)
             action, ino = OVERWRITTEN, await self._make(parent, name, source, target, linked)
         if source.is_directory:
+            # Otherwise a file that was skipped has the name, and nothing can be restored below it.
             if target.is_directory or not target.ino:
                 self._directories.append((source, source._replace(ino=ino)))
         elif ino and not linked and action != SKIPPED and self._old.inode(source.ino).nlink > 1:
             self.copies[source.ino], self.sources[ino] = (*copies, ino), source.ino
+            # An earlier copy exists, but a quota has prevented the link to it.
             if copies and (action != UNCHANGED or ino in self.parted):
                 self.separate.append(source.path)
-        await self._report.note(action, source.path + b"/" * source.is_directory, **details)
+        path = source.path + b"/" if source.is_directory else source.path
+        await self._report.note(action, path, **details)
 
     def _linkable(self, inodes: Sequence[int], parent: int) -> int:
         return next((ino for ino in inodes if self._changes.can_link(ino, parent)), 0)

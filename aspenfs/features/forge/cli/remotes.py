@@ -142,7 +142,9 @@ def _left_behind(listed: bytes) -> Iterator[str]:
 
 
 def _fetch(path: str, source: str, public: str, theirs: remotes.RemoteRefs) -> None:
-    options = ["--quiet", "--no-write-fetch-head", "--no-tags", *["--progress"] * os.isatty(2)]
+    options = ["--quiet", "--no-write-fetch-head", "--no-tags"]
+    if os.isatty(2):
+        options.append("--progress")
     with _closing_no_issues(path):
         fetched = run_git(path, "--git-dir=.", "fetch", *options, "--", source, *remotes.REFSPECS)
     if fetched is None:

@@ -321,7 +321,9 @@ class GitHistory:
         around a change. `paths`, if given, are the only ones compared. With `rebase`, `old` is rebased first;
         where that conflicts, the old side has git's conflict markers. The tree of `merge` replaces `new`.
         """
-        form = ["--binary" if binary else f"--unified={context}", *["--ignore-all-space"] * ignores_space]
+        form = ["--binary" if binary else f"--unified={context}"]
+        if ignores_space:
+            form.append("--ignore-all-space")
         return await self._compare(old, new, form, bytes_max, paths, rebase, merge)
 
     async def stat(self, old: bytes | None, new: bytes, merge: TrialMerge | None = None) -> GitOutput:

@@ -57,7 +57,7 @@ async def describe_broken_refs(path: Path, name: str, bare: str) -> list[str]:
         return []
     return [
         *(f"error: the history of {printable_ref(ref)} is incomplete, so clones fail\n" for ref in broken),
-        *["error: more refs may be affected\n"] * (len(broken) == BROKEN_REFS_MAX),
+        *(["error: more refs may be affected\n"] if len(broken) == BROKEN_REFS_MAX else []),
         "To add the missing objects from a repository that has them:\n",
         f"    git --git-dir {bare} fetch --refetch --no-tags PATH-OR-URL BRANCH\n",
         "If none has them, delete each of these refs, and then drop all unreachable objects:\n",

@@ -33,7 +33,9 @@ async def check_objects(
     Raises Corrupt if git finds a fault, and NotSupported if the host has no git.
     """
     settings = repository.settings
-    command = ["git", "fsck", "--no-dangling", "--no-progress", *["--strict"] * (settings.fsck != "objects")]
+    command = ["git", "fsck", "--no-dangling", "--no-progress"]
+    if settings.fsck != "objects":
+        command.append("--strict")
     async with scratch_in(directory) as scratch:
         path = scratch.pack_path(name) if index else scratch.loose_path(name)
         path.parent.mkdir(exist_ok=True)

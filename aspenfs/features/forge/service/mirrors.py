@@ -144,7 +144,12 @@ class _Update:
         self.since_ns = mirror.since_ns or mirror.tried_ns or forge.clock.time_ns()
 
     async def run(self) -> int:
-        """Fetches or pushes once, and returns the number of refs that changed."""
+        """Fetches or pushes once, and returns the number of refs that changed.
+
+        Both sides' refs are compared first, so that nothing is copied without need. After a fetch the refs
+        change in batches, and HEAD last. A ref that somebody has pushed here only moves forward, or those
+        commits would be lost. If refs were refused, it raises NotPermitted after changing the others.
+        """
         repository, mirror = self._repository, self._mirror
         async with scratch_in(self._host.directory) as empty:
             theirs = await _list(empty.path, mirror.address)

@@ -251,11 +251,15 @@ class RepositoriesRestore:
         elif overwrites:
             await self._change(OVERWRITTEN, path, change)
         else:
-            advice = ", and is restored only by this path, with --overwrite" * (subject == POLICY)
+            advice = ", and is restored only by this path, with --overwrite" if subject == POLICY else ""
             await self._report.note(SKIPPED, path, reason=DIFFERS + advice)
 
     async def _restore_refs(self, old: Repository, subject: bytes, live: Repository, to: bytes) -> None:
-        """Restores a ref or a folder of refs. Deletions come first, since they may free a name."""
+        """Restores a ref or a folder of refs. Deletions come first, since they may free a name.
+
+        It first decides about each ref, then brings back the objects that the new values need, and then
+        changes the refs one by one. A restore of all of refs/ leaves out those of patches.
+        """
         job, path = self._job, partial(path_of, live.settings.name.encode())
         wanted = {
             to + name.removeprefix(subject): value for name, value in _refs_within(old, subject).items()

@@ -30,6 +30,9 @@ class HooksMonitor:
         self._last_gap_ns = last_gap_ns
 
     def warnings(self) -> list[conditions.Finding]:
+        """Returns the findings of `_left_behind`, and one for each kind of trouble that any hook has: dead
+        letters, failing deliveries, recent gaps, lag, and no standby.
+        """
         hooks = {hook["name"]: hook for hook in self._described()}
         dead = {name: hook["dead"] for name, hook in hooks.items()}
         gaps = self._recent.among(

@@ -77,8 +77,14 @@ class Rewriter:
         self._made: set[bytes] = set()  # the directories that it has brought back
 
     async def write(self, key: bytes, value: PastValue, now: Record | None) -> Rewritten:
-        """Replaces `now`. Raises Conflict, AccessDenied, NotADirectory, or an error of the store."""
+        """Replaces `now`. Raises Conflict, AccessDenied, NotADirectory, or an error of the store.
+
+        It chooses the key's attributes, and builds the change with any missing directories, as the user or as
+        root. Then it takes from the mode the read bits that the value lacked, collects the commands that
+        would open the key again, and commits if the key is still `now`.
+        """
         space, then = self._space, value.record
+        # The present key is updated in place, unless either side is a symbolic link: then it is made anew.
         kept = None if now is None or is_symlink(now) or is_symlink(then) else now
         directories = self._directories(key, value.ended - 1) if now is None else {}
         missing = {prefix: one for prefix, one in directories.items() if not space.is_stored(prefix)}
@@ -104,6 +110,7 @@ class Rewriter:
             narrowed = self._within(owner, self._limits(key, value, directories))
             if narrowed != owner:
                 mode = stat.S_IMODE(narrowed.mode)
+                # These attributes are part of `change`.
                 attributes[MODE] = mode
                 notes.append(f"its mode becomes {mode:04o}, so that the value gets no new readers")
             path = path_of(key, is_directory=space.is_stored(key + b"/"))

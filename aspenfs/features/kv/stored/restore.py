@@ -99,6 +99,11 @@ class KeysRestore:
         self._batch_bytes = 0
 
     async def run(self) -> None:
+        """Restores a path, which can name a key, a directory, or both.
+
+        Markers hold the modes of directories, so they come before the keys that they guard: first the missing
+        ones above the path, then those below it. Surplus markers are deleted last.
+        """
         job, store = self._job, self._store
         (key, prefix), (new_key, new_prefix) = _target(job.names), _target(job.to)
         if not await self._exists(key, prefix):
@@ -141,6 +146,12 @@ class KeysRestore:
         return False
 
     async def _restore(self, key: bytes, source: Record | None, target: Record | None) -> None:
+        """Decides about one key or directory marker, and adds its change to the batch or reports why not.
+
+        `source` is the snapshot's row, and `target` the present one. A key with a lease on either side is
+        left alone. A restored row has the snapshot's value and attributes, except for those that belong to
+        the present: its lock, the time of its change, and the identity and age of a directory's mode.
+        """
         job, revision = self._job, 0 if target is None else target.mod_revision
         if source is None and (target is None or not job.deletes):
             return

@@ -108,7 +108,7 @@ def rollback(
     async def show(outcome: Outcome) -> None:
         report.add(outcome._asdict())
 
-    name = secret.name + "/" * path.endswith("/")
+    name = secret.name + ("/" if path.endswith("/") else "")
     job = SecretRollback(request, secret.mount, name, to_ns=to_ns, is_dry_run=dry_run)
 
     async def run() -> None:

@@ -212,6 +212,11 @@ class KvSecretsView(EngineView, WrittenView):
         await self._versions.load(path, names)
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
+        """Looks a path up: first among the fields of a secret, then as a directory, and last as a secret.
+
+        Each kind is hidden from a caller without a right to it. Fields need the right to read their secret,
+        whereas the secret itself also shows to those who may update it or list its directory.
+        """
         field = await self._field(path)
         if field is not None:
             secret, name, fields = field
@@ -240,6 +245,7 @@ class KvSecretsView(EngineView, WrittenView):
             size = self._versions.size(secret, metadata.current)
             found = value_file(size, newest.created_ns, reads=reads, writes=writes)
             return found._replace(lasts=not own and not newest.deletion_ns)
+        # No readable version is stored, so the file exists only while this caller is creating it.
         if not any(writer.writing.is_new for writer in own):
             raise errors.NotFound(path)
         return ViewStat(stat.S_IFREG | 0o600, len(own[-1].buffer), now_ns)

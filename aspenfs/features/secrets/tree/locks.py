@@ -175,6 +175,10 @@ class SecretLocks:
         """Surrounds the rename of a value, and sets `done` at its end. `number` is that of the new name, or
         None for a key, which takes its number along. `check_right` raises unless the caller may write the new
         name, or anybody could lock any name. Raises LockLost.
+
+        Before the rename, each open file that has not lost its locks gets the new name too, and the locks are
+        copied there. Afterwards it keeps only the new name, or only the former one if the rename was refused.
+        After an error of the cluster it keeps both.
         """
         await self._wait_for_renames(lambda: (path, new_path))
         manager, fence = self.manager, self._check(path)
@@ -205,7 +209,8 @@ class SecretLocks:
         finally:
             del self.renames[path], self.renames[new_path]
             done.set()
-        kept: dict[int, Names] = dict.fromkeys(self._at(new_path) if held else (), ())  # the replaced file's
+        # If locks have come along, the open files of the replaced value give up this name.
+        kept: dict[int, Names] = dict.fromkeys(self._at(new_path) if held else (), ())
         kept |= {handle: (new[handle],) for handle in old.keys() & self.files.keys()}
         for signal in [one for handle, names in kept.items() for one in self._keep(handle, *names)]:
             if signal is not None:

@@ -24,6 +24,12 @@ Place = SecretPlace | KeyPlace
 
 
 async def answer(visit: Visit, place: Place) -> WebPage | Response:
+    """Shows one page of a folder: its deleted keys, the results of a search, or its entries.
+
+    A visitor who may not list the folder, but has rights below it, sees the entries that those rights name.
+    Details are shown only for values that the visitor may read. One name more than fits is fetched, to learn
+    whether another page follows.
+    """
     who, folder, words = place.who, place.name, visit.query.get("q", "").casefold().split()
     if name := visit.query.get("open", "").strip():
         return redirect(address_of(place.top + folder + name, visit.section))
@@ -69,7 +75,8 @@ def _way(place: Place, folder: str) -> list[str]:
     for name in {*acl.named_in(place.path(folder)), *acl.named_in(place.listing(folder))}:
         with suppress(errors.InvalidArgument, errors.NameTooLong):  # a rule can name any text
             may_read = place.who.may(SecretsOperation.READ, place.path(folder + name))
-            found += [one for one in [name] * may_read + [f"{name}/"] if place.has(folder + one)]
+            candidates = [name, f"{name}/"] if may_read else [f"{name}/"]
+            found += [one for one in candidates if place.has(folder + one)]
     return sorted(found)
 
 

@@ -80,7 +80,7 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
             visit, "audit.search", name=name, count=_RECORDS, since=since, join=True, each_caller=True
         )
     except (errors.NotFound, errors.AccessDenied) as error:
-        return visit.paged([]) | {"notes": [str(error)] * isinstance(error, errors.AccessDenied)}
+        return visit.paged([]) | {"notes": [str(error)] if isinstance(error, errors.AccessDenied) else []}
     records, last = list[dict[str, Any]](), dict[tuple[str, bool], dict[str, Any]]()
     for page in pages:
         records += map(json.loads, page)

@@ -254,7 +254,7 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
         click.echo(f"{verb} {' to '.join(map(escape_bytes, paths.values()))}")
     entries: list[Any] = []
     reasons: set[str] = set()
-    would_be = "would be " * params["dry_run"]
+    would_be = "would be " if params["dry_run"] else ""
     with ProgressReporter(quiet=as_json) as progress:
 
         def receive(item: Any) -> None:
@@ -278,7 +278,8 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
         done = ", ".join(
             f"{count:,} {words.get(action, action)}" for action, count in counts.items() if count
         )
-        click.echo(f"{'a dry run ' * params['dry_run']}from {result['snapshot']}: {done or 'nothing'}")
+        dry_run_note = "a dry run " if params["dry_run"] else ""
+        click.echo(f"{dry_run_note}from {result['snapshot']}: {done or 'nothing'}")
         if DIFFERS in reasons:
             click.echo("aspen: --overwrite replaces what differs; --to restores it beside", err=True)
     if counts[SKIPPED]:

@@ -73,7 +73,11 @@ def null_ended(descriptor: int) -> Iterator[list[InputRecord]]:
 
 
 def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[InputRecord]]:
-    """Yields the lines of a stream, as many at a time as have arrived. The last one needs no newline."""
+    """Yields the lines of a stream, as many at a time as have arrived. The last one needs no newline.
+
+    The stream is read as text with `is_text`, after a byte order mark of UTF-16 or UTF-32, or if it has keys
+    and looks like UTF-16. Otherwise its bytes stay as they are, and at most one note suggests --text.
+    """
     start = b""
     while len(start) < _START_BYTES and not _shows_encoding(start) and (data := os.read(descriptor, MIB)):
         start += data

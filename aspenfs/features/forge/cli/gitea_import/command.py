@@ -224,7 +224,11 @@ class _Import:
     def _begin(
         self, about: Json, options: Mapping[str, Any], head: bytes | None, last_number: int, *, existing: bool
     ) -> dict[int, bytes]:
-        """Creates the repository if it is missing. Returns the stamps of the items that it has imported."""
+        """Creates the repository if it is missing. Returns the stamps of the items that it has imported.
+
+        Only a new repository takes the source's settings and `options`. The daemon then records the source,
+        and returns what earlier runs have stored: the stamps, and the names that they gave to people.
+        """
         defaults, is_hidden = self._settings, not self._source.is_public(about)
         defaults["description"] = line(about.get("description"), DESCRIPTION_CHARS_MAX)
         defaults["readers"] = [] if is_hidden else ["*"]
@@ -251,6 +255,7 @@ class _Import:
                 people=self._converter.people,
             )
         except (errors.UpgradeNeeded, errors.InvalidArgument):
+            # A refused import leaves no empty repository behind.
             if is_new:
                 self._client.call("forge.delete", name=self._name)
             raise
@@ -277,14 +282,13 @@ class _Import:
             "--quiet",
             "--no-write-fetch-head",
             "--no-tags",
-            *["--progress"] * (os.isatty(2) and not quiet),
+            *(["--progress"] if os.isatty(2) and not quiet else []),
         ]
         if self._git("fetch", *options, "--stdin", "--", self._source.address, ids=ids, quiet=quiet) is None:
             return False
+        without_known = ["--not", "--branches"] if self._commits else []
         # It fails for a history that is cut off, of which `git fetch` only warns.
-        listed = self._git(
-            "rev-list", "--stdin", *["--not", "--branches"] * bool(self._commits), ids=ids, quiet=quiet
-        )
+        listed = self._git("rev-list", "--stdin", *without_known, ids=ids, quiet=quiet)
         self._commits.update((listed or b"").split())
         return listed is not None
 
@@ -519,7 +523,11 @@ class _Import:
     def _patch(
         self, item: SourceItem, pull: Json, listed: Sequence[Json]
     ) -> tuple[SourceItem, list[SourceEntry], list[Json]]:
-        """Returns a pull request with its reviewed versions and head, its reviews, and their comments."""
+        """Returns a pull request with its reviewed versions and head, its reviews, and their comments.
+
+        Its versions are the commits that reviews name, as far as they can still be fetched, and then its
+        head. The first one gets the time at which it was opened. Without a head it becomes an issue.
+        """
         number, source, converter = item.number, self._source, self._converter
         reviews = _submitted(listed)
         head = self._heads.get(number) or self._present(commit_id(pull["head"].get("sha")))
@@ -533,6 +541,7 @@ class _Import:
             earlier = [one for one in list(versions.items())[1 - VERSIONS_MAX :] if self._present(one[0])]
             (first, _), *later = [*earlier, (head, head_ns)]
             branch = pull["head"].get("ref") or ""
+            # Only an open pull request from the same repository, not from a fork, follows its branch.
             follows = pull["state"] == "open" and pull["head"].get("repo_id") == pull["base"].get("repo_id")
             item = item._replace(
                 branch=pull["base"]["ref"],
@@ -542,6 +551,7 @@ class _Import:
             )
         else:
             self._notes.append(f"the commits of #{number}, which the source has lost; it is an issue here")
+        # Each comment on a line is paired with its commit, which is empty if the head is lost.
         on_lines = [
             (
                 comment,

@@ -23,7 +23,12 @@ _USUAL: Final = (HEADS + DEFAULT_BRANCH.encode(), HEADS + b"master")  # the pref
 def adopt(
     repository: Repository, changes: Sequence[RefChange], who: Principal, now_ns: int
 ) -> tuple[RefChange, RepositorySettings] | None:
-    """Returns the change of HEAD and the new settings if `changes` move the default branch, else None."""
+    """Returns the change of HEAD and the new settings if `changes` move the default branch, else None.
+
+    An unchosen default can move in two cases. In a repository without branches, any new branch can take it.
+    Soon after a branch with an unusual name has done so, only `main` or `master` can. HEAD stays if the
+    changes create the branch that it names.
+    """
     settings, head = repository.settings, repository.refs.get(b"HEAD") or b""
     current = head.removeprefix(SYMBOLIC)
     is_first = current in _USUAL and not any(repository.refs.below(HEADS))
@@ -35,7 +40,8 @@ def adopt(
         for name, old, new in changes
         if name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
     ]
-    if settings.rules and not settings.may_administer(who):  # a writer leads no clone past the rules
+    if settings.rules and not settings.may_administer(who):
+        # A mere writer must not lead new clones to a branch of its choice that no rule protects.
         usual = current if is_first else _USUAL[0]
         created = [name for name in created if name == usual or rules_of(repository, settings, name)]
     candidates = [name for name in (current, *_USUAL) if name in created] + (created if is_first else [])

@@ -150,7 +150,8 @@ class Importer(IssueStore):
             if not plan.operations or (await self.store.txn(plan.compares, plan.operations)).succeeded:
                 break
         await self.repository.chunks.yield_to_loop()
-        self.changed += bool(plan.operations)
+        if plan.operations:
+            self.changed += 1
 
     def _read(self, plan: TxnBuilder, key: bytes) -> Any:
         """Returns the value of one of the import's rows, or None, and adds a compare that it stays so."""
@@ -663,7 +664,8 @@ def _checked_item(source: SourceItem) -> SourceItem:
 def _checked_entry(entry: SourceEntry) -> SourceEntry:
     check_choice("verdict", entry.verdict, ("", items.APPROVE, items.REQUEST_CHANGES))
     check_choice("state", entry.state, ("", *items.STATES))
-    _check_commits(*[entry.commit] * bool(entry.commit or entry.verdict))
+    if entry.commit or entry.verdict:
+        _check_commits(entry.commit)
     anchor = None if entry.anchor is None else LineAnchor(*entry.anchor)
     if anchor is not None:
         check_choice("side", anchor.side, items.SIDES)

@@ -344,7 +344,7 @@ class LocalFileTable:
         self.drop(path)
         self._known[path] = local
         self._count_lock(path, 1)
-        self.unfinished[local.uid] += not path.startswith(b"refs/")
+        self.unfinished[local.uid] += 0 if path.startswith(b"refs/") else 1
         above, name = posixpath.split(path)
         self._below.setdefault(above, set()).add(name)
         self.changes += 1
@@ -387,7 +387,7 @@ class LocalFileTable:
             return
         self._records.pop((self._id, path), None)
         self._count_lock(path, -1)
-        self.unfinished[local.uid] -= not path.startswith(b"refs/")
+        self.unfinished[local.uid] -= 0 if path.startswith(b"refs/") else 1
         above, name = posixpath.split(path)
         names = self._below[above]
         names.discard(name)

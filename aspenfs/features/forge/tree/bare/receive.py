@@ -279,6 +279,12 @@ class GitWriteHandler:
         return is_stored
 
     async def _store(self, file: LocalFile, new_path: bytes) -> bool:
+        """Acts on the name that git gives to a file that it has written. The result is that of `_arrives`.
+
+        The name tells what git means: a change of refs or settings, a derived file that is not needed, a file
+        that stays on this host for now, or an object to store. A pack is stored once its index has come too.
+        Any other name is refused.
+        """
         area = self.area
         self._check_own(file)
         file.check_kept()
@@ -306,9 +312,10 @@ class GitWriteHandler:
             pack = _PACK.fullmatch(new_path)
             if pack is not None and pack[3] == b"pack" and file.wait_for_index is None:
                 file.is_sealed = True
-                # While git looks whether all is connected.
+                # The pack is indexed while git checks that its objects are connected.
                 file.wait_for_index = area.host.begin_index(file.spool)
                 index_path = new_path.removesuffix(b"pack") + b"idx"
+                # If the index has got its final name first, this pack completes the pair.
                 if PACK_FILE.fullmatch(new_path) and (index := self.local.file(index_path)) is not None:
                     try:
                         return await self._take_pack(file, index, pack[2])

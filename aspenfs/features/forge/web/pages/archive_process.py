@@ -72,7 +72,7 @@ def _write_zip(source: tarfile.TarFile, output: IO[bytes]) -> None:
         for member, content in _members(source):
             name = member.name.encode(errors="surrogateescape").decode(errors="replace")
             moment = time.gmtime(min(max(member.mtime, _ZIP_TIMES_S[0]), _ZIP_TIMES_S[1]))
-            entry = zipfile.ZipInfo(name + "/" * member.isdir(), moment[:6])
+            entry = zipfile.ZipInfo(f"{name}/" if member.isdir() else name, moment[:6])
             kind = stat.S_IFDIR if member.isdir() else stat.S_IFLNK if member.issym() else stat.S_IFREG
             entry.external_attr = (kind | member.mode) << 16
             if content is None:

@@ -219,7 +219,9 @@ def matches(
         first = pattern.search(line) if len(line) > _FOUND_CHARS_MAX else None
         start = max(first.start() - _FOUND_CHARS_MAX // 3, 0) if first else 0
         end = start + _FOUND_CHARS_MAX
-        parts = map(escape, pattern.split("…" * (start > 0) + line[start:end] + "…" * (end < len(line))))
+        cut_before = "…" if start > 0 else ""
+        cut_after = "…" if end < len(line) else ""
+        parts = map(escape, pattern.split(cut_before + line[start:end] + cut_after))
         html = "".join(f"<b>{part}</b>" if at % 2 else part for at, part in enumerate(parts))
         files.setdefault(found[1], []).append((int(found[2]), Markup(revealed(html))))
     return files

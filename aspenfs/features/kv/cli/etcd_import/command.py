@@ -59,7 +59,7 @@ class KeyImport:
             revision, total = _read(source, prefix, spool, reporter)
             for verb, step in [
                 ("copying", self._copy),
-                *[("comparing", self._compare)] * (not self._dry_run),
+                *([] if self._dry_run else [("comparing", self._compare)]),
             ]:
                 spool.seek(0)
                 start, done = prefix, 0
@@ -87,7 +87,9 @@ class KeyImport:
         others = {one.key: one for one in keys}
         for record in self._records(start, end) if keys else ():
             if (one := others.get(record.key)) and record.value == one.value and not record.lease:
-                self._lost_leases += bool(others.pop(record.key).lease)
+                del others[record.key]
+                if one.lease:
+                    self._lost_leases += 1
         self.compared.update(keys=len(keys), equal=len(keys) - len(others))
         for key in sorted(others.keys() - self._noted):
             self._note(key, "differs", "it was changed here during the import")

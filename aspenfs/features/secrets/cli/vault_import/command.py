@@ -548,6 +548,8 @@ def _show(run: ImportRun, dry_run: bool, overwrites: bool) -> None:
     if dry_run:
         click.echo("nothing was written: --dry-run")
     elif any(count[DIFFERS] for count in run.counts.values()):
-        click.echo("what differs was left as it is here" + "; --overwrite replaces it" * (not overwrites))
+        click.echo(
+            "what differs was left as it is here" + ("" if overwrites else "; --overwrite replaces it")
+        )
     if deleted := sum(count[DELETED] for count in run.counts.values()):
         click.echo(f"not complete: of what the source has deleted, this cluster still has {deleted}")

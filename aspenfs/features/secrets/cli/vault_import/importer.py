@@ -309,7 +309,12 @@ class Importer:
         return not self._is_new(mount) and self._destination.find(path) is not None
 
     def secret(self, mount: MountPaths, path: str) -> ImportResult:
-        """Imports a KV version 2 secret with all its versions."""
+        """Imports a KV version 2 secret with all its versions.
+
+        The metadata goes first. The daemon answers what differs and which values it lacks, and those follow
+        in parts. Its `origins` map each version here to the source's number, or to 0 for a version that was
+        written here.
+        """
         metadata = self._source.object(f"{mount.there}/metadata/{check_path(path)}")
         self.note_fields(mount.here, "secrets", metadata, *(metadata.get("versions") or {}).values())
         deleted = _deleted(metadata)
@@ -329,7 +334,8 @@ class Importer:
         numbers = [int(number) for number in metadata.get("versions") or ()]
         origins = dict(answer.get("origins") or zip(numbers, numbers, strict=True))
         if taken := ", ".join(map(str, sorted({*numbers} - {*origins.values()}))):
-            lost += f"{'; ' * bool(lost)}its earlier versions whose numbers are taken here: {taken}"
+            separator = "; " if lost else ""
+            lost += f"{separator}its earlier versions whose numbers are taken here: {taken}"
         result = ImportResult(UNCHANGED, left_behind=lost, is_copy=all(origins.values()))
         if differs:
             own = max((number for number in origins if not origins[number]), default=0)

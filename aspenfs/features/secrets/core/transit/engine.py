@@ -108,6 +108,7 @@ class TransitEngine:
     # --- key management, and operations without a key ---
 
     async def _manage(self, parts: list[str], operation: SecretsOperation, data: JSON) -> SecretsResponse:
+        """Hands a request to its handler, by the parts of its path. The caller has checked the route."""
         writes = operation in _WRITES
         match parts:
             case ["keys"]:
