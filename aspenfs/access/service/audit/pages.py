@@ -56,18 +56,26 @@ class AuditQuery(NamedTuple):
         if self.paths or self.acts:
             paths = record["path"], *granted_paths(record)
             return record.get("act") in self.acts or any(path in self.paths for path in paths)
+        return self._is_of_holder(record, uid)
+
+    def _is_of_holder(self, record: Mapping[str, Any], uid: int | None) -> bool:
+        """Whether a record concerns the searched holder. An entity's id counts before its name."""
         if self.gid is not None and self.gid == record["gid"]:
             return True
         if not self.name or self.name in (record["token"], record.get("client"), record.get("entity_id")):
             return True
-        if self.name == record.get("details", {}).get("accessor"):
+        if self.name == record.get("details", {}).get("accessor"):  # a request about that token
             return True
-        if uid is not None and uid == record.get("login_uid"):
+        if uid is not None and uid == record.get("login_uid"):  # also under another uid, as through sudo
             return True
         if entities := self.ids and {record[one] for one in ("entity_id", "owner_id") if one in record}:
             return not entities.isdisjoint(self.ids)  # a former holder of the name is somebody else
         if uid is not None and uid == record["uid"]:
             return True
+        return self._is_named_in(record)
+
+    def _is_named_in(self, record: Mapping[str, Any]) -> bool:
+        """Whether a record has one of the holder's names. One with neither name nor uid is anonymous."""
         names = {record.get(one, "").lower() for one in ("entity", "holder", "client", "token")} - {""}
         if not names and record["uid"] is None:
             return self.name == ANONYMOUS
