@@ -53,7 +53,8 @@ async def inquire(
 
 
 async def _answer(core: AccessCore, method: str, report: Report, exchange: ApiExchange) -> None:
-    separator, writing = b"", trio.Lock()  # several members' records arrive at once
+    separator = b""
+    writing = trio.Lock()  # several members' records arrive at once
 
     async def write(item: Any) -> None:
         nonlocal separator

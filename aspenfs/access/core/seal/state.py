@@ -43,7 +43,9 @@ from aspenfs.state_machine.watch import Signal
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16
 ROW_KEYS_KEPT: Final = 4_096
-_STATE, _OPEN, _SEALED_BY_REQUEST = "state", "open", "sealed by request"  # in the ledger
+_STATE: Final = "state"  # a key in the ledger, whose value is one of the next two, or None
+_OPEN: Final = "open"
+_SEALED_BY_REQUEST: Final = "sealed by request"
 _REMOVED: Final = "this node was removed from the cluster, so its secrets stay sealed: use a member"
 _OUTDATED: Final = (
     "the root key was replaced without this node: run `aspen secrets unseal` with the new shares"

@@ -63,7 +63,8 @@ class RekeyHandler:
         reached, else None.
         """
         attempt = _require_attempt(kind, attempt, data)
-        share, attempt["progress"] = whole_share(fields.text(data, "key")), 0  # wrong shares are forgotten
+        share = whole_share(fields.text(data, "key"))
+        attempt["progress"] = 0  # stays 0 if `prove` raises, because wrong shares are forgotten
         attempt["progress"], root = await self._seal.prove(kind, share)
         return None if attempt["progress"] else root
 

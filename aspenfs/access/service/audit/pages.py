@@ -75,7 +75,7 @@ class AuditQuery(NamedTuple):
         return self._is_named_in(record)
 
     def _is_named_in(self, record: Mapping[str, Any]) -> bool:
-        """Whether a record has one of the holder's names. One with neither name nor uid is anonymous."""
+        """Whether a record has one of the holder's names. A record with no name or uid is anonymous."""
         names = {record.get(one, "").lower() for one in ("entity", "holder", "client", "token")} - {""}
         if not names and record["uid"] is None:
             return self.name == ANONYMOUS
