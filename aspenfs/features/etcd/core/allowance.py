@@ -6,7 +6,9 @@ from aspenfs.limits import KIB
 
 ANONYMOUS_BYTES_MAX: Final = 16 * KIB  # of a gRPC connection, and of a request to the gateway
 ANONYMOUS_CALLS_MAX: Final = 8  # of a gRPC connection
-_PREFACE_BYTES, _FRAME_HEADER_BYTES, _HEADERS = 24, 9, 1  # RFC 9113 §3.4, §4.1, §6.2
+_PREFACE_BYTES = 24  # RFC 9113 §3.4
+_FRAME_HEADER_BYTES = 9  # RFC 9113 §4.1
+_HEADERS = 1  # the type of a frame: RFC 9113 §6.2
 
 
 class Http2Allowance:
@@ -14,7 +16,8 @@ class Http2Allowance:
 
     def __init__(self) -> None:
         self._received = bytearray()
-        self._frame, self._call_count = _PREFACE_BYTES, 0  # where the next frame begins
+        self._frame = _PREFACE_BYTES  # where the next frame begins
+        self._call_count = 0
 
     def take(self, data: bytes) -> int:
         """Returns how many bytes of `data` are within the allowance. If that is not all, it is spent."""

@@ -13,7 +13,13 @@ from aspenfs.features.etcd.core.status import invalid, unimplemented
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 
 Row = Sequence[Any]
-KEY, VALUE, CREATE, MOD, VERSION, LEASE = 0, 1, 3, 4, 5, 6  # places in a row
+# The places of the fields in a row.
+KEY = 0
+VALUE = 1
+CREATE = 3
+MOD = 4
+VERSION = 5
+LEASE = 6
 _ABSENT: Final = (b"", b"", 0, 0, 0, 0, 0)
 _SORT_PLACES: Final = (KEY, VERSION, CREATE, MOD, VALUE)  # by SortTarget
 _CHECK_ORDER: Final = ("request_range", "request_delete_range", "request_txn", "request_put")

@@ -14,7 +14,8 @@ from aspenfs.access.core.request import CallerIdentity
 
 HOST_CONNECTIONS_MAX: Final = 512  # of one other host
 _ANONYMOUS_SHARE: Final = 8  # one in so many connections may be anonymous
-_TURNS, _TURN_S = 4, 0.02  # a host's anonymous connections get so many turns in this time
+_TURNS = 4  # a host's anonymous connections get so many turns in `_TURN_S`
+_TURN_S = 0.02
 
 
 class _Host:

@@ -28,7 +28,9 @@ from aspenfs.web.certificate import ReloadingCertificate
 log = logging.getLogger(__name__)
 
 _RELEASE_S: Final = 2.0  # in which the process of a daemon that has crashed gives up the address
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.1, 10.0  # before a restart; it doubles while processes end early
+# The pause before a restart doubles while processes end early.
+_PAUSE_S_MIN = 0.1
+_PAUSE_S_MAX = 10.0
 _STEADY_S: Final = 10.0  # a process that has run this long did not end early
 
 
@@ -43,7 +45,8 @@ class EtcdSupervisor:
     ) -> None:
         self._where, self._control_socket = where, StateDirectory(directory).control_socket
         self._tls, self._ports = tls, ports or Ports()
-        self._advertised, self.url = advertised, ""  # it is known once `listening` is set
+        self._advertised = advertised
+        self.url = ""  # it is known once `listening` is set
         self._process: trio.Process | None = None
         self._certificate: ReloadingCertificate | None = None
         self._draining, self._ordering = trio.Event(), trio.Lock()

@@ -81,7 +81,8 @@ IN_TRASH: Final = 4  # the file has no name, and items of the trash keep it
 DIRECTORY: Final = 0o4  # the type bits of a mode, shifted right by 12
 
 MAKER: Final = b"trusted.aspen.maker"  # the extended attribute for the client's user who has made an inode
-ORPHAN_LIVE, ORPHAN_GOING = b"", b"\1"  # a node may still hold it; its deletion has begun
+ORPHAN_LIVE = b""  # a node may still hold the orphan
+ORPHAN_GOING = b"\1"  # its deletion has begun
 
 U32 = struct.Struct("<I").pack
 TIMES2 = struct.Struct("<qq").pack  # mtime and ctime lie side by side

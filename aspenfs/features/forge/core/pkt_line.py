@@ -11,7 +11,9 @@ HEAD_BYTES: Final = 4
 DATA_BYTES_MAX: Final = 65_516
 FLUSH: Final = b"0000"
 NO_OBJECT: Final = b"0" * 40
-DATA, PROGRESS = b"\1", b"\2"  # channels of side-band-64k
+# The channels of side-band-64k.
+DATA = b"\1"
+PROGRESS = b"\2"
 _HEAD: Final = re.compile(rb"[0-9a-fA-F]{4}")
 
 

@@ -17,7 +17,9 @@ from aspenfs.lru import Lru
 CONFLICTS_NAMED: Final = 20
 ATTRIBUTES_BYTES_MAX: Final = 16 * MIB  # of a branch's .gitattributes files together: they go to the disk
 EMPTY_TREE: Final = b"4b825dc642cb6eb9a060e54bf8d69288fbee4904"
-_CONFLICTED, _USAGE = 1, 129  # exit codes of git merge-tree
+# Two exit codes of git merge-tree.
+_CONFLICTED = 1
+_USAGE = 129
 _ADDED: Final = re.compile(rb":0+ (\d+) 0+ (\w+) A\0([^\0]+)\0")
 
 

@@ -147,8 +147,9 @@ class _Update:
         """Fetches or pushes once, and returns the number of refs that changed.
 
         Both sides' refs are compared first, so that nothing is copied without need. After a fetch the refs
-        change in batches, and HEAD last. A ref that somebody has pushed here only moves forward, or those
-        commits would be lost. If refs were refused, it raises NotPermitted after changing the others.
+        change in batches, and HEAD last. A ref that somebody has pushed here after `since_ns` only moves
+        forward, or those commits would be lost. If refs were refused, it raises NotPermitted after changing
+        the others.
         """
         repository, mirror = self._repository, self._mirror
         async with scratch_in(self._host.directory) as empty:

@@ -105,7 +105,9 @@ class RepositoryCache:
     async def _copy(self, stack: AsyncExitStack, repository: Repository, cached: bool) -> Path:
         if repository.settings.deleted:
             raise errors.Stale("the repository was deleted")
-        texts, parts = _texts(repository), _parts(repository)  # no await between them: they fit together
+        # These two must fit together, so no await may come between them.
+        texts = _texts(repository)
+        parts = _parts(repository)
         sources = await stack.enter_async_context(self.cache.hold(repository.store, parts)) if cached else []
         path = await stack.enter_async_context(self._place())
         await trio.to_thread.run_sync(_lay_out, path, texts, [part.place for part in parts], sources)

@@ -27,7 +27,8 @@ log = logging.getLogger(__name__)
 
 _TICK_S: Final = 0.2
 _AGAIN_S: Final = 2.0  # a node that cannot run a vacant hook checks again
-_EAGER_S, _SELDOM_S = 120.0, 15.0  # later it checks less often: each read of a secret is audited
+_EAGER_S = 120.0  # after this time it checks less often: each read of a secret is audited
+_SELDOM_S = 15.0
 _STANDBY_S: Final = 300.0  # a node that could take a hook over checks that again
 _RECEIVER_S: Final = 1.0
 

@@ -17,7 +17,8 @@ from aspenfs.text import from_json_bytes
 Body = dict[str, Any]
 Transaction = tuple[list[Body], list[Body], list[Body]]  # compares, then, else
 
-_BYTE_ORDER_MARK, _END_OF_FILE = "\ufeff", "\x1a"  # `copy` of Windows appends the latter
+_BYTE_ORDER_MARK = "\ufeff"
+_END_OF_FILE = "\x1a"  # `copy` of Windows appends it
 # What may hide a quote or a CR: an escape, a quotation, a comment. Last, a CR that is not hidden.
 _QUOTED_OR_RETURN = re.compile(r"""\\[^\r]|'[^']*'|"(?:[^"\\]|\\.)*"|(?<!\S)#[^\r]*|\r""")
 

@@ -170,7 +170,8 @@ async def make_directory(
         now = space.clock.time_ns()
         if await space.commit(together(change, space.arriving(directory, now))) is not None:
             inode = space.directory_inode(prefix)
-            inode.changed_ns, inode.absent = 0, False  # its times are those of the marker
+            inode.changed_ns = 0  # its times are those of the marker
+            inode.absent = False
             return inode
 
 

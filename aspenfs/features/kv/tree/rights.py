@@ -252,7 +252,8 @@ class UserAccess:
         """Whether the user could learn that the key exists, now and also at `revision` unless that is 0.
         Raises Compacted if that is no longer known.
         """
-        rights, own = self._rights, key + b"/"  # a key that is also a directory lies inside it
+        rights = self._rights
+        own = key + b"/"  # a key that is also a directory lies inside it
         if not (self._enters(place_of(key)[0], revision) and self._allows(own, os.X_OK, revision)):
             return False
         is_old = 0 < revision < rights.known_from

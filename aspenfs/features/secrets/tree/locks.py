@@ -177,8 +177,8 @@ class SecretLocks:
         name, or anybody could lock any name. Raises LockLost.
 
         Before the rename, each open file that has not lost its locks gets the new name too, and the locks are
-        copied there. Afterwards it keeps only the new name, or only the former one if the rename was refused.
-        After an error of the cluster it keeps both.
+        copied to `number`, if there is one. Afterwards the file keeps only the new name, or its former names
+        if the rename was refused. After an error of the cluster it keeps both.
         """
         await self._wait_for_renames(lambda: (path, new_path))
         manager, fence = self.manager, self._check(path)
@@ -209,7 +209,8 @@ class SecretLocks:
         finally:
             del self.renames[path], self.renames[new_path]
             done.set()
-        # If locks have come along, the open files of the replaced value give up this name.
+        # This maps an open file to the names that it keeps. If held locks have come along, the files of the
+        # replaced value keep none, which releases their locks. The renamed files keep the new name.
         kept: dict[int, Names] = dict.fromkeys(self._at(new_path) if held else (), ())
         kept |= {handle: (new[handle],) for handle in old.keys() & self.files.keys()}
         for signal in [one for handle, names in kept.items() for one in self._keep(handle, *names)]:

@@ -285,7 +285,10 @@ class SecretWriter(DraftFile):
         buffer = DraftBuffer(content, self.writing.bytes_max)
         buffer.appended_from = len(content)
         for one in self._sharers():
-            one.buffer, one.version, one.tail, one._is_changed = buffer, newest, None, False  # noqa: SLF001 – of this class
+            one.buffer = buffer
+            one.version = newest
+            one.tail = None
+            one._is_changed = False  # noqa: SLF001 – of this class
             one.writing = one.writing._replace(name=name, seen=newest, emptied_at=None, is_new=False)
 
     @property

@@ -29,7 +29,8 @@ LOOK_S: Final = 5.0
 _AFTER_REFUSAL_S: Final = 60.0  # since each attempt is an audit record
 _ADDRESSES_MAX: Final = 64  # of the interfaces: a host of containers may have thousands
 _ROLE: Final = "hosts"
-_CA_TTL, _TTL = "175200h", "2160h"  # 20 years, like the CA between the nodes; 90 days
+_CA_TTL = "175200h"  # 20 years, like the CA between the nodes
+_TTL = "2160h"  # 90 days
 
 
 async def create_authority(core: AccessCore, cluster: str) -> None:

@@ -29,7 +29,8 @@ class CommandSupervisor:
     """
 
     def __init__(self, stop: Callable[[], object]) -> None:
-        self._stop, self._inherited = stop, descendants.find()  # a shell may have left children to us
+        self._stop = stop
+        self._inherited = descendants.find()  # a shell may have left children to us
         descendants.adopt()
         self._line, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with other_end:

@@ -39,7 +39,9 @@ WAIT_MS_MAX: Final = 60_000  # of one request for messages
 NUMBER_MAX: Final = (1 << 62) - 1
 DEAD_SUFFIX: Final = ".dead"
 COMPETING, PARTITIONED = "competing", "partitioned"
-START, END = "start", "end"  # where a group can be moved, besides an offset
+# A group can be moved to these places, or to an offset.
+START = "start"
+END = "end"
 
 assert BATCH_BYTES_MAX + 128 * KIB < TXN_BYTES_MAX
 assert PARTITIONS_MAX + BATCH_BYTES_MAX // SEGMENT_BYTES + 12 <= TXN_OPS_MAX

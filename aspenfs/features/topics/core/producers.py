@@ -18,7 +18,9 @@ from aspenfs.state_machine.keys import pack_u64
 
 _HASH_BYTES: Final = 6
 _BLOCK: Final = 128  # numbers whose fingerprints share a row; a largest batch writes 9 rows
-_FINGERPRINTS, _RUN = pack_u64(0) + b"f", pack_u64(0) + b"r"  # no topic has the id 0
+# No topic has the id 0.
+_FINGERPRINTS = pack_u64(0) + b"f"
+_RUN = pack_u64(0) + b"r"
 
 
 def short_hash(*fields: Any) -> bytes:

@@ -25,9 +25,9 @@ def adopt(
 ) -> tuple[RefChange, RepositorySettings] | None:
     """Returns the change of HEAD and the new settings if `changes` move the default branch, else None.
 
-    An unchosen default can move in two cases. In a repository without branches, any new branch can take it.
-    Soon after a branch with an unusual name has done so, only `main` or `master` can. HEAD stays if the
-    changes create the branch that it names.
+    An unchosen default can move in two cases. While it is `main` or `master` and no branch exists, any new
+    branch can take it. Soon after a branch with another name has done so, only those two can. Of several
+    candidates, the one that HEAD names comes first.
     """
     settings, head = repository.settings, repository.refs.get(b"HEAD") or b""
     current = head.removeprefix(SYMBOLIC)
@@ -41,7 +41,8 @@ def adopt(
         if name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
     ]
     if settings.rules and not settings.may_administer(who):
-        # A mere writer must not lead new clones to a branch of its choice that no rule protects.
+        # Clones check out the default branch, so a mere writer could lead them past the rules. Therefore
+        # only the usual name, or a branch that a rule matches, can become the default.
         usual = current if is_first else _USUAL[0]
         created = [name for name in created if name == usual or rules_of(repository, settings, name)]
     candidates = [name for name in (current, *_USUAL) if name in created] + (created if is_first else [])

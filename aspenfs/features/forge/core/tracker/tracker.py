@@ -468,7 +468,9 @@ class Tracker(IssueStore):
         def build(plan: TxnBuilder) -> None:
             nonlocal commit, target
             former = self._open_patch(number, None if verdict == items.WITHDRAW else commit, target)
-            commit, target = former.head, former.branch  # a later attempt must not approve a later revision
+            # A later attempt must not approve a later revision.
+            commit = former.head
+            target = former.branch
             event = self._event("reviewed", who, verdict=verdict, commit=commit)
             reviews = [one for one in former.reviews if not who.was(one.author, one.created_ns)]
             asked = set(former.requested_reviewers)

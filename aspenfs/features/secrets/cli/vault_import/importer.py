@@ -27,7 +27,8 @@ PART_BYTES_MAX: Final = 512 * 1024  # of values in one request here; a larger on
 PART_VERSIONS_MAX: Final = 50
 IMPORTED, OVERWRITTEN, UNCHANGED = "imported", "overwritten", "unchanged"
 DIFFERS, LEFT_OUT, FAILED = "differs", "left out", "failed"
-DELETED, REMOVED = "deleted", "removed"  # in the source alone; here too
+DELETED = "deleted"  # in the source alone
+REMOVED = "removed"  # in the source, and here too
 OUTCOMES: Final = (IMPORTED, OVERWRITTEN, REMOVED, UNCHANGED, DIFFERS, DELETED, LEFT_OUT, FAILED)
 DEFAULT_TTL_S: Final = 2_764_800  # 768 h, which Vault shows for a mount without a limit of its own
 # The types of auth methods that are imported, with the directories of their roles.
