@@ -12,13 +12,14 @@ from aspenfs.chunks.core.refcounted_chunks import no_pause
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.objects.pack_format import name_of
 from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.core.refs import checkouts
 from aspenfs.features.forge.core.repositories import ABANDONED_NS
 from aspenfs.features.forge.pijul.records import Change
 from aspenfs.features.forge.stored.restore import RepositoriesRestore
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.state_machine import snapshots
 from aspenfs.state_machine.state import internal
-from aspenfs.state_machine.types import prefix_end
+from aspenfs.state_machine.types import prefix_end, put
 from aspenfs.stored.job import Report, Restore
 from tests.support.forge.hosted import Hosted, in_trio
 from tests.support.forge.packs import commit_of, hex_of
@@ -71,6 +72,8 @@ def test_snapshots_have_each_kind_of_row_that_is_part_of_a_repository() -> None:
     """A new kind needs a decision, and a feature level if snapshots are to have it."""
     kept = {kind for kind in KINDS if snapshots.is_in_snapshots(kind + b"id")}
     passing = {rows.COLLECTION, rows.REDIRECT, rows.GIVEN_UP, rows.LFS_UPLOAD, rows.LFS_LOCK}
+    passing |= {rows.OWN_HEAD, rows.CHECKED_OUT}  # they describe work trees, which are outside the repository
+    passing |= {rows.LAST_CHECK}  # a restored one would cause its event again; CHECKS has the results
     assert KINDS - kept == passing | {rows.MIRROR}  # a mirror's address may have a password
     copied = {rows.NAME, rows.SETTINGS, rows.CHANGES, rows.COUNTS, rows.PACK, rows.LOOSE, rows.PART}
     assert kept == copied | {*rows.PLAIN, rows.LFS_OBJECT, rows.LFS_PART, rows.PIJUL_CHANGE}
@@ -144,6 +147,32 @@ async def test_a_copy_shares_chunks_and_keeps_the_order_of_comments_and_events(t
     assert one.forge.tracker(copy).timeline(1) == tracker.timeline(1)
     assert await copy.read(name_of(FIRST[2])) == FIRST[2]
     assert (len(one.forge.chunks.held), one.chunks()) == (held, 2 * references)
+
+
+@in_trio
+async def test_checkouts_and_the_last_check_are_not_restored_and_go_with_a_repository(tmp_path: Path) -> None:
+    one = await Taken(tmp_path).start()
+    kinds = (rows.OWN_HEAD, rows.CHECKED_OUT, rows.LAST_CHECK)
+
+    def passing_keys() -> list[bytes]:
+        return [key for key in one.keys() if key.startswith(kinds)]  # noqa: SIM118 – not a dict
+
+    assert await checkouts.try_to_replicate(one.repository)
+    await checkouts.set_head(one.repository, 1000, b"ref: refs/heads/secret")
+    await checkouts.set_checked_out(one.repository, 1000, checkouts.CheckedOut(b"", bytes(32), 1), b"index")
+    await one.store.txn([], [put(rows.LAST_CHECK + one.repository.id, b"report")])
+    await one.snapshot()
+    await one.push("main", LATER)
+    await checkouts.set_head(one.repository, 1000, hex_of(LATER[0]))
+    before = passing_keys()
+    assert len(before) == 4  # with the one part of the index
+
+    assert (await one.restore(b"r"))["overwritten"] == 1
+    assert await one.restore(b"r", b"copy") == {"restored": 1}
+    assert passing_keys() == before
+    assert checkouts.head(one.repository, 1000) == hex_of(LATER[0])
+    await one.forge.delete("r", ROOT_USER)
+    assert passing_keys() == []
 
 
 @in_trio
