@@ -126,6 +126,8 @@ def test_no_example_overwrites_a_key_when_it_is_repeated() -> None:
     for page in PAGES:
         for line in page.read_text().replace("\\\n>", "").splitlines():
             assert not re.search(r"aspen secrets (init|rekey)[^`|]* > ", line), f"{page}: use --output"
+            if re.search(r"opener add \w+ /", line):
+                assert "--if-missing" in line, f"{page}: this replaces a key that was moved away"
             for key in re.findall(r"-keyout (\S+)", line):
                 assert f"test -e {key} ||" in line, f"{page}: openssl overwrites {key}"
 

@@ -60,8 +60,12 @@ def test_a_file_that_holds_no_key_is_named(alone: Mount, aspen: Aspen) -> None:
 
 def test_a_host_with_an_opener_opens_the_secrets_at_its_start(alone: Mount, aspen: Aspen) -> None:
     key, secret = alone.base / "key", alone.mountpoint / "secrets/secret/a"
-    assert "replaced" not in aspen(f"secrets opener add here {key}.former")
+    assert "replaced" not in aspen(f"secrets opener add here {key}.former --if-missing")
     assert "replaced" in aspen(f"secrets opener add here {key}")
+    moved = key.rename(alone.base / "moved")
+    assert "unchanged:" in aspen(f"secrets opener add here {key} --if-missing")
+    assert not key.exists()
+    moved.rename(key)
     secret.write_text("1")
     alone.stop()
     alone.start(f"unseal={key}")
