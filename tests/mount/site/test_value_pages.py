@@ -143,6 +143,25 @@ def test_a_pair_is_replaced_as_one_version_and_back_shows_no_error_page(team, br
     assert team.admin.post("/secrets/secret/tls", {"action": 'download:"crlf"'}).response.content == b"a\r\nb"
 
 
+def test_back_shows_no_error_page_after_a_refused_and_a_conflicted_save(team, browser):
+    browser.sign_in(team.url, team.admin.token)
+    browser.open(f"{team.url}/secrets/secret/contested?tab=edit")
+    browser.follow("Save")
+    assert "at least one field" in browser.text()
+    browser.type("[name='name.0']", "word")
+    browser.type("[name='text.0']", "mine")
+    team.write("secret/data/contested", data={"word": "theirs"})
+    browser.follow("Save")
+    assert "save again" in browser.text()
+    browser.follow("Save")
+    for _ in range(3):
+        browser.back()
+        assert "All changes are saved together" in browser.text()
+    stored = team.read("secret/data/contested")
+    assert stored["data"] == {"word": "mine"}
+    assert stored["metadata"]["version"] == 2
+
+
 def test_a_shared_folder_can_be_written_but_only_an_administrator_erases(team):
     team.write("secret/data/ops/db", data={"a": "b"})
     chief, writer, contractor = (team.person({}, name) for name in ("chief", "writer", "contractor"))

@@ -1,8 +1,8 @@
 """The two forms that write a secret: `?tab=edit` with all its fields, and `?tab=paste` for a .env file.
 
-Each opens by GET and has one button, which stores one version. So a browser's history has no POST,
-unless a save is refused: then the answer is the form again, with all that was typed. Stored and typed values
-reach the template only as placeholders (`Visit.concealed`).
+Each opens by GET and has one button, which stores one version. If a save is refused, the answer is the form
+again, with all that was typed. Stored and typed values reach the template only as placeholders
+(`Visit.concealed`).
 """
 
 import json
@@ -27,7 +27,10 @@ from aspenfs.host import exact_json
 from aspenfs.state_machine.retry import Retry
 
 _STORED_ROWS: Final = 400  # on one page; each has four of the 2,000 inputs that a form may have
-_SPARE_ROWS: Final = 12  # for new fields; the page has no script, so it unfolds them one by one
+_SPARE_ROWS: Final = 12  # for new fields; the page needs no script, so it unfolds them one by one
+# This turns a refused save into a GET in the browser's history, so Back opens the form and no error page.
+# A redirect would do that too, but the server would have to keep the typed values for it.
+_FORGET_POST: Final = 'history.replaceState(null, "", location.href);'
 
 
 class EditorPage:
@@ -49,7 +52,7 @@ class EditorPage:
             try:
                 return redirect(f"{place.address}?done={await self._save()}")
             except errors.AspenError as error:
-                return self._page().refused(error)
+                return replace(self._page().refused(error), script=_FORGET_POST)
         if not place.may_write(self._found):
             raise errors.NotPermitted(
                 "you may not change this secret: ask an administrator to share it for writing"

@@ -1,7 +1,7 @@
 """The page /invitation, at which the holder of a link chooses a password and enrols a second factor.
 
 The link's secret is its fragment, which no browser sends, and so no proxy logs. Only a script can read a
-fragment. This page therefore has the site's only script, which moves it into a form; the CSP admits it by its
+fragment. This page therefore has a script, which moves it into a form; the CSP admits it by its
 digest. Without scripts, the person pastes the link.
 
 No renderer gets a secret: the forms' fields have `password` in their names, and are concealed when refilled.
