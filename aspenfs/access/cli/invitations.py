@@ -29,6 +29,7 @@ With --json: {{"name", "link", "expires_ns"}}, or for --withdraw {{"name", "with
 @click.argument("name")
 @click.option("--group", "groups", multiple=True, metavar="NAME", help="A further group, created if missing.")
 @click.option("--admin", is_flag=True, help="Make them an administrator, as `aspen account admin` does.")
+@click.option("--same-person", is_flag=True, help="Let them have the repository roles that NAME has already.")
 @click.option("--reset", is_flag=True, help="Make a link for an existing user, who may be METHOD:NAME.")
 @click.option("--withdraw", is_flag=True, help="Make the person's link invalid.")
 @click.option(
@@ -45,6 +46,7 @@ def invite(
     name: str,
     groups: tuple[str, ...],
     admin: bool,
+    same_person: bool,
     reset: bool,
     withdraw: bool,
     ttl_s: int | None,
@@ -56,6 +58,8 @@ def invite(
     The link works once, and offers to set up a second factor. The person joins the group `people`, as with
     `aspen account add`.
     """
+    if same_person and (reset or withdraw):
+        raise click.UsageError("--same-person is only for a new person")
     if withdraw:
         if groups or admin or reset or ttl_s or url:
             raise click.UsageError("--withdraw takes no other option but --json")
@@ -72,7 +76,9 @@ def invite(
         if admin:
             administrators.create_group(settings)
             groups = (*groups, ADMINISTRATORS)
-        made = _send(settings, "identity.invite", name=name, groups=list(groups), ttl=ttl_s)
+        made = _send(
+            settings, "identity.invite", name=name, groups=list(groups), ttl=ttl_s, same_person=same_person
+        )
     _print_link(made, pages + made["link"], as_json)
 
 
@@ -108,6 +114,8 @@ def _send(settings: GlobalOptions, method: str, **params: Any) -> Mapping[str, A
     except Failure as failure:
         if failure.message.startswith("there is a user "):
             failure.advice = f"`aspen account invite {params['name']} --reset` makes that link"
+        elif failure.message.endswith("the same person"):
+            failure.advice = "--same-person confirms that"
         raise
 
 

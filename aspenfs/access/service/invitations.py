@@ -1,7 +1,7 @@
 """The methods that issue and withdraw invitations (`core/logins/invitations.py`), for commands and pages.
 
 identity.invite
-    params  name; groups; ttl
+    params  name; groups; ttl; same_person, which accepts the roles that the name has already
     result  {name, id, groups, link, expires_ns, notes}. `link` follows the URL of any member's pages
 identity.invite-again
     params  name, which is USER or METHOD:USER; ttl
@@ -28,6 +28,7 @@ from aspenfs.access.core.identity import newcomer
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, Invitation
 from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins.invitation_issuers import may_set_password
 from aspenfs.access.core.logins.invitations import NOT_VALID, SECRET_PREFIX, digest_of
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount
@@ -41,7 +42,6 @@ TTL_S: Final = 3 * 86_400  # outlasts a weekend
 TTL_S_MAX: Final = 30 * 86_400  # a link stays readable in a chat or mailbox
 _METHOD_CHARS_MAX: Final = 256  # it is recorded before the caller is known
 _SECRET_BYTES: Final = 24
-_ANY_PASSWORD: Final = {"password": "\0"}  # so that a rule which forbids the field, or lists values, refuses
 _UPDATE: Final = SecretsOperation.UPDATE
 
 
@@ -68,8 +68,7 @@ class PasswordLogin(NamedTuple):
 
 
 def may_invite(who: Authorizer, login: PasswordLogin) -> bool:
-    """Whether a caller may set that user's password, by either of the two paths that do so."""
-    return any(who.may(_UPDATE, path, _ANY_PASSWORD) for path in (f"{login.path}/password", login.path))
+    return may_set_password(who.subject, login.path)
 
 
 def check_group(core: AccessCore, name: str) -> None:
@@ -91,7 +90,7 @@ def read_link(link: str) -> tuple[PasswordLogin, str]:
 
 async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     """Adds a person without a password, and issues their link."""
-    _check_fields(params, "name", "groups", "ttl")
+    _check_fields(params, "name", "groups", "ttl", "same_person")
     name = fields.text(params, "name")
     if not newcomer.is_name(name):
         raise errors.InvalidArgument(newcomer.NAME_RULE)
@@ -107,6 +106,8 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
         )
     for group in groups:
         check_group(core, group)
+    if params.get("same_person") is not True:
+        await _check_no_namesake(core, name)
     notes = await _add(core, by, name, groups)
     notes += await _note_other_groups(core, name, groups)
     _, users = await _existing(core, login)
@@ -136,6 +137,21 @@ async def withdraw(core: AccessCore, by: CallerCredentials, params: JSON) -> JSO
     ):
         await invitations.withdraw(entity)
     return {"name": login.user, "withdrawn": True}
+
+
+async def _check_no_namesake(core: AccessCore, name: str) -> None:
+    """Raises AlreadyExists if the name alone could give a new person roles in repositories.
+
+    A local account also passes on the roles of its uid and groups. Of an account on another host, only the
+    roles that list its name are visible.
+    """
+    if core.account(name):
+        cause = f"there is a Unix account {name}, whose roles in repositories this person would get"
+    elif await core.has_repository_role(name):
+        cause = f"a repository gives a role to the name {name} already, and this person would get it"
+    else:
+        return
+    raise errors.AlreadyExists(f"{cause}: choose another name, or confirm that it is the same person")
 
 
 async def _add(core: AccessCore, by: CallerCredentials, name: str, groups: list[str]) -> list[str]:
@@ -174,6 +190,12 @@ async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, 
     who = await _permit(core, by, login)
     mount, users = await _existing(core, login)
     await core.store.require_level(INVITATIONS)
+    issuers = core.opened().invitation_issuers
+    credential = await issuers.describe(who.identity, core.host())
+    if not await issuers.has_right(credential, login.path):
+        raise errors.InvalidArgument(
+            "a link by a batch token or a token's last use would not work: make it with another token"
+        )
     secret = SECRET_PREFIX + core.entropy.random_bytes(_SECRET_BYTES).hex()
     invitation = Invitation(
         accessor=mount.accessor,
@@ -184,6 +206,7 @@ async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, 
         expires_ns=now_ns + ttl_s * 10**9,
         issuer=who.identity.marks[0],
         makers=who.identity.lineage,
+        credential=credential,
     )
     act = Act(ADMIN, "identity.invite", {"name": str(login), "ttl": ttl_s})
     with recorded(acting_subject(core, by, who), "cluster", act):

@@ -63,6 +63,7 @@ def _make(resources: Resources) -> ForgeTree:
     )
     store.observe(forge.apply, (KEYSPACE,))
     resources.part(AccessCore).is_folder_of_others = forge.is_folder_of_others
+    resources.part(AccessCore).has_repository_role = forge.has_role
     permit = partial(permit_caller, resources.part(AccessCore))
     return ForgeTree(forge, host, people, resources.usage, resources.mount, permit)
 

@@ -38,7 +38,8 @@ class Office(Secrets):
         await self("update", "auth/userpass/users/boss", {"password": CHOSEN, "policies": "all"})
         auth = await self.log_in("boss")
         await self("update", f"identity/entity/id/{auth['entity_id']}", {"name": "boss"})
-        await self.invite("invite", CallerCredentials(auth["client_token"]))
+        self.boss = CallerCredentials(auth["client_token"])
+        await self.invite("invite", self.boss)
         return self
 
     async def call(self, method, name="ann", by=ROOT, **params):
@@ -145,6 +146,7 @@ ENDINGS = {
     "suspension": suspend_and_enable,
     "revocation": lambda office: office.call("revoke-own"),
     "the issuer's suspension": lambda office: office.disable("boss"),
+    "the issuer's loss of a policy": lambda office: office("delete", "sys/policy/all"),
     "the issuer's deletion": lambda office: office("delete", "identity/entity/name/boss"),
     "the issuer's revocation": lambda office: office.call("revoke-own", "boss"),
 }
@@ -272,5 +274,61 @@ def test_an_invitation_creates_no_group_of_administrators_without_rights():
         await refused(office.call("invite", "cy", groups=["aspen-admins"]), "aspen account admin")
         await office("update", "identity/group", {"name": "aspen-admins", "policies": "aspen-admins"})
         assert "aspen-admins" in (await office.call("invite", "cy", groups=["aspen-admins"]))["groups"]
+
+    run(main)
+
+
+@pytest.mark.parametrize("is_signed_out", [False, True])
+def test_a_link_ends_when_its_issuer_leaves_the_group_that_gave_the_right(is_signed_out):
+    async def main():
+        office = await Office().start()
+        await office("update", "auth/userpass/users/deputy", {"password": CHOSEN})
+        auth = await office.log_in("deputy")
+        group = "identity/group/name/chiefs"
+        await office("update", group, {"policies": "all", "member_entity_ids": [auth["entity_id"]]})
+        await office.invite(by=CallerCredentials(auth["client_token"]))
+        if is_signed_out:
+            await office("update", "auth/token/revoke", {"token": auth["client_token"]})
+        assert await office.send("lookup")
+        await office("update", group, {"member_entity_ids": []})
+        await refused(office.accept(), "does not work")
+
+    run(main)
+
+
+def test_a_link_outlasts_a_session_but_not_the_policies_of_its_login():
+    async def main():
+        office = await Office().start()
+        await office("update", "auth/token/revoke", {"token": office.boss.token})
+        assert await office.send("lookup")
+        await office("update", "auth/userpass/users/boss", {"policies": "default"})
+        await refused(office.accept(), "does not work")
+
+    run(main)
+
+
+def test_a_link_ends_with_the_token_or_the_unix_rule_that_gave_the_right():
+    async def main():
+        office = await Office().start()
+        token = await office.token(rule(ANN, "update"))
+        await office("update", "auth/unix/users/desk", {"uid": 1234, "policies": "all"})
+        for by, ending in (
+            (CallerCredentials(token), ("update", "auth/token/revoke", {"token": token})),
+            (CallerCredentials(uid=1234, gid=1234), ("delete", "auth/unix/users/desk")),
+        ):
+            await office.invite(by=by)
+            assert await office.send("lookup")
+            await office(*ending)
+            await refused(office.accept(), "does not work")
+
+    run(main)
+
+
+@pytest.mark.parametrize("kind", [{"type": "batch"}, {"num_uses": 1}])
+def test_no_link_is_issued_that_would_never_work(kind):
+    async def main():
+        office = await Office().start()
+        auth = (await office("update", "auth/token/create", {"policies": ["all"], **kind})).auth
+        await refused(office.invite(by=CallerCredentials(auth["client_token"])), "would not work")
 
     run(main)

@@ -287,3 +287,20 @@ def test_ending_a_login_names_the_child_tokens_that_end_with_it(team):
     lost, kept = (one.api("POST", "/v1/auth/token/create", {}).json()["auth"] for one in (first, own))
     ended = " ".join(own.api("POST", "/api/v1/account/end-others", {}).json()["result"])
     assert (lost["accessor"] in ended, kept["accessor"] in ended) == (True, False)
+
+
+def test_an_invitation_gives_the_roles_of_a_namesake_only_after_a_confirmation(team, browser):
+    team.mount.aspen("forge", "create", "deployed", "--writer", "elsewhere")
+    with pytest.raises(errors.AlreadyExists, match="a repository gives a role"):
+        team.call("identity.invite", name="elsewhere")
+    assert b"/invitation#" in team.mount.aspen("account", "invite", "elsewhere", "--same-person")
+    assert b"password: " in team.mount.aspen("account", "add", "games")
+    browser.sign_in(team.url, team.admin.token)
+    browser.follow("People")
+    browser.click("#invite summary")
+    browser.type("#invite [name=name]", "backup")
+    browser.follow("Invite")
+    assert "there is a Unix account backup" in browser.text()
+    browser.click("[name=same_person]")
+    browser.follow("Invite")
+    assert "/invitation#userpass/backup/" in browser.evaluate("document.body.innerHTML")

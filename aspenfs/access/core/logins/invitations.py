@@ -5,7 +5,8 @@ An entity has at most one `Invitation`, in its own row, with a digest of the lin
 - It names the salt of the user's password. Accepting it, any other new password and a revocation each store a
   new salt, so the commit that sets the password also uses the link up.
 - The commit that disables the entity drops it (`IdentityEdit.put`), as does a withdrawal or a newer link.
-- Its issuer knows the link too. So it is refused while the issuer is disabled, and after their revocation.
+- Its issuer knows the link too. So it is refused after their revocation, and while they are disabled or
+  lack the right to set that password (`invitation_issuers.py`).
 
 `service/invitations.py` checks the right to issue one.
 """
@@ -21,6 +22,7 @@ from aspenfs.access.core.audit.details import details_of
 from aspenfs.access.core.audit.records import AuditScope
 from aspenfs.access.core.identity.people import NAME_BYTES_MAX, People
 from aspenfs.access.core.identity.rows import ENTITY, IdentityEdit, IdentitySubject, Invitation
+from aspenfs.access.core.logins.invitation_issuers import HasRight
 from aspenfs.access.core.logins.method import Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.userpass import PasswordUsers, check_chosen_password
 from aspenfs.access.core.mounts import EngineMount, MountTable
@@ -42,7 +44,15 @@ def digest_of(secret: str) -> str:
 class Invitations:
     """Stores and redeems invitations. `cluster_label` is what authenticator apps show beside a code."""
 
-    def __init__(self, mounts: MountTable, people: People, tokens: TokenRows, cluster_label: str) -> None:
+    def __init__(
+        self,
+        mounts: MountTable,
+        people: People,
+        tokens: TokenRows,
+        issuer_has_right: HasRight,
+        cluster_label: str,
+    ) -> None:
+        self._issuer_has_right = issuer_has_right
         self._mounts = mounts
         self._people = people
         self._rows = people.rows
@@ -149,6 +159,8 @@ class Invitations:
             raise LoginRefusal("the invitation has expired, or the password has changed", answer=NOT_VALID)
         if await self._has_lost_its_issuer(stored):
             raise LoginRefusal("the issuer of the invitation is disabled or revoked", answer=NOT_VALID)
+        if not await self._issuer_has_right(stored.credential, f"{mount.path}/users/{stored.user}"):
+            raise LoginRefusal("the issuer may no longer set this password", answer=NOT_VALID)
         return stored
 
     async def _has_lost_its_issuer(self, invitation: Invitation) -> bool:

@@ -21,6 +21,7 @@ from aspenfs.access.core.identity.rows import ENTITY, IdentitySubject
 from aspenfs.access.core.logins import addresses, challenge
 from aspenfs.access.core.logins.cert.method import CertLogins
 from aspenfs.access.core.logins.failed_logins import FailedLogins
+from aspenfs.access.core.logins.invitation_issuers import HasRight, no_right
 from aspenfs.access.core.logins.invitations import Invitations
 from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.methods import METHODS
@@ -53,11 +54,12 @@ class Logins:
         store: Store,
         sleep: Callable[[float], Awaitable[None]] = no_sleep,
         cluster_name: str = "",
+        issuer_has_right: HasRight = no_right,
     ) -> None:
         self._sleep, self._issuer = sleep, f"aspenfs {cluster_name}".strip()
         self._people, self.owners = people, LoginOwners(store, people, mounts)
         self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
-        self.invitations = Invitations(mounts, people, tokens.rows, self._issuer)
+        self.invitations = Invitations(mounts, people, tokens.rows, issuer_has_right, self._issuer)
 
     async def attempt(
         self,

@@ -108,6 +108,13 @@ class RepositorySettings:
         )
         return replace(self, rules=rules, **roles)
 
+    def lists(self, name: str) -> bool:
+        """Whether a role or rule has this name, other than as that of a renamed or deleted person."""
+        people = [one for role in ROLES for one in getattr(self, role)]
+        for rule in self.rules:
+            people += [*rule.who, *rule.reviewers]
+        return any(one == name and not isinstance(one, OwnedName) for one in people)
+
     def following(self, names: FormerNames) -> "RepositorySettings":
         """Returns the settings with the present names of their people.
 
