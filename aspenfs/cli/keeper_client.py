@@ -153,10 +153,14 @@ class KeptMount:
                 "mount it again"
             )
         if fixed:
+            # The field `keeper` is on by default, so users know it by the option `nokeeper`.
             raise errors.InvalidArgument(
                 f"{fixed[0].replace('keeper', 'nokeeper')} cannot be changed while {running.mountpoint} is "
                 "mounted: unmount it, and mount it again"
             )
+        # With `ro` or without a mount, `options.inotify` is off even if it was asked for, and
+        # `inotify_conflict` says why. `words` has the options as given. If the running daemon was given
+        # inotify too, an obstacle does not block the restart: the successor reports it as a condition.
         obstacle = echo.obstacle(self.uid) if options.inotify else options.inotify_conflict
         if obstacle and "inotify" not in running.words:
             raise errors.InvalidArgument(f"option inotify: {obstacle}")

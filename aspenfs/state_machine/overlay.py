@@ -176,7 +176,9 @@ class Overlay:
         that both walks can begin anew at any point.
         """
         staged = self._staged
-        while True:  # again after each eviction: the base iterator may not show what the base has since
+        # Between two yields, `evict` may drop staged rows that the base has stored by then. An older iterator
+        # of the base may not show them, so both walks begin anew after each eviction.
+        while True:
             evictions = self._evictions
             base = walk(start, end, reverse=reverse)
             over = self._walk(start, end, reverse)

@@ -66,8 +66,10 @@ class OutdatedNames:
                 return []
             return [one for one in (*self._names.above(reached), *more) if one.state == OUTDATED]
         entries = (*self._names.above([*reached, *symlinks]), *more)
-        outdated = [one for one in entries if one.state == OUTDATED]  # they may age during the barrier
-        if self._coherence.mode != STALE and not tree.is_remote:  # a client's member passes the barrier
+        # These are collected now, since the state OUTDATED may expire while the barrier waits.
+        outdated = [one for one in entries if one.state == OUTDATED]
+        # A client mount's tree is remote: the member that serves the call waits instead (`check_path`).
+        if self._coherence.mode != STALE and not tree.is_remote:
             # A symbolic link may have led the walk from one tree into another.
             by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
             for parent, name, child in _cached_steps(entries):
@@ -76,6 +78,7 @@ class OutdatedNames:
             for owner, cached in by_tree.items():
                 reads = () if read is None or owner is not tree else (locate(read)[1],)
                 if not only_reads or self._coherence.reads_wait:  # `outage_reads` lets a read skip it
+                    # A tree without a barrier for single paths returns None, and needs the whole store's.
                     barrier = owner.before_path(cached, reads) or self._coherence.barrier()
                     await (self._coherence.for_read(barrier) if only_reads else barrier)
             outdated += [one for one in entries if one.state == OUTDATED]

@@ -122,6 +122,9 @@ class PermissionChecks:
         """Raises Stale if recently changed permissions seem to deny a request. Only the kernel can always
         tell: it knows the caller's capabilities, and the directory at which the walk began.
 
+        To refuse is to answer ESTALE, after which the kernel walks the path again and repeats the call once.
+        To deny is to answer EACCES (EPERM for the sticky bit), which the program sees.
+
         A repeated call cannot be refused again, although the kernel may have discarded the replies with the
         new permissions. So it is denied here, wherever that is certain.
 
@@ -131,6 +134,8 @@ class PermissionChecks:
         repeated = call if call and call.repeats(names) else None
         wanted = self._wanted_bits(inode, access, names)
         reached = [*wanted, *(call.symlinks if call else ())]
+        # Dormant names are those that no recent walk has used. A walk that a refusal has kept waiting is
+        # older, so it may have come through them.
         entries = self._names.above(reached, with_dormant=self.is_walk_late(caller))
         searched = {entry.name[0]: os.X_OK for entry in entries}
         denied = await self._check_modes(searched | wanted, caller, repeated, inode, names)
@@ -141,7 +146,9 @@ class PermissionChecks:
         error = await self._refusals.error(caller, f"the permissions of inode {denied[0]}")
         for one in denied:
             await self._drop_mode(one, caller.pid)
-        for entry in entries:  # a later call for the same target would pass for the repeated one
+        # For a while, `contend` lets these names get no new cache timeout, so that walks show themselves by
+        # LOOKUPs. Otherwise a later call for the same target would pass for the repeated one.
+        for entry in entries:
             self._names.contend(entry)
         call = self._refusals.note_refused(caller)
         call.target = self.target(inode, names)

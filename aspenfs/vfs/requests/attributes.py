@@ -78,16 +78,17 @@ class AttributeRequests:
         if self.values.storing_late:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
-        if self.inodes.doubtful:
+        if self.inodes.doubtful:  # files that were looked up or taken over without a majority
             await self.lookups.confirm(inode)
-        if tree.shows_store:
+        if tree.shows_store:  # other trees need no barrier, or pass their own
             await self.coherence.strict_barrier(tree, ino)
+        # The kernel may deny a call by this reply, so `before_denial` sees that it is current.
         # A request with a handle checks no permission, and `strict` has passed its barrier already.
-        is_checked = not fh and self.paths.covers(tree) and self.coherence.mode != STRICT
-        may_lag = is_checked and tree.may_lag(ino)
+        guards_denial = not fh and self.paths.covers(tree) and self.coherence.mode != STRICT
+        may_lag = guards_denial and tree.may_lag(ino)
         try:
             attr = await tree.getattr_by(ino, caller)
-            if caller and (may_lag or (self.names.outdated and is_checked)):
+            if caller and (may_lag or (self.names.outdated and guards_denial)):
                 await self.paths.permissions.before_denial(tree, attr, caller, may_lag=may_lag)
                 attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
@@ -95,6 +96,7 @@ class AttributeRequests:
                 raise
             return UNCACHED, left
         except errors.Stale:
+            # After ESTALE the kernel may repeat the call, and a repetition must not be refused again.
             self._suspect_refusal(tree, caller, fh)
             raise
         if tree.shows_store and self.forbids_attr_caching(attr.mode):

@@ -35,8 +35,11 @@ class AuditQuery(NamedTuple):
 
     `ids` are those of the entity that has the name now, and `account` is its local user. The times are
     written as in records. `holders` are its other names and its tokens' accessors, in lower case. `gid`
-    adds the processes of that primary group. With `paths`, which are as in records, or with `acts`, only
-    those count, and the grants of those paths.
+    adds the processes of that primary group.
+
+    `paths` and `acts` serve the search for a path, which asks what anybody did there, and so has no name.
+    It selects each record that is about one of `paths`, grants access to one, or has one of `acts`.
+    The paths are spelt as in a record's field "path".
     """
 
     name: str = ""
@@ -51,6 +54,7 @@ class AuditQuery(NamedTuple):
 
     def selects(self, record: Mapping[str, Any], uid: int | None) -> bool:
         """Whether a record is wanted. `uid` is that of `account` on the host that wrote it."""
+        # A record about the trail itself has no path, such as the one that begins each file.
         if "path" not in record or record["time"] < self.since or first_time(record) >= self.until:
             return False
         if self.paths or self.acts:

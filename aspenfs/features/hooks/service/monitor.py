@@ -40,6 +40,7 @@ class HooksMonitor:
             {name: self._last_gap_ns(name) for name in hooks},
         )
         lags_s = {name: hook["lag_ms"] // 1000 for name, hook in hooks.items()}
+        # These warn of hooks that still name the former path of a renamed repository.
         found = self._left_behind() if hooks else []
         if names := ranked_names(dead):
             advice = (
@@ -73,6 +74,8 @@ class HooksMonitor:
             if hooks[names[0]]["state"] == "paused":
                 advice = f"`aspen hook resume {names[0]}` delivers the events that wait"
             found.append(conditions.HOOK_LAGGING(f"hooks lag: {lagging}", advice, subject=conditions.HOST))
+        # `no_standbys` maps each other member that cannot take over to its reason. It is empty on a single
+        # node and for a hook without an owner, which get no warning.
         if names := [name for name, hook in hooks.items() if hook["no_standbys"] and not hook["standbys"]]:
             advice = "no other node could take them over: `aspen hook list` gives the reasons"
             found.append(

@@ -287,7 +287,7 @@ class GitWriteHandler:
         """
         area = self.area
         self._check_own(file)
-        file.check_kept()
+        file.check_kept()  # raises Lost if its content went with the previous daemon
         if new_path.endswith(b".lock"):
             raise errors.NotPermitted("a lock is made by open(2)")
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
@@ -310,6 +310,8 @@ class GitWriteHandler:
             return True
         if QUARANTINE.fullmatch(new_path) or _HOST_LOCAL.fullmatch(new_path):
             pack = _PACK.fullmatch(new_path)
+            # `pack[3]` is the extension. A pack may be named twice, in the quarantine and then outside it,
+            # but is indexed once: `wait_for_index` is set when that begins.
             if pack is not None and pack[3] == b"pack" and file.wait_for_index is None:
                 file.is_sealed = True
                 # The pack is indexed while git checks that its objects are connected.
