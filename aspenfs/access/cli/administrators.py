@@ -9,6 +9,7 @@ from aspenfs.access.cli.identity import find_entity, shown_name
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.identity import built_in
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
+from aspenfs.access.core.policies import rules
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, print_json
 
@@ -46,9 +47,7 @@ def admin(settings: GlobalOptions, name: str | None, remove: bool, as_json: bool
     if as_json:
         print_json({"name": name, "admin": not remove})
     elif remove:
-        click.echo(
-            f"{name} is no administrator. Tokens, links and rights that they have given out stay valid."
-        )
+        click.echo(f"{name} is no administrator. Tokens and rights that they have given out stay valid.")
     else:
         click.echo(f"{name} is an administrator")
 
@@ -71,7 +70,12 @@ def create_group(settings: GlobalOptions) -> None:
     path = f"sys/policies/acl/{ADMINISTRATORS}"
     if ADMINISTRATORS not in ask(settings, "list", "sys/policies/acl")["data"]["keys"]:
         ask(settings, "update", path, {"policy": built_in.ADMINISTRATORS_POLICY})
-    elif ask(settings, "read", path)["data"]["policy"] != built_in.ADMINISTRATORS_POLICY:
+    elif (text := ask(settings, "read", path)["data"]["policy"]) != built_in.ADMINISTRATORS_POLICY:
+        if not built_in.makes_administrators(rules.read(text)):
+            raise Failure(
+                f"your policy {ADMINISTRATORS} has no additive rule, so it makes no administrators",
+                advice="move its holders to a copy with another name, delete it, and try again",
+            )
         click.echo(f"aspen: the policy {ADMINISTRATORS} was edited, and stays as it is", err=True)
     if not group:
         ask(settings, "update", "identity/group/edit", {"name": ADMINISTRATORS, "policies": ADMINISTRATORS})

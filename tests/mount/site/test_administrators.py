@@ -2,7 +2,7 @@
 
 import json
 
-from aspenfs.access.core.identity.built_in import FORMER_EVERYBODY_POLICY
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS_POLICY, FORMER_EVERYBODY_POLICY
 from tests.mount.site.team import Person
 
 SMALL_LOG = True
@@ -39,3 +39,14 @@ def test_only_its_admins_change_a_repository_and_an_older_policy_names_the_remed
     assert "aspen account update-policy" in ann.get(ann.get("/forge/team/own").link("Settings"), 403).text()
     team.mount.aspen("account", "update-policy")
     assert change("team/own").ok
+
+
+def test_an_older_policy_with_the_administrators_name_gives_no_role(team):
+    team.mount.aspen("forge", "create", "private", "--reader", "somebody")
+    holder = team.person({}, "holder")
+    team.write("identity/entity/name/holder", policies=["aspen-admins"])
+    team.write("sys/policy/aspen-admins", policy='path "*" { capabilities = ["read"] }')
+    holder.get("/forge/private", 404)
+    assert b"is an administrator" not in team.mount.aspen("account", "admin", "holder", check=False)
+    team.write("sys/policy/aspen-admins", policy=ADMINISTRATORS_POLICY)
+    holder.get("/forge/private")

@@ -3,7 +3,10 @@
 Afterwards they are ordinary groups and policies, which an operator may edit.
 """
 
+from collections.abc import Iterable
 from typing import Final
+
+from aspenfs.access.core.policies.rules import AclRule
 
 EVERYBODY: Final = "people"
 # With `sudo` on forge/*, the admins of a repository can change its settings. It gives others nothing.
@@ -23,3 +26,11 @@ path "*" {
   additive     = true
 }
 """
+
+
+def makes_administrators(rules: Iterable[AclRule]) -> bool:
+    """Whether the policy ADMINISTRATORS with these rules is the built-in one, perhaps edited.
+
+    An upgraded cluster may have its own policy of that name, but no earlier release stored additive rules.
+    """
+    return any(rule.is_additive for rule in rules)

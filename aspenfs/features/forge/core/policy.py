@@ -16,7 +16,6 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Listed, decide
-from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.access.core.identity.former_names import FormerNames, OwnedName
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import REF_BYTES_MAX, printable_ref
@@ -39,7 +38,7 @@ GIT, PIJUL = KINDS = ("git", "pijul")
 ROLES: Final = ("readers", "contributors", "writers", "reporters", "admins")
 _PUSHERS: Final = ("admins", "writers", "contributors")
 _READ, _UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
-_ADMINISTRATORS: Final = f"@policy:{ADMINISTRATORS}"  # among the names of each login that has this policy
+ADMINISTRATOR: Final = "@role:administrator"  # among the names of such a login; no group's name has a colon
 
 
 def allows(people: Iterable[str], who: Principal) -> bool:
@@ -140,7 +139,7 @@ class RepositorySettings:
         for role in roles:
             if allows(getattr(self, role), who):
                 return Listed(True, f"among the {role} of {self.name}" if who.uid else "root has every role")
-        if who.is_called(_ADMINISTRATORS):
+        if who.is_called(ADMINISTRATOR):
             return Listed(True, "an administrator has every role")
         return Listed(False, f"not among the {' or '.join(roles)} of {self.name}")
 

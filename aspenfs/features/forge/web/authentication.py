@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
 from aspenfs.access.core.decision import decide
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS, makes_administrators
 from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.logins import challenge
 from aspenfs.access.core.logins.userpass import PasswordUsers
@@ -25,6 +26,7 @@ from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.access.service import rechecks
 from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.core.audit import record_read, recorded_push
+from aspenfs.features.forge.core.policy import ADMINISTRATOR
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
@@ -318,10 +320,15 @@ async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str)
             service, ROOT_USER._replace(host=host, token=accessor, subject=authorizer.subject), authorizer
         )
     own, person = await _holder(service, identity), identity.person
-    policies = (POLICY_GROUP + policy for policy in (*identity.policies, *person.policies))
+    policies = (*identity.policies, *person.policies)
+    groups = [POLICY_GROUP + policy for policy in policies]
+    if ADMINISTRATORS in policies:
+        rules = await service.secrets.opened().policies.rules_of(ADMINISTRATORS)
+        if makes_administrators(rules):
+            groups.append(ADMINISTRATOR)
     who = own._replace(
         uid=NO_UID,
-        names=own.names.union(["*"], policies),
+        names=own.names.union(["*"], groups),
         host=host,
         token=accessor,
         former_names=service.people.former_names,
