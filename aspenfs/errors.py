@@ -284,7 +284,8 @@ class PeerFailure(ClusterError):
 
     def __init__(self, message: str = "", code: str = "", node: int = 0) -> None:
         super().__init__(message)
-        self.code, self.node = code, node
+        self.code = code
+        self.node = node
 
 
 class PeerUnreachable(PeerFailure):
@@ -390,7 +391,9 @@ class Corrupt(StorageError):
     def __init__(self, file: str, offset: int, cause: str, advice: str, key: bytes = b"") -> None:
         where = "corrupt" if key else f"corrupt at offset {offset}"
         super().__init__(f"{file}: {where}: {cause}; {advice}")
-        self.file, self.offset, self.key = file, offset, key
+        self.file = file
+        self.offset = offset
+        self.key = key
 
 
 class SyncFailed(StorageError):

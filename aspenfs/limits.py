@@ -3,7 +3,9 @@
 Their relations are asserted at the end. A bound that only one module enforces stands in that module.
 """
 
-KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
+KIB = 1 << 10
+MIB = 1 << 20
+GIB = 1 << 30
 
 # --- keys, values, transactions (the floor that etcd v3 offers) ---
 KEY_BYTES_MAX = 1024  # a user key, without its keyspace prefix

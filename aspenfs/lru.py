@@ -13,7 +13,9 @@ class Lru(Generic[Key, Value]):
     """An LRU cache whose values' sizes add up to at most `size_max`. By default each value has the size 1."""
 
     def __init__(self, size_max: int, *, overhead: int = 0) -> None:
-        self._size_max, self._overhead, self._size = size_max, overhead, 0
+        self._size_max = size_max
+        self._overhead = overhead
+        self._size = 0
         self._entries: OrderedDict[Key, tuple[Value, int]] = OrderedDict()
 
     @classmethod

@@ -21,7 +21,8 @@ def decode_text(data: bytes) -> str:
     encoding = "utf-8"
     for bom, name in _BOMS:
         if data.startswith(bom):
-            data, encoding = data[len(bom) :], name
+            data = data[len(bom) :]
+            encoding = name
             break
     try:
         return data.decode(encoding)

@@ -50,7 +50,9 @@ class RestoreUploader:
         """Claims the prefix for the new cluster, or raises BucketError. `notes` is a scratch file for the
         manifests.
         """
-        self._bucket, self._entropy, self._notes = destination.bucket, entropy, notes
+        self._bucket = destination.bucket
+        self._entropy = entropy
+        self._notes = notes
         mark = trio.run(ownership.claim, self._bucket, cluster, entropy)
         # The id depends on the backup's settings, and is not part of an object.
         self._place = BucketPlace(
@@ -69,7 +71,8 @@ class RestoreUploader:
         manifest = Manifest.of_chunks(0, self._entropy.random_bytes(rows.ID_BYTES), self._chunks.items())
         self._notes.write(msgpack.packb((manifest.id, manifest.table)))
         trio.run(self._bucket.put, manifest.name, seal(self._place.key, manifest, self._chunks.values()))
-        self._chunks, self._size = {}, 0
+        self._chunks = {}
+        self._size = 0
 
     def _manifests(self, place: int) -> Iterator[Manifest]:
         self._notes.seek(0)

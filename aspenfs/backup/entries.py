@@ -28,7 +28,9 @@ class _StateStore(MemoryStore):
     def __init__(self, state: Listable) -> None:
         super().__init__(SystemClock(), SystemEntropy(), trio.Event)
         self.engine = Engine(state, SystemClock(), SystemEntropy(), trio.Event)
-        self.get, self.range, self.page = self.engine.get, self.engine.range, self.engine.page
+        self.get = self.engine.get
+        self.range = self.engine.range
+        self.page = self.engine.page
 
 
 class BackupEntries:

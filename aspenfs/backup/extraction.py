@@ -75,8 +75,11 @@ class _Rows(NullBackupSink):
     """Keeps the rows that the path `names` is read from."""
 
     def __init__(self, state: StateDb, names: Sequence[bytes]) -> None:
-        self.state, self.names, self._prefixes = state, names, PREFIXES[names[0]] if names else ()
-        self._time_ns, self.is_thin = 0, False
+        self.state = state
+        self.names = names
+        self._prefixes = PREFIXES[names[0]] if names else ()
+        self._time_ns = 0
+        self.is_thin = False
 
     def header(self, header: BackupHeader) -> None:
         self._time_ns, self.is_thin = header.created_ns, bool(header.kept_until_ns)
@@ -249,7 +252,8 @@ class _Copy(_Rows):
         with open(self._draft, "rb") as file:
             if not units.HEADER.match(file.read(units.HEADER_BYTES)):
                 return
-        journals, above = [name + suffix for suffix in units.JOURNALS], self.names[:-1]
+        journals = [name + suffix for suffix in units.JOURNALS]
+        above = self.names[:-1]
         for entry in BackupEntries(self.state, self._time_ns).find(above).children():
             if entry.name in journals and entry.attr.size and not entry.name.endswith(b"-shm"):  # an index
                 raise errors.InvalidArgument(
@@ -262,7 +266,8 @@ class _Copy(_Rows):
                 raise errors.InvalidArgument(f"{path} belongs to a database of another time: {advice}")
 
     def _complete(self, entry: Entry, path: bytes, incomplete: set[bytes]) -> None:
-        attr, result = entry.attr, self.result
+        attr = entry.attr
+        result = self.result
         if self._linked.get(attr.ino, path) in incomplete:
             os.unlink(path)
             result.left_out[self._in_backup(path)] = "the backup lacks a part of its bytes"

@@ -194,7 +194,8 @@ class BackupFrameReader:
 
     def _take(self, size: int, kind: int) -> BackupFrame:
         with memoryview(self._buffer) as view:
-            head, digest = bytes(view[: _FRAME.size]), bytes(view[_FRAME.size : FRAME_HEAD_BYTES])
+            head = bytes(view[: _FRAME.size])
+            digest = bytes(view[_FRAME.size : FRAME_HEAD_BYTES])
             payload = bytes(view[FRAME_HEAD_BYTES:size])
         payload_digest = blake3(payload).digest()
         self._digest = blake3(self._digest + head + payload_digest).digest()

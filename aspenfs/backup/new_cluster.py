@@ -61,12 +61,15 @@ class OfflineApplier:
     """
 
     def __init__(self, state: StateDb, clock: Clock, entropy: Entropy) -> None:
-        self._state, self._clock, self._entropy = state, clock, entropy
+        self._state = state
+        self._clock = clock
+        self._entropy = entropy
         self.engine = Engine(state, clock, entropy, trio.Event, index=state.applied_index)
 
     def replay(self, kind: int, payload: bytes) -> None:
         """Applies the next entry of a log, as a running node does (`cluster/consensus/driver.py`)."""
-        engine, index = self.engine, self.engine.revision + 1
+        engine = self.engine
+        index = self.engine.revision + 1
         data = payload[PROPOSAL_HEADER_BYTES:] if kind == EntryKind.PROPOSAL else payload
         if kind == EntryKind.CONFIGURATION or not data:
             engine.accept(index, nothing_changed(None))
@@ -84,7 +87,8 @@ class OfflineApplier:
         one backup are unaware of each other, and only the time shows which is the later one.
         """
         self._flush(0)
-        last, revision = self.engine.revision, self._clock.time_ns() // _NS_PER_REVISION
+        last = self.engine.revision
+        revision = self._clock.time_ns() // _NS_PER_REVISION
         if revision < last + _BLIND_LEAP and not _BLIND_LEAP < last < revision:  # the clock is or was wrong
             revision = last + _BLIND_LEAP + int.from_bytes(self._entropy.random_bytes(8)) % _BLIND_LEAP
         self._state.apply([history.leapt(self._state, last + 1, revision)], revision)
@@ -152,7 +156,8 @@ def convert_to_new_cluster(entries: OfflineApplier, node: int) -> None:
 
 
 def _leave_out_revisions(entries: OfflineApplier) -> None:
-    engine, first = entries.engine, entries.engine.revision + 1
+    engine = entries.engine
+    first = entries.engine.revision + 1
     last = entries.leap()
     if engine.get(journal.HEAD) is not None:
         entries.change([leap_row(first, last)])

@@ -112,7 +112,9 @@ class OnlineBackup:
         """Registers with chunk garbage collection. A list of digests that outgrows memory spills into
         `directory`. `commit_delegated` has all nodes commit the changes that they have accepted.
         """
-        self._store, self._commit_delegated, self._keeping = store, commit_delegated, keeping
+        self._store = store
+        self._commit_delegated = commit_delegated
+        self._keeping = keeping
         self._source = _Source(store, chunks, chunk_store, clock, directory, release)
         self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
         chunks.garbage.protect(self._needs)
@@ -137,7 +139,8 @@ class OnlineBackup:
         Raises Busy if another backup is running, NoQuorum without a majority, and Overloaded if the client
         reads too slowly.
         """
-        stale, skip_damaged = call.params.get("stale") is True, call.params.get("skip_damaged") is True
+        stale = call.params.get("stale") is True
+        skip_damaged = call.params.get("skip_damaged") is True
         keep_ms = call.params.get("keep_ms", 0)
         if type(keep_ms) is not int or not 0 <= keep_ms <= _KEEP_MS_MAX or (keep_ms and stale):
             raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
@@ -179,7 +182,10 @@ class _Run:
         """Prepares the run. `on_read` is called with the digest of each chunk once it is read, in ascending
         order.
         """
-        self._source, self._send, self._on_read, self._skip_damaged = source, send, on_read, skip_damaged
+        self._source = source
+        self._send = send
+        self._on_read = on_read
+        self._skip_damaged = skip_damaged
         self._kept_until_ns = kept_until_ns
         self._writer: BackupFrameWriter  # created once the read view is open
         self._state = blake3()
@@ -218,7 +224,8 @@ class _Run:
         )
 
     async def _write_rows(self, read_view: ReadView) -> BackupHeader:
-        source, who = self._source, self._source.store.identity
+        source = self._source
+        who = self._source.store.identity
         self._rows_total, size = read_view.size()
         self._writer = BackupFrameWriter(read_view.level)
         header = BackupHeader(
@@ -236,7 +243,8 @@ class _Run:
         await self._write(
             fmt.file_head(read_view.level) + self._writer.frame(BackupFrameKind.HEADER, fmt.pack(header))
         )
-        after, end = b"", False
+        after = b""
+        end = False
         while not end:
             data, count, after, end = await trio.to_thread.run_sync(self._rows_behind, read_view, after)
             if count:
@@ -264,7 +272,8 @@ class _Run:
                 data = await self._chunk(digest, digests[following : following + _CHUNKS_AHEAD])
                 if parts and size + len(data) > TRANSFER_BLOCK_BYTES:
                     await self._write(await trio.to_thread.run_sync(self._framed, parts))
-                    parts, size = [], 0
+                    parts = []
+                    size = 0
                 parts.append((digest, data))
                 size += len(data) + FRAME_HEAD_BYTES
                 self._on_read(digest)

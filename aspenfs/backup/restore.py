@@ -141,7 +141,8 @@ class _RestoreSink:
         map_bytes: int,
         begin_uploads: Callable[[BackupHeader], RestoreUploader | None],
     ) -> None:
-        self._progress, self._begin_uploads = progress, begin_uploads
+        self._progress = progress
+        self._begin_uploads = begin_uploads
         self.uploads: RestoreUploader | None = None
         self.lost: tuple[tuple[bytes, str], ...] = ()
         self.state = StateDb(directory / ("state" + state_swap.NEW), syncing=False, map_bytes=map_bytes)

@@ -67,7 +67,9 @@ class BackupVerifier:
         self._header: BackupHeader | None = None
         self._end: BackupTrailer | None = None
         self._last_key = self._last_chunk = b""
-        self._state, self._named, self._found = blake3(), blake3(), blake3()
+        self._state = blake3()
+        self._named = blake3()
+        self._found = blake3()
         self._rows = self._row_bytes = self._chunks = self._chunk_bytes = 0
         self._lost: list[tuple[bytes, str]] = []
 
@@ -88,7 +90,8 @@ class BackupVerifier:
         """Ends the input, and returns the header and the trailer. Raises Corrupt unless the backup was
         complete.
         """
-        at, left = self._reader.offset, self._reader.left
+        at = self._reader.offset
+        left = self._reader.left
         if self._header is None or self._end is None:
             if left:
                 raise self._corrupt(at, f"the file is cut off: it ends {left} bytes behind this")
@@ -107,7 +110,8 @@ class BackupVerifier:
     # --- frames ---
 
     def _take(self, frame: BackupFrame) -> None:
-        kind, at = frame.kind, frame.offset
+        kind = frame.kind
+        at = frame.offset
         if self._header is None:
             if kind != BackupFrameKind.HEADER:
                 raise self._corrupt(at, "the first frame is not the header")
@@ -118,7 +122,8 @@ class BackupVerifier:
         elif kind == BackupFrameKind.CHUNK:
             self._take_chunk(frame)
         elif kind == BackupFrameKind.LOST and len(frame.payload) >= DIGEST_BYTES:
-            digest, why = frame.payload[:DIGEST_BYTES], frame.payload[DIGEST_BYTES:]
+            digest = frame.payload[:DIGEST_BYTES]
+            why = frame.payload[DIGEST_BYTES:]
             self._note_chunk(digest, at)
             self._lost.append((digest, why.decode("utf-8", "replace")))
         elif kind == BackupFrameKind.END:

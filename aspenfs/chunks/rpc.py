@@ -72,9 +72,14 @@ class ChunksControl:
         name_of: Callable[[int], str],
         was_removed: Callable[[], bool],
     ) -> None:
-        self._store, self._buckets, self._objects = store, buckets, objects
-        self._directory, self._entropy, self._name_of = directory, entropy, name_of
-        self._peers, self._was_removed = peers, was_removed
+        self._store = store
+        self._buckets = buckets
+        self._objects = objects
+        self._directory = directory
+        self._entropy = entropy
+        self._name_of = name_of
+        self._peers = peers
+        self._was_removed = was_removed
         peers.handle(ROOM, self._room)
         peers.handle(MISSING, self._missing)
         self._saving = trio.CapacityLimiter(1)
@@ -133,7 +138,8 @@ class ChunksControl:
         now = self._buckets.settings
         stores = []
         for place in self.used():
-            address, (count, size) = now.places[place].address, self._totals(place)
+            address = now.places[place].address
+            count, size = self._totals(place)
             stores.append(
                 {
                     "url": address.url,
@@ -149,7 +155,8 @@ class ChunksControl:
         return {"target": target, "upload": now.upload, "keep_until_ns": now.keep_until_ns, "stores": stores}
 
     async def _status(self, call: Call) -> dict[str, Any]:
-        progress, figures = await self._objects.progress(), self._objects.figures()
+        progress = await self._objects.progress()
+        figures = self._objects.figures()
         is_home = self._buckets.settings.target == LOCAL and not progress.left
         return {
             **self._described(),
@@ -234,7 +241,8 @@ class ChunksControl:
         cluster = self._store.identity
         known = self._named(address)
         if known is not None and not address.endpoint:  # a move is taken up from a shell without variables
-            address, login = known.address, {}
+            address = known.address
+            login = {}
         if not logins.has_credentials(login):
             login = {**await trio.to_thread.run_sync(logins.find, self._directory, address), **login}
         with closing(S3Bucket(address, lambda: login)) as bucket:
@@ -274,7 +282,8 @@ class ChunksControl:
         await settings.change(self._store, lambda now: replace(now, **call.params))
 
     async def _relocate(self, call: Call) -> str:
-        address, login = _address(call.params), _login(call.params)
+        address = _address(call.params)
+        login = _login(call.params)
         await self._store.barrier()
         with closing(S3Bucket(address, lambda: login)) as bucket:
             marker = await ownership.read_marker(bucket)
@@ -322,7 +331,8 @@ class ChunksControl:
         """Handles `chunks.login`: tests the credentials, and saves them if they work. It needs no
         majority.
         """
-        now, login = self._buckets.settings, _login(call.params)
+        now = self._buckets.settings
+        login = _login(call.params)
         place = now.places.get(now.target or now.next_id - 1)
         if call.params.get("url"):
             place = self._named(_address(call.params))

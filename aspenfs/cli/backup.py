@@ -90,8 +90,10 @@ class _FileArgument(click.Argument):
 class _BackupCommand(LazyGroup):
     """A command that takes a FILE, unless its first word is the subcommand `schedule`."""
 
-    allow_extra_args, allow_interspersed_args = False, True
-    parse_args, invoke = click.Command.parse_args, click.Command.invoke
+    allow_extra_args = False
+    allow_interspersed_args = True
+    parse_args = click.Command.parse_args
+    invoke = click.Command.invoke
     collect_usage_pieces = click.Command.collect_usage_pieces
 
     def make_context(
@@ -315,7 +317,8 @@ def _print_result(
         else:
             print_json(summary)
         return
-    name, verb = "backup" if file == "-" else file, "is whole" if verified else f"written{form}"
+    name = "backup" if file == "-" else file
+    verb = "is whole" if verified else f"written{form}"
     for line in (
         f"{name} {verb}: {header.cluster}, revision {header.index}, {local_time(header.created_ns)}",
         f"  {end.rows:,} rows, {end.blobs:,} chunks, {format_size(end.row_bytes + end.blob_bytes)}",

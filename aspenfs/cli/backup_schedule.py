@@ -135,7 +135,8 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
     if new.has_timer:
         backup_timer.check()
     if "directory" in changes:
-        directory, last = Path(new.directory).resolve(), last_mount.find(settings.directory)
+        directory = Path(new.directory).resolve()
+        last = last_mount.find(settings.directory)
         for place in (state.resolve(), *([Path(last.mountpoint)] if last and last.mountpoint else [])):
             if directory.is_relative_to(place):
                 cause = f"{directory} is inside {place}, and would be lost with the cluster"
@@ -177,7 +178,8 @@ def _run(settings: GlobalOptions, reporter: ProgressReporter) -> None:
 
 def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressReporter) -> Path:
     """Writes a backup under a hidden name, verifies it from the disk, and returns its final path."""
-    state, directory = settings.directory.path, Path(plan.directory)
+    state = settings.directory.path
+    directory = Path(plan.directory)
     for leftover in _own_files(state, plan, r"\.+{}\.unverified.*"):  # of a run that was killed
         leftover.unlink()
     _require_mounted(plan)

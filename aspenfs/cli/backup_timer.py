@@ -39,7 +39,8 @@ def check() -> None:
 def unit_texts(state: Path, schedule: BackupSchedule) -> dict[str, str]:
     """Returns both units by their file names."""
     calendar = {"hour": f"*{schedule.at[2:]}", "day": schedule.at, "week": f"Sun {schedule.at}"}
-    last, program = last_mount.find(StateDirectory(state)), installed.program("aspen")
+    last = last_mount.find(StateDirectory(state))
+    program = installed.program("aspen")
     service = f"""\
 After=remote-fs.target {last.unit if last else ""}
 RequiresMountsFor={_quoted(schedule.disk)}

@@ -128,7 +128,8 @@ class NodePlan:
         With `joining`, the files of an interrupted join are accepted and reused. Raises an AspenError for a
         malformed option, and Failure if a check fails.
         """
-        where, lists = mountpoint and os.path.abspath(mountpoint), node.option_lists(settings)
+        where = mountpoint and os.path.abspath(mountpoint)
+        lists = node.option_lists(settings)
         options = parse_mount(cluster, where, lists, environ=os.environ, uid=os.geteuid())
         self.options = _checked(options)
         self.directory = StateDirectory(Path(options.state_dir))
@@ -181,7 +182,8 @@ def mounted_node(directory: StateDirectory, mountpoint: str) -> identity.NodeIde
     if not mountpoint:
         kept = KeptMount.find(directory)
         return identity.read(directory.path) if kept and not kept.options.mountpoint else None
-    last, mounted = last_mount.find(directory), mounts.find_mount(os.path.abspath(mountpoint))
+    last = last_mount.find(directory)
+    mounted = mounts.find_mount(os.path.abspath(mountpoint))
     if not (last and mounted and mounted.mountpoint == last.mountpoint and is_serving(directory)):
         return None
     is_alive = mounts.probe(last.mountpoint) is mounts.MountState.SERVED
@@ -265,7 +267,8 @@ class StateDirectorySetup:
     """
 
     def __init__(self, directory: StateDirectory) -> None:
-        self._path, self._kept = directory.path, False
+        self._path = directory.path
+        self._kept = False
         self._made = [each for each in (self._path, *self._path.parents) if not each.exists()]
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._before = {entry.name for entry in self._path.iterdir()}

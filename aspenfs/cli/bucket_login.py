@@ -31,7 +31,8 @@ def access(url: str | None) -> dict[str, Any]:
     """Returns the parameters for a `chunks.*` method: the URL, and this shell's endpoint, region
     and login.
     """
-    address, login = located(url), logins.from_environment(os.environ)
+    address = located(url)
+    login = logins.from_environment(os.environ)
     return {"url": url, "endpoint": address.endpoint, "region": address.region, "login": login}
 
 

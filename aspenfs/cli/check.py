@@ -177,7 +177,8 @@ def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
     """
     with failures(), settings.client() as client:
         found = client.follow("state.compare", lambda _: None)
-    members, digest = found["members"], found["digest"] or None
+    members = found["members"]
+    digest = found["digest"] or None
     is_same = digest is not None and not any(member["differs"] for member in members)
     findings, totals = _check_objects_and_secrets(settings, quick=quick, cluster=True)
     clean = is_same and all(one["mended"] for one in findings)

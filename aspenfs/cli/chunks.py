@@ -102,7 +102,8 @@ def follow_move(
 
     Raises Failure if the move stalls or is redirected.
     """
-    left, since = -1, time.monotonic()
+    left = -1
+    since = time.monotonic()
     while True:
         begun = time.monotonic()
         found = _status(client)
@@ -112,10 +113,12 @@ def follow_move(
             return found
         causes = "".join(f"; {one['cause']}" for one in found["problems"])
         if found["left"] != left:
-            left, since = found["left"], time.monotonic()
+            left = found["left"]
+            since = time.monotonic()
         elif begun - since > stalled_s * (1 if causes else _SLOW_STALLS):
             raise Failure(f"no chunk has moved for {begun - since:.0f} s{causes}", advice=_GOES_ON)
-        moved, total = found["moved"], found["chunks"]
+        moved = found["moved"]
+        total = found["chunks"]
         reporter.say(
             f"moved {100 * moved // total} %{causes}", moved, total, f"({moved:,} of {total:,} chunks)"
         )
@@ -233,7 +236,8 @@ def _show(found: Mapping[str, Any], as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    is_local, left = found["target"] == "local", found["chunks"] - found["moved"]
+    is_local = found["target"] == "local"
+    left = found["chunks"] - found["moved"]
     hosts = "all hosts" if found.get("incomplete") == [] else "a quorum of the hosts"
     where = f"on the disks of {hosts}" if is_local else f"in {found['target']}"
     click.echo(

@@ -44,7 +44,8 @@ def config(settings: GlobalOptions, prefix: str, mountpoint: str | None, as_json
     scope = prefix.partition(".")[0]
     if prefix and scope not in ("host", "cluster"):
         raise click.UsageError(f"names begin with host or cluster; to search: aspen config | grep {prefix}")
-    found, missing = [], []
+    found = []
+    missing = []
     for mount in settings.mounts(mountpoint):
         with failures(), mount.client() as client:
             result, items = client.call("config.list", scope=scope or None)

@@ -35,7 +35,9 @@ class _Service:
 
     def __init__(self, repository: str, name: str, output: BufferedIOBase) -> None:
         self._repository = repository
-        self._base, self._name, self._output = f"/forge/{repository}.git", name, output
+        self._base = f"/forge/{repository}.git"
+        self._name = name
+        self._output = output
 
     def advertise(self) -> None:
         with self._request("GET", f"info/refs?service={self._name}", None) as answer:
@@ -74,7 +76,8 @@ def main() -> None:
     if len(sys.argv) != 3:
         print(USAGE)
         sys.exit(0 if sys.argv[1:] in (["-h"], ["--help"]) else 2)
-    remote, place = sys.argv[1], sys.argv[2].removeprefix("aspen://").strip("/")
+    remote = sys.argv[1]
+    place = sys.argv[2].removeprefix("aspen://").strip("/")
     address, _, rest = place.partition("/")
     try:
         if ":" in address:  # as in no repository's name

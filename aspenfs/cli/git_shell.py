@@ -60,7 +60,8 @@ def _verified_key() -> bytes:
 
 
 def _connect(path: str, uid: int) -> _socket.socket:
-    connection, deadline = _socket.socket(_socket.AF_UNIX), time.monotonic() + _CONNECT_S
+    connection = _socket.socket(_socket.AF_UNIX)
+    deadline = time.monotonic() + _CONNECT_S
     while code := connection.connect_ex(path):
         if time.monotonic() > deadline:
             raise OSError(code, os.strerror(code))

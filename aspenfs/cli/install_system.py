@@ -165,7 +165,8 @@ def remove_local_files(root: Path) -> None:
         if os.path.lexists(root / copy.path)
     }
     for place, is_own in own.items():
-        path, packaged = root / place, f"/{debian_path(place)}"
+        path = root / place
+        packaged = f"/{debian_path(place)}"
         if not os.path.lexists(path):
             continue
         if place == ALERTS:  # Prometheus would silently lose its rules

@@ -123,7 +123,8 @@ def join(
             finish_join(settings, node, admission.encode(), not no_unit) if admission.sets_up else ({}, {})
         )
     name, listen, advertise, _ = wanted.addressed()
-    cluster, mountpoint = joined.identity.name, wanted.options.mountpoint
+    cluster = joined.identity.name
+    mountpoint = wanted.options.mountpoint
     warnings = _warnings(members, name)
     if as_json:
         print_json(
@@ -283,7 +284,8 @@ def _wait_until_caught_up(
         if row is not None and _is_caught_up(row, learner or _stays_learner(wanted.directory)):
             return str(row["role"])
         if row != told:
-            told, since = row, time.monotonic()
+            told = row
+            since = time.monotonic()
         if time.monotonic() - since > _PATIENCE_S:
             raise Failure(
                 f"this host is a member (node {joined.identity.node_id}) and mounted, but does not catch up",
@@ -349,7 +351,8 @@ class _MountMonitor:
     """
 
     def __init__(self, wanted: NodePlan, reporter: "_JoinReporter") -> None:
-        self._wanted, self._reporter = wanted, reporter
+        self._wanted = wanted
+        self._reporter = reporter
         self._since: float | None = None  # when the daemon first responded
         self._reached = False
 

@@ -46,7 +46,8 @@ class KeptMount:
     """
 
     def __init__(self, directory: StateDirectory, description: Message) -> None:
-        self._directory, self._described_options = directory, description["options"]
+        self._directory = directory
+        self._described_options = description["options"]
         known = {field.name for field in fields(MountOptions)}  # another release may have more
         running = {name: value for name, value in json.loads(description["options"]).items() if name in known}
         self.options = MountOptions.from_json(json.dumps(running))
@@ -145,7 +146,8 @@ class KeptMount:
             raise errors.InvalidArgument(
                 f"{fixed[0]} cannot be changed while this member runs: run `aspen stop`, and start it again"
             )
-        new, old = options.fuse_options(), running.fuse_options()
+        new = options.fuse_options()
+        old = running.fuse_options()
         flags = sorted(new - old or old - new) if running.mountpoint else []
         if flags and not fixed and (os.geteuid() or not self.is_mounted):  # mount(2) cannot be called for it
             raise errors.InvalidArgument(

@@ -85,7 +85,8 @@ class Refused(Exception):
 
     def __init__(self, code: int, text: str, *, is_transient: bool = False) -> None:
         super().__init__(text)
-        self.code, self.is_transient = code, is_transient
+        self.code = code
+        self.is_transient = is_transient
 
 
 class _InBackground(Exception):

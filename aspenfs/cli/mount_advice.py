@@ -67,7 +67,8 @@ def boot_advice(options: MountOptions) -> str:
     words += [f"x-systemd.requires-mounts-for={path}" for path in _needed_paths(options)]
     if not any(word.startswith(_TIMEOUT) for word in words):
         words.append(f"{_TIMEOUT}=10min")  # recovery replays the log before the mount answers
-    spec, words = _spec(options.name, options.subtree), list(dict.fromkeys(words))
+    spec = _spec(options.name, options.subtree)
+    words = list(dict.fromkeys(words))
     line = " ".join(map(_escaped, (spec, options.mountpoint, "aspen", join_options(words), "0", "0")))
     before = "" if os.access(HELPER, os.X_OK) else f"{_program('aspen')} install-system, and "
     return f"at boot: {before}in {FSTAB}: {line}"

@@ -70,7 +70,9 @@ def remount(mountpoint: str, option_lists: Sequence[str]) -> None:
 
 def change_flags(old: MountOptions, new: MountOptions) -> None:
     """Applies the flags of the kernel in which `new` differs from `old`. Raises Busy or OSError."""
-    before, after, mount = _flags_of(old), _flags_of(new), mounts.find_mount(new.mountpoint)
+    before = _flags_of(old)
+    after = _flags_of(new)
+    mount = mounts.find_mount(new.mountpoint)
     if mount is not None and (before, old.atime) != (after, new.atime):
         flags = {word for word in mount.options if word in _FLAGS} - (before - after) | (after - before)
         try:

@@ -54,11 +54,9 @@ def restart(
 def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...], as_json: bool) -> None:
     with failures():
         options, report = replace_daemon(directory, option_lists)
-    release, pid, warnings = (
-        installed.release(),
-        holder_pid(directory),
-        report.get("warning", "").splitlines(),
-    )
+    release = installed.release()
+    pid = holder_pid(directory)
+    warnings = report.get("warning", "").splitlines()
     if as_json:
         facts = {"mountpoint": options.mountpoint, "release": release, "pid": pid}
         print_json(facts | {"pause_s": round(report["pause_s"], 3), "warnings": warnings})

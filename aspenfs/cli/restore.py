@@ -193,7 +193,8 @@ def _restore(
 
 
 def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hooks: bool) -> None:
-    end, name = made.end, made.node.name
+    end = made.end
+    name = made.node.name
     click.echo(
         f"{path} holds the new cluster {name}: {end.rows:,} rows, {end.blobs:,} chunks, "
         f"{format_size(end.row_bytes + end.blob_bytes)}, revision {made.index}"
@@ -228,9 +229,12 @@ def _list(source: Readable, file: str, names: list[bytes], as_json: bool) -> Non
 
 
 def _print_entry(entry: Entry, as_json: bool) -> None:
-    attr, name, target = entry.attr, escape_bytes(entry.name), escape_bytes(entry.target)
+    attr = entry.attr
+    name = escape_bytes(entry.name)
+    target = escape_bytes(entry.target)
     uid, gid = (None if each == NO_OWNER else each for each in (attr.uid, attr.gid))
-    mode, size = stat.filemode(attr.mode), 0 if stat.S_ISDIR(attr.mode) else attr.size
+    mode = stat.filemode(attr.mode)
+    size = 0 if stat.S_ISDIR(attr.mode) else attr.size
     if as_json:
         fields = {"name": name, "mode": mode, "uid": uid, "gid": gid, "size": size}
         print_json({**fields, "modified": utc(attr.mtime_ns), "target": target or None})

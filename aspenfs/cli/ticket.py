@@ -25,7 +25,8 @@ from aspenfs.console.table import print_table
 from aspenfs.host.loopback import is_loopback
 from aspenfs.host.paths import StateDirectory
 
-_MS_PER_S, _NS_PER_S = 1_000, 1_000_000_000
+_MS_PER_S = 1_000
+_NS_PER_S = 1_000_000_000
 _SETUP_TTL_S_MAX = 3600  # since such a ticket opens all secrets
 
 
@@ -155,7 +156,8 @@ def warn_of_loopback_names(listen: str, advertise: Sequence[str]) -> None:
     """Warns if a node has only loopback because of a host name, as with Debian's 127.0.1.1 in /etc/hosts."""
     where = addresses.parse(listen, listen=True)
     hosts = [addresses.parse(one, own=True).host for one in advertise]
-    names, own = [host for host in hosts if not is_loopback(host)], socket.gethostname().partition(".")[0]
+    names = [host for host in hosts if not is_loopback(host)]
+    own = socket.gethostname().partition(".")[0]
     if found := _loopback_of(where.host):
         click.echo(
             f"warning: {where.host} resolves to the loopback address {found}, so no other host can join; "

@@ -38,7 +38,8 @@ def _follow(settings: GlobalOptions, mountpoint: str | None, method: str, **para
         try:
             with chosen.client() as client:
                 for item in client.stream(method, **params):
-                    has_begun, is_lost = True, False
+                    has_begun = True
+                    is_lost = False
                     if item is not None:
                         yield item
         except errors.Unreachable as error:
@@ -60,7 +61,8 @@ def _has_keyboard() -> bool:
 @contextmanager
 def _until_q() -> Iterator[None]:
     """Exits at the key q, also while the block waits for a daemon that hangs."""
-    saved, main = termios.tcgetattr(0), threading.get_ident()
+    saved = termios.tcgetattr(0)
+    main = threading.get_ident()
 
     def take_single_keys(*_: object) -> None:
         if _has_keyboard():

@@ -232,7 +232,8 @@ class Topic:
     """
 
     def __init__(self, pool: "_Pool", name: str) -> None:
-        self._pool, self.name = pool, name
+        self._pool = pool
+        self.name = name
 
     def publish(
         self, *payloads: Data, key: Data = b"", headers: Mapping[str, Data] | None = None
@@ -267,7 +268,8 @@ class Topic:
         return self._pool.stream(partial(self._consume, group))
 
     def _consume(self, group: str, connection: ControlClient) -> Iterator[Message]:
-        link, ended = self._link(connection, waits=True), threading.Event()
+        link = self._link(connection, waits=True)
+        ended = threading.Event()
         described = link.open_group(group)
         consumer = GroupConsumer(self.name, group, member_name() if described["mode"] != "competing" else "")
         beside = self._pool.connect()
@@ -329,7 +331,8 @@ class _Pool:
     """
 
     def __init__(self, state_dir: str | None, timeout_s: float) -> None:
-        self._state_dir, self._timeout_s = state_dir, timeout_s
+        self._state_dir = state_dir
+        self._timeout_s = timeout_s
         self._path: str | None = None  # of the socket, once a daemon has answered there
         self._is_closed = False
         self._forget()

@@ -30,7 +30,8 @@ _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list
                     "state.digest", "state.compare", "events.watch"})  # fmt: skip
 # A repetition of these methods would act again, or report their own change as a later one.
 _UNREPEATABLE = frozenset({"hook.replay", "kv.rollback", "kv.undo", "leader.transfer"})
-_PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.05, 1.0
+_PAUSE_SECONDS_MIN = 0.05
+_PAUSE_SECONDS_MAX = 1.0
 _CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections
 _WENT_AWAY = "the daemon went away before it answered: ask again"
 UNSETTLED = "the daemon went away before it answered; what was asked for may or may not have been done"
@@ -120,13 +121,18 @@ class ControlClient:
         has_answered: bool = False,
     ) -> None:
         self.on_progress: Callable[[str, int, int | None], None] = lambda *_: None
-        self.path, self.timeout_s, self._on_lost, self._on_leader = path, timeout_s, on_lost, on_leader
-        self._on_greeted, self.has_answered = on_greeted, has_answered
+        self.path = path
+        self.timeout_s = timeout_s
+        self._on_lost = on_lost
+        self._on_leader = on_leader
+        self._on_greeted = on_greeted
+        self.has_answered = has_answered
         self._is_cancelled = False
         self._message_count = 0
         self.repeated = False  # whether a request had to be sent again
         self._id = os.urandom(protocol.CLIENT_ID_BYTES)
-        self._numbers, self._sequences = itertools.count(1), itertools.count(1)
+        self._numbers = itertools.count(1)
+        self._sequences = itertools.count(1)
         self._socket: socket.socket | None = None
         self._changes = False  # whether a request that changes something was sent
         self._unsettled: tuple[object, float] = None, 0.0  # the last write without a result, and its start
@@ -229,7 +235,8 @@ class ControlClient:
         """
         from queue import Empty, SimpleQueue  # imported late, to keep `aspen kv get` fast
 
-        answers, number = SimpleQueue[protocol.Message | None](), next(self._numbers)
+        answers = SimpleQueue[protocol.Message | None]()
+        number = next(self._numbers)
         with contextlib.suppress(_Lost, Empty):
             with self._lock:
                 if self._watching is None:
@@ -329,7 +336,8 @@ class ControlClient:
         idle watch can also get Compacted when it resumes. With `tracks_rights` it also gets Compacted when
         its user may have gained or lost sight of a key without an event.
         """
-        following, begun = from_revision, False
+        following = from_revision
+        begun = False
         while True:
             events: list[KeyEvent] = []
             params = {"start": start, "end": end, "from_revision": following, "progress": progress}
@@ -359,11 +367,13 @@ class ControlClient:
         """Yields the items of `events.watch` forever. Once started, it survives restarts and the loss of a
         quorum.
         """
-        params, begun = {"prefix": prefix, "types": types, "position": position and list(position)}, False
+        params = {"prefix": prefix, "types": types, "position": position and list(position)}
+        begun = False
         while True:
             try:
                 for item in self._exchange("events.watch", params, patient=True):
-                    params["position"], begun = item["position"], True
+                    params["position"] = item["position"]
+                    begun = True
                     yield item
             except (_Lost, *TRANSIENT) as error:
                 if not (begun or self._failure_count or isinstance(error, _Lost | errors.Closed)):
@@ -407,7 +417,8 @@ class ControlClient:
                 connection.settimeout(None)
             while "item" in (message := self._answer(connection, number)):
                 if patient and self._watching is None:
-                    self._watching, self._watching_since = connection, time.monotonic()
+                    self._watching = connection
+                    self._watching_since = time.monotonic()
                 yield message["item"]
             if "unrun" in message:
                 with contextlib.suppress(_Lost):
@@ -417,7 +428,9 @@ class ControlClient:
             return _result(message)
         finally:
             with self._lock:
-                self._watching, waiting, self._beside = None, self._beside, {}
+                self._watching = None
+                waiting = self._beside
+                self._beside = {}
             for answer in waiting.values():
                 answer(None)
             if waiting or not complete:  # what is left of an answer must not be taken for the next one
@@ -490,7 +503,8 @@ class ControlClient:
                 if self._on_leader:
                     features.append(protocol.NOTICES)
                 self._send(connection, protocol.hello(self._id, features))
-            self.greeting, self.has_answered = self._receive(connection), True
+            self.greeting = self._receive(connection)
+            self.has_answered = True
             if "error" in self.greeting:
                 raise protocol.decode_error(self.greeting["error"])
             if self.greeting.get("hello") != protocol.GREETING:
@@ -560,7 +574,8 @@ def retried(
     It gives up after the client's timeout unless `waits` returns true, and at once if the daemon has never
     answered. `on_outage` gets the first error.
     """
-    deadline, is_reported = time.monotonic() + client.timeout_s, False
+    deadline = time.monotonic() + client.timeout_s
+    is_reported = False
     while True:
         try:
             return request()
@@ -589,7 +604,8 @@ def _receive_frame(connection: socket.socket) -> protocol.Message:
 
 def _receive_exactly(connection: socket.socket, size: int) -> bytes:
     data = bytearray(size)
-    view, filled = memoryview(data), 0
+    view = memoryview(data)
+    filled = 0
     while filled < size:
         count = connection.recv_into(view[filled:])
         if not count:

@@ -120,7 +120,8 @@ def txn_result(answer: ControlResponse) -> TxnResult:
 
 def delete_in_steps(write: Callable[..., ControlResponse], prefix: bytes) -> Iterator[int]:
     """Deletes the keys that begin with `prefix`, and yields the number of those that each step deleted."""
-    start, more = prefix, True
+    start = prefix
+    more = True
     while more:
         result = write("kv.delete_range", start=start, end=prefix_end(prefix)).result
         start = result.get("next", start)  # a daemon of release 0.1.0 has no `next`
@@ -137,7 +138,8 @@ def follow_records(
     It waits through outages after its first result, and with `is_patient` from the start. With
     `tracks_rights` it also reads the keys again when a mode or an owner changes which of them the user sees.
     """
-    end, records = prefix_end(prefix), None
+    end = prefix_end(prefix)
+    records = None
     while True:
         try:
             revision = client.call("kv.range", start=prefix, end=end, limit=1).result["revision"]

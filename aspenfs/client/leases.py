@@ -63,7 +63,9 @@ class Lease:
     """
 
     def __init__(self, connect: Callable[..., ControlClient], ttl_s: float) -> None:
-        self._connect, self._client, self.ttl_s = connect, connect(), ttl_s
+        self._connect = connect
+        self._client = connect()
+        self.ttl_s = ttl_s
         self._ended = threading.Event()
         self._failure: Exception | None = None
         try:

@@ -21,11 +21,13 @@ from aspenfs.client.keys import Compare, If, Op, follow_records
 from aspenfs.client.leases import new_id, try_revoke
 from aspenfs.limits import NAME_BYTES_MAX
 
-LOCKS, ELECTIONS = b"locks/", b"elections/"
+LOCKS = b"locks/"
+ELECTIONS = b"elections/"
 TTL_MS_MIN: Final = 2_000  # a shorter lease would not outlast a change of leader
 RENEWALS_PER_TTL: Final = 5
 # Parts of a lease without a renewal. The holder must have stopped before the next one can start.
-START_BEFORE, LOST_AT = 0.5, 0.8
+START_BEFORE = 0.5
+LOST_AT = 0.8
 FIRST_ANSWER_S: Final = 10.0  # even the shortest timeout waits so long to learn whether the lock is free
 SLEEP_S_MAX: Final = 2.0  # the timer of a sleep stands still while the host is suspended
 NOT_RENEWED: Final = "its lease could not be renewed in time"
@@ -91,7 +93,10 @@ class LockClaim:
         self, connect: Callable[..., ControlClient], prefix: bytes, value: bytes, ttl_ms: int
     ) -> None:
         self._client = connect()
-        self._connect, self._prefix, self._value, self._ttl_ms = connect, prefix, value, ttl_ms
+        self._connect = connect
+        self._prefix = prefix
+        self._value = value
+        self._ttl_ms = ttl_ms
         self.ttl_s = ttl_ms / 1000
         self.lease = new_id()
         self.key = b"%s%d" % (prefix, self.lease)
@@ -186,7 +191,8 @@ class LockClaim:
                 except errors.Unreachable:  # the daemon reserves some connections for short requests
                     with self._connect() as client:
                         client.call("lease.keepalive", lease=self.lease)
-                was_late, self._renewed_s = self.spent > 2 / RENEWALS_PER_TTL, sent_s
+                was_late = self.spent > 2 / RENEWALS_PER_TTL
+                self._renewed_s = sent_s
                 if was_late and self.holder is not None:
                     changed()
 
@@ -202,7 +208,8 @@ class Lock:
     def __init__(self, claim: LockClaim, timeout_s: float | None) -> None:
         if claim.ttl_s * 1000 < TTL_MS_MIN:
             raise errors.InvalidArgument(f"the shortest TTL of a lock is {TTL_MS_MIN // 1000} s")
-        self._claim, self._changed = claim, threading.Condition()
+        self._claim = claim
+        self._changed = threading.Condition()
         self._loss = ""  # its cause, which stays even if a late renewal succeeds
         self._is_released = False
         try:
@@ -231,7 +238,8 @@ class Lock:
 
         The lock is lost when its key is deleted, or when its lease was not renewed for 80% of the TTL.
         """
-        claim, deadline_s = self._claim, now_s() + (math.inf if timeout_s is None else timeout_s)
+        claim = self._claim
+        deadline_s = now_s() + (math.inf if timeout_s is None else timeout_s)
         with self._changed:
             while not (self._loss or self._is_released):
                 safe_s, left_s = (LOST_AT - claim.spent) * claim.ttl_s, deadline_s - now_s()
@@ -256,16 +264,20 @@ class Lock:
             self._changed.notify_all()
 
     def _acquire(self, timeout_s: float) -> KeyRecord:
-        claim, begun_s = self._claim, now_s()
+        claim = self._claim
+        begun_s = now_s()
         with self._changed:
             while True:
                 if isinstance(claim.failure, errors.LockLost | errors.LeaseNotFound):
                     raise errors.LockLost(f"lost the place in the queue: {claim.failure}")
                 if claim.failure is not None:
                     raise claim.failure
-                holder, cause, wait_s = claim.holder, "the cluster does not answer", FIRST_ANSWER_S
+                holder = claim.holder
+                cause = "the cluster does not answer"
+                wait_s = FIRST_ANSWER_S
                 if holder is not None and holder.key != claim.key:
-                    cause, wait_s = f"it is held by {holder.value!r:.200}", 0
+                    cause = f"it is held by {holder.value!r:.200}"
+                    wait_s = 0
                 elif holder is not None and claim.spent < START_BEFORE:
                     return holder
                 if (left_s := begun_s + max(timeout_s, wait_s) - now_s()) <= 0:

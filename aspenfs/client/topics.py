@@ -35,7 +35,10 @@ class TopicClient:
         *,
         note: Callable[[str], object] = lambda _: None,
     ) -> None:
-        self._client, self.topic, self._waits, self.note = client, topic, waits, note
+        self._client = client
+        self.topic = topic
+        self._waits = waits
+        self.note = note
         self.wait_ms = int(min(1000, client.timeout_s * 500))  # for messages, in one request
 
     def call(self, method: str, **params: Any) -> ControlResponse:
@@ -57,7 +60,8 @@ class TopicClient:
         return self.call("publish", messages=wire, producer=producer, sequence=sequence).result
 
     def _uploaded(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
-        payload, upload = message["payload"], b""
+        payload = message["payload"]
+        upload = b""
         if len(payload) <= TOPIC_INLINE_BYTES_MAX:
             return message
         for offset in range(0, len(payload), CHUNK_BYTES_MAX):
@@ -89,7 +93,8 @@ class TopicClient:
         messages unless that is 0.
         """
         ends = [_ENDLESS if follow else one["end"] for one in shown["partitions"]]
-        left, wait_ms = count or _ENDLESS, self.wait_ms if follow else 0
+        left = count or _ENDLESS
+        wait_ms = self.wait_ms if follow else 0
         while left:
             offsets = [None if at is None or at >= end else at for at, end in zip(offsets, ends, strict=True)]
             limit = min(left, TOPIC_BATCH_MESSAGES_MAX)
@@ -100,7 +105,8 @@ class TopicClient:
                         self._note_removed(partition, at, end)
                 return
             for message in found:
-                partition, offset = message["partition"], message["offset"]
+                partition = message["partition"]
+                offset = message["offset"]
                 if offset != offsets[partition]:
                     self._note_removed(partition, offsets[partition], offset)
                 offsets[partition] = offset + 1
@@ -141,7 +147,9 @@ class GroupConsumer:
     """
 
     def __init__(self, topic: str, group: str, name: str) -> None:
-        self._topic, self._group, self._name = topic, group, name
+        self._topic = topic
+        self._group = group
+        self._name = name
         self._member = 0
         self.held: list[str] = []  # ids; replaced, never changed, because the renewing thread reads it
 
@@ -185,7 +193,9 @@ class GroupConsumer:
             client.call("topic.extend", topic=self._topic, group=self._group, ids=held)
 
     def leave(self, client: ControlClient) -> None:
-        member, self._member, self.held = self._member, 0, []
+        member = self._member
+        self._member = 0
+        self.held = []
         if member:
             with suppress(errors.AspenError):  # its session ends by itself
                 client.call("topic.leave", topic=self._topic, group=self._group, member=member)

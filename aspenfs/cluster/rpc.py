@@ -112,9 +112,14 @@ class ClusterControl:
         clock: Clock,
         entropy: Entropy,
     ) -> None:
-        self._node, self._store, self._members, self._lags = node, store, members, lags
+        self._node = node
+        self._store = store
+        self._members = members
+        self._lags = lags
         self._reports = reports
-        self._peering, self._clock, self._entropy = peering, clock, entropy
+        self._peering = peering
+        self._clock = clock
+        self._entropy = entropy
 
     @property
     def handlers(self) -> dict[str, Handler]:
@@ -147,7 +152,8 @@ class ClusterControl:
         secret = hashlib.sha256(seed).digest()[: tickets.SECRET_BYTES]
         ticket_hash = tickets.secret_hash(self._node.cluster_id, secret)
         began = await self._begin({} if tickets.find(self._store, ticket_hash) else call.params)
-        certificates, settings = self._peering.certificates, self._peering.settings
+        certificates = self._peering.certificates
+        settings = self._peering.settings
         assert certificates is not None
         assert settings is not None
         await self._store.barrier()
@@ -178,7 +184,8 @@ class ClusterControl:
 
     async def _begin(self, params: Mapping[str, Any]) -> bool:
         """Starts this node's network if it has none. Returns whether it did."""
-        listen, advertise = params.get("listen") or "", params.get("advertise") or ()
+        listen = params.get("listen") or ""
+        advertise = params.get("advertise") or ()
         if type(listen) is not str or not all(type(each) is str for each in advertise):
             raise InvalidArgument("listen is an address, advertise a list of them")
         if self._peering.network is not None:
@@ -270,7 +277,8 @@ class ClusterControl:
         """Promotes, demotes or removes (`act`) the `member` with that id or name. Returns {node,
         name, role, warnings}.
         """
-        act, word = _ACTS.get(call.params.get("act", "")), call.params.get("member")
+        act = _ACTS.get(call.params.get("act", ""))
+        word = call.params.get("member")
         if act is None or type(word) is not str:
             raise InvalidArgument("act is promote, demote or remove; member is an id or a name")
         member = self._find(word)
@@ -285,7 +293,8 @@ class ClusterControl:
 
     def _warnings(self, voter: int, leader: int) -> list[str]:
         """Returns what it costs that `voter` cannot reach other members while `leader` leads."""
-        pairs, name = self._reports.reach(self._node.node_id).apart(), partial(name_of, self._members)
+        pairs = self._reports.reach(self._node.node_id).apart()
+        name = partial(name_of, self._members)
         voters = [*{voter, *self._members.configuration.voters}]
         return [
             "; ".join(describe_apart(one, pairs, voters, leader, name)[0]) for one in pairs if voter in one

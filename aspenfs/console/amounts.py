@@ -32,8 +32,11 @@ class Duration(click.ParamType[int]):
         unit_ms: int = 1,
         ms_max: int = _AMOUNT_MAX,
     ) -> None:
-        self.name, self._needs_unit, self._allows_zero = name, needs_unit, allows_zero
-        self._unit_ms, self._ms_max = unit_ms, ms_max
+        self.name = name
+        self._needs_unit = needs_unit
+        self._allows_zero = allows_zero
+        self._unit_ms = unit_ms
+        self._ms_max = ms_max
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         text = str(value).strip()

@@ -35,13 +35,16 @@ def path_in_cluster(
     """
     if not given:  # an unset shell variable must not mean the working directory
         return ""
-    status, here = client.call("status").result, _working_directory()
+    status = client.call("status").result
+    here = _working_directory()
     now, *views = (_MountView(status["mountpoint"], status["subtree"], one) for one in (None, *times))
-    local, meanings = os.path.join(here, given), []
+    local = os.path.join(here, given)
+    meanings = []
     if trees.match(given):
         meanings.append(path := os.path.normpath(given))
         tree = given.split("/")[0]
-        folder, local = os.path.join(here, tree), now.local(given)
+        folder = os.path.join(here, tree)
+        local = now.local(given)
         if not now.in_cluster(here):  # perhaps another cluster's mount
             behind = now.in_cluster(os.path.realpath(folder))
             is_near = os.path.lexists(given) and behind != tree and (destroys or bool(behind))
@@ -86,7 +89,9 @@ class _MountView:
     """This host's absolute paths, with the mount as a snapshot has it, or for None as it is."""
 
     def __init__(self, mountpoint: str, subtree: str, snapshot: str | None) -> None:
-        self._mountpoint, self._subtree, self._snapshot = mountpoint, os.path.join("/", subtree), snapshot
+        self._mountpoint = mountpoint
+        self._subtree = os.path.join("/", subtree)
+        self._snapshot = snapshot
 
     def in_cluster(self, path: str) -> str:
         """Returns a resolved path from the top of the cluster, which itself is "."; "" outside the mount."""
@@ -104,12 +109,15 @@ class _MountView:
 
     def resolve(self, path: str) -> str:
         """Follows the symbolic links before the last slash, and `..` as the kernel does."""
-        found, names, links = "/", path.split("/")[::-1], 0
+        found = "/"
+        names = path.split("/")[::-1]
+        links = 0
         while names:
             found = os.path.normpath(os.path.join(found, names.pop()))
             with suppress(OSError):  # it is no link
                 if names and links < _LINKS_MAX:
-                    target, links = os.readlink(self.shown(found)), links + 1
+                    target = os.readlink(self.shown(found))
+                    links = links + 1
                     found = "/" if target.startswith("/") else os.path.dirname(found)
                     names += target.split("/")[::-1]
         return found

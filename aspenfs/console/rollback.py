@@ -20,7 +20,8 @@ _DRY_VERBS = {"restored": "would restore", "deleted": "would delete"}
 def _time_ns(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
     if text is None:
         return None
-    now_ns, fraction = time.time_ns(), re.search(r"(?:(?<=:\d\d)|(?<=\d{9}))[.,](\d{1,9})", text, re.ASCII)
+    now_ns = time.time_ns()
+    fraction = re.search(r"(?:(?<=:\d\d)|(?<=\d{9}))[.,](\d{1,9})", text, re.ASCII)
     end_ns = parse_time_ns((text.replace(fraction[0], "") if fraction else text).removeprefix("@"), now_ns)
     if end_ns is None or end_ns < 0:
         raise click.BadParameter(f"{text!r} is not a time like 14:30, '10 minutes ago' or 2030-01-31T12:00")
@@ -73,7 +74,9 @@ class RollbackReport:
     """Prints the outcomes of `stored/rollback.py`. `unit` is "revision" or "version"."""
 
     def __init__(self, unit: str, *, as_json: bool, is_dry_run: bool) -> None:
-        self._unit, self._as_json, self._is_dry_run = unit, as_json, is_dry_run
+        self._unit = unit
+        self._as_json = as_json
+        self._is_dry_run = is_dry_run
         self._counts = Counter[str]()
         self._reopen: list[str] = []
         self._finish: list[str] = []
@@ -83,7 +86,9 @@ class RollbackReport:
         return self._counts["restored"] > 0 and not self._is_dry_run
 
     def add(self, outcome: Mapping[str, Any]) -> None:
-        action, source, time_ns = outcome["action"], outcome["source"], outcome["source_ns"]
+        action = outcome["action"]
+        source = outcome["source"]
+        time_ns = outcome["source_ns"]
         self._counts[action] += 1
         # A daemon of release 0.6.0 sends neither field.
         reopen = list(outcome.get("reopen", ()))

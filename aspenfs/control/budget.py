@@ -44,7 +44,8 @@ class UnreadBudget:
         self._bytes_max = bytes_max
         self.unread_bytes = self.disconnected_count = 0
         self._debtors: set[BudgetedConnection] = set()
-        self._queue, self._freed = trio.StrictFIFOLock(), trio.Event()
+        self._queue = trio.StrictFIFOLock()
+        self._freed = trio.Event()
 
     @property
     def is_short(self) -> bool:
@@ -87,7 +88,8 @@ class UnreadBudget:
         """
         stalled = [debtor for debtor in self._debtors if debtor.stalled_s >= CONTROL_STALL_SECONDS]
         stalled.sort(key=lambda debtor: -debtor.sent_bytes)
-        held_bytes, count = sum(debtor.unread_bytes for debtor in stalled), 0
+        held_bytes = sum(debtor.unread_bytes for debtor in stalled)
+        count = 0
         while held_bytes > self._bytes_max // 2:
             debtor = stalled.pop()
             held_bytes -= debtor.unread_bytes

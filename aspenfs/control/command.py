@@ -85,8 +85,14 @@ class Call:
         groups: frozenset[int] = frozenset(),
     ) -> None:
         self.groups = groups  # known only on the users' socket
-        self.params, self.client, self.uid, self.gid, self.pid = params, client, uid, gid, pid
-        self._send_item, self._accepted, self._room = send_item, accepted, room
+        self.params = params
+        self.client = client
+        self.uid = uid
+        self.gid = gid
+        self.pid = pid
+        self._send_item = send_item
+        self._accepted = accepted
+        self._room = room
         self.progress: CallProgress | None = None
 
     @property

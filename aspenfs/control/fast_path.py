@@ -30,7 +30,8 @@ class FastPathRequests:
     ) -> None:
         """`ended` gets each request's id and outcome, before its answer is written."""
         self._ended = ended
-        self._outbox, self._client = outbox, client
+        self._outbox = outbox
+        self._client = client
         self.running: dict[int, protocol.ControlRequest] = {}
         self._answers: dict[int, bytes] = {}
         self._answered = trio.Event()

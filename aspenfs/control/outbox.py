@@ -24,12 +24,15 @@ class ControlOutbox:
     def __init__(
         self, stream: trio.SocketStream, budget: UnreadBudget | None = None, *, in_parts: bool = False
     ) -> None:
-        self._stream, self._budget = stream, budget or UnreadBudget()
+        self._stream = stream
+        self._budget = budget or UnreadBudget()
         self._encode = protocol.encode_in_parts if in_parts else protocol.encode
         self._frames = b""  # the last write, if the socket took only a part of it
         self._done = 0  # how many of its bytes the socket took
-        self._filled, self._drained = trio.Event(), trio.Event()
-        self._queue, self._producers = trio.StrictFIFOLock(), trio.StrictFIFOLock()
+        self._filled = trio.Event()
+        self._drained = trio.Event()
+        self._queue = trio.StrictFIFOLock()
+        self._producers = trio.StrictFIFOLock()
         self._scope = trio.CancelScope()
         self._progress_at = 0.0
         self.unread_bytes = self.sent_bytes = 0
@@ -99,7 +102,9 @@ class ControlOutbox:
             return  # the client has gone: the connection ends once its requests are read
         self.sent_bytes += sent
         if sent < len(frames):
-            self._frames, self._done, self._drained = frames, sent, trio.Event()
+            self._frames = frames
+            self._done = sent
+            self._drained = trio.Event()
             self._progress_at = trio.current_time()
             self._count(len(frames))
             self._filled.set()
@@ -114,7 +119,8 @@ class ControlOutbox:
                 except OSError:
                     return
                 self._count(-len(self._frames))
-                self._frames, self._filled = b"", trio.Event()
+                self._frames = b""
+                self._filled = trio.Event()
                 self._drained.set()
 
     async def _send_rest(self) -> None:

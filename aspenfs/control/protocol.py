@@ -167,7 +167,8 @@ def read_hello(message: Message) -> ControlHello:
     """Validates a client's greeting. Raises ProtocolError, or NotSupported if no version is shared."""
     if message.get("hello") != GREETING:
         raise errors.ProtocolError("the first message must be a greeting")
-    versions, client = message.get("versions"), message.get("client")
+    versions = message.get("versions")
+    client = message.get("client")
     if not isinstance(versions, list) or not all(type(version) is int for version in versions):
         raise errors.ProtocolError("versions must be a list of numbers")
     if not isinstance(client, bytes) or len(client) != CLIENT_ID_BYTES:
@@ -190,7 +191,9 @@ class ControlRequest(NamedTuple):
 
 
 def read_request(message: Message) -> ControlRequest:
-    number, method, params = message.get("id"), message.get("method"), message.get("params")
+    number = message.get("id")
+    method = message.get("method")
+    params = message.get("params")
     if type(number) is not int or number < 0 or not isinstance(method, str) or not isinstance(params, dict):
         raise errors.ProtocolError("a request needs id (a number), method (text) and params (a map)")
     return ControlRequest(number, method, params)
@@ -216,7 +219,8 @@ def decode_error(body: Any) -> errors.AspenError:
     """Rebuilds the error that the other end raised; as RemoteFailure if its class is unknown here."""
     if not isinstance(body, dict):
         return errors.ProtocolError("an error that is not a map")
-    name, message = str(body.get("name")), str(body.get("message"))
+    name = str(body.get("name"))
+    message = str(body.get("message"))
     found = getattr(errors, name, None)
     if not (isinstance(found, type) and issubclass(found, errors.AspenError) and hasattr(found, "errno")):
         return errors.RemoteFailure(f"{name}: {message}")

@@ -90,12 +90,16 @@ class ControlServer:
                 raise ValueError(f"control methods are taken: {', '.join(sorted(taken))}")
             self.commands.update(some)
         self.release = release
-        self._admission, self._drain = _Admission(), _Drain()
-        self._feeds, self._budget, self._notices = SharedFeeds(), UnreadBudget(), LeaderNotices(has_leader)
+        self._admission = _Admission()
+        self._drain = _Drain()
+        self._feeds = SharedFeeds()
+        self._budget = UnreadBudget()
+        self._notices = LeaderNotices(has_leader)
         self._slow_one_left = trio.Event()
         # A quarter fits into what the other listeners leave of a low limit on open files.
         self._shares = UserShares(min(shares.CONNECTIONS_MAX, self._admission.count_max // 4))
-        self._users_feeds, self._users_budget = SharedFeeds(), UnreadBudget()
+        self._users_feeds = SharedFeeds()
+        self._users_budget = UnreadBudget()
         self._users_commands = {
             name: command._replace(handler=command.for_users, fast_path=None)
             for name, command in self.commands.items()
@@ -221,9 +225,13 @@ class ControlServer:
                 }
             )
         )
-        commands, budget, feeds = self.commands, self._budget, self._feeds
+        commands = self.commands
+        budget = self._budget
+        feeds = self._feeds
         if share is not None:
-            commands, budget, feeds = self._users_commands, self._users_budget, self._users_feeds
+            commands = self._users_commands
+            budget = self._users_budget
+            feeds = self._users_feeds
             frames.claim()  # the greeting stays in memory
         timed = _TimedRequests(self._entrances, Requester(peer.uid, peer.pid), self.commands)
         connection = _Connection(
@@ -242,7 +250,8 @@ class _Drain:
     """Has an event for the end of each running request of `_DRAINED`."""
 
     def __init__(self) -> None:
-        self.has_begun, self.running = False, set[trio.Event]()
+        self.has_begun = False
+        self.running = set[trio.Event]()
 
 
 class _Admission:
@@ -310,8 +319,11 @@ class _FrameReader:
     __slots__ = ("_buffer", "_cost", "_fd", "_is_counted", "_share")
 
     def __init__(self, stream: trio.SocketStream, share: ConnectionShare | None = None) -> None:
-        self._fd, self._buffer = stream.socket.fileno(), bytearray()
-        self._share, self._cost, self._is_counted = share, 0, False
+        self._fd = stream.socket.fileno()
+        self._buffer = bytearray()
+        self._share = share
+        self._cost = 0
+        self._is_counted = False
 
     def claim(self) -> int:
         """Returns the bytes that the last message counts. The caller releases them from the share."""
@@ -344,7 +356,8 @@ class _FrameReader:
         return message
 
     def _next(self, take: Callable[[protocol.Message], bool]) -> protocol.Message | None:
-        buffer, header = self._buffer, protocol.HEADER_BYTES
+        buffer = self._buffer
+        header = protocol.HEADER_BYTES
         while len(buffer) >= header:
             end = header + protocol.payload_size(buffer[:header])
             if self._share is not None and not self._is_counted:
@@ -365,7 +378,8 @@ class _FrameReader:
             raise errors.ProtocolError(f"a frame of {size} bytes; a user may send {shares.FRAME_BYTES_MAX}")
         share.release(self.claim())
         share.hold(size)
-        self._cost, self._is_counted = size, True
+        self._cost = size
+        self._is_counted = True
 
     def _decode_counted(self, share: ConnectionShare, payload: bytearray) -> protocol.Message:
         count = 0
@@ -379,7 +393,8 @@ class _FrameReader:
 
         message = protocol.decode(payload, decoded=decoded)
         share.hold(count * shares.ITEM_BYTES)
-        self._cost, self._is_counted = self._cost + count * shares.ITEM_BYTES, False
+        self._cost = self._cost + count * shares.ITEM_BYTES
+        self._is_counted = False
         return message
 
 
@@ -408,16 +423,16 @@ class _TimedRequests:
     """Reports the requests of one connection to `Entrances`. A watch counts until it is established."""
 
     def __init__(self, entrances: Entrances, requester: Requester, commands: Mapping[str, Command]) -> None:
-        self._entrances, self._requester, self._commands = entrances, requester, commands
+        self._entrances = entrances
+        self._requester = requester
+        self._commands = commands
         self._begun: dict[int, EntranceRequest] = {}
 
     def begin(self, request: protocol.ControlRequest) -> None:
         command = self._commands.get(request.method)
         if command is None or not command.internal:
-            key, lasts = (
-                ("control", request.method if command else "other", ""),
-                bool(command and command.lasting),
-            )
+            key = ("control", request.method if command else "other", "")
+            lasts = bool(command and command.lasting)
             self._begun[request.id] = self._entrances.begin(key, self._requester, lasts=lasts)
 
     def end(self, number: int, outcome: object) -> None:
@@ -452,11 +467,17 @@ class _Connection:
     ) -> None:
         self._timed = timed
         self._writer = Writer.of_process(peer.uid, CALLERS.login_uid(peer.pid))
-        self._share, self._drain, self._late_writes = share, drain, late_writes
+        self._share = share
+        self._drain = drain
+        self._late_writes = late_writes
         self._requests_max = CONTROL_REQUESTS_MAX if share is None else shares.REQUESTS_MAX
-        self.client, self.peer, self._features = hello.client, peer, hello.features
-        self._budget, self._place = budget, place
-        self._frames, self._commands = frames, commands
+        self.client = hello.client
+        self.peer = peer
+        self._features = hello.features
+        self._budget = budget
+        self._place = place
+        self._frames = frames
+        self._commands = commands
         self._running: dict[int, trio.CancelScope] = {}
         self.outbox = ControlOutbox(stream, budget, in_parts=protocol.PARTS in hello.features)
         self._fast_paths = FastPathRequests(self.outbox, self.client, timed.end)

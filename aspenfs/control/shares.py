@@ -25,7 +25,9 @@ class Allowance:
     """Counts one resource by uid. `what` names it in the refusal."""
 
     def __init__(self, what: str, user_max: int, total_max: int) -> None:
-        self._what, self._user_max, self._total_max = what, user_max, total_max
+        self._what = what
+        self._user_max = user_max
+        self._total_max = total_max
         self.held = Counter[int]()
         self.total = self.refused_count = 0
 
@@ -77,7 +79,8 @@ class ConnectionShare:
     """The part of one connection in its user's allowance of memory."""
 
     def __init__(self, shares: UserShares, uid: int) -> None:
-        self._shares, self._uid = shares, uid
+        self._shares = shares
+        self._uid = uid
         self._held = 0
 
     def hold(self, size: int) -> None:

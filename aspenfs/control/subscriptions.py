@@ -91,7 +91,8 @@ class SharedFeeds:
 
     async def page(self, group: _Group, start: Cursor, stops: Container[tuple[_Feed, Cursor]]) -> _Page:
         """Returns the group's next items, of which none lies before `start`. Ends early at one of `stops`."""
-        page, feed = _Page(group.position), group.feed
+        page = _Page(group.position)
+        feed = group.feed
         while cached := self._cache.get((feed, page.following)):
             page.add(*cached)
             if page.is_full or (feed, page.following) in stops:
@@ -128,7 +129,10 @@ class ConnectionSubscriptions:
         nursery: trio.Nursery,
         failed: Callable[[int, Exception], object],
     ) -> None:
-        self._feeds, self._outbox, self._nursery, self._failed = feeds, outbox, nursery, failed
+        self._feeds = feeds
+        self._outbox = outbox
+        self._nursery = nursery
+        self._failed = failed
         self._groups: dict[int, _Group] = {}
         self._waiting: dict[tuple[_Feed, Cursor], _Group] = {}  # all groups but the one that is sending
         self._sending = trio.StrictFIFOLock()
@@ -192,7 +196,8 @@ class ConnectionSubscriptions:
         self._withdraw(group)
         page = await self._feeds.page(group, start, self._waiting)
         if page.items:
-            frames, numbers = protocol.ItemFrames(page.items), list(group.requests)
+            frames = protocol.ItemFrames(page.items)
+            numbers = list(group.requests)
             count = max(1, CONTROL_PAGE_BYTES // page.size)
             for first in range(0, len(numbers), count):
                 if first:

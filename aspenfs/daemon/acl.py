@@ -51,8 +51,11 @@ class ClusterAcl:
         has_outdated: Callable[[], bool],
         is_down: Callable[[int], bool],
     ) -> None:
-        self._options, self._store, self._peers = options, store, peers
-        self._has_outdated, self._is_down = has_outdated, is_down
+        self._options = options
+        self._store = store
+        self._peers = peers
+        self._has_outdated = has_outdated
+        self._is_down = is_down
         self._is_decided = False
         self.is_on = bool(options.acl)
         peers.handle(KIND, self._answer)
@@ -79,7 +82,8 @@ class ClusterAcl:
 
     def inherit(self, is_on: bool) -> None:
         """Takes the place of `decide` in a successor, since the kernel keeps the setting of the mount."""
-        self.is_on, self._is_decided = is_on, True
+        self.is_on = is_on
+        self._is_decided = True
 
     async def run(self) -> None:
         """Writes the row `c/acl`, if ACLs are on, as soon as the cluster's feature level allows it."""

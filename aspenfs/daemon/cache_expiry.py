@@ -25,7 +25,8 @@ class CacheExpiry:
     """The background task that expires cached names after other nodes have joined."""
 
     def __init__(self, filesystem: FileSystem, notifier: Notifier) -> None:
-        self.filesystem, self.notifier = filesystem, notifier
+        self.filesystem = filesystem
+        self.notifier = notifier
         self._must_expire = False  # the kernel still caches names from single-node operation
 
     async def run(self) -> None:
@@ -42,14 +43,16 @@ class CacheExpiry:
         if not self._is_due():
             return
         log.info("other nodes have joined: the kernel keeps nothing for longer than a second from now on")
-        names, expire = self.filesystem.directories.names_held(), self.notifier.expire_entry
+        names = self.filesystem.directories.names_held()
+        expire = self.notifier.expire_entry
         if not expiry.is_supported():
             # This kernel can only invalidate. For names that exist that would detach all mounts inside, and
             # take the working directory from processes. So they stay for their hour, and are invalidated if
             # they change.
             async for held in names:
                 self.filesystem.paths.keep_inherited(held)
-            names, expire = self.filesystem.directories.names_held_absent(), self.notifier.invalidate_entry
+            names = self.filesystem.directories.names_held_absent()
+            expire = self.notifier.invalidate_entry
         count = 0
         async for parent, name in names:
             while not self.notifier.has_room_for_names:

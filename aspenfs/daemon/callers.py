@@ -54,7 +54,8 @@ def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[
     """Returns what this daemon cannot know of its callers, each with the remedy. The status leaves out a PID
     namespace until a program outside it has used the mount.
     """
-    able, found = callers.abilities(), []
+    able = callers.abilities()
+    found = []
     if not able.has_proc:
         cause = f"/proc is not that of the daemon's PID namespace, so it sees no caller: {_UNKNOWN}"
         return [

@@ -37,7 +37,9 @@ class ChunkParts:
         peers: PeerRequests,
         clock: Clock,
     ) -> None:
-        self._path, self._store, self.local = path, store, chunk_store
+        self._path = path
+        self._store = store
+        self.local = chunk_store
         consensus = store.consensus
         self.sync = GroupSync(chunk_store.sync, lambda: chunk_store.dirty)
         self.buckets = Buckets(

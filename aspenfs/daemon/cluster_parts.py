@@ -70,8 +70,11 @@ class ClusterParts:
         listeners: Listeners | None = None,
     ) -> None:
         """`has_network` is as in `Resources`."""
-        self._store, self._chunks, self._clock = store, chunks, clock
-        consensus, entropy = store.consensus, SystemEntropy()
+        self._store = store
+        self._chunks = chunks
+        self._clock = clock
+        consensus = store.consensus
+        entropy = SystemEntropy()
         self.members = MemberManager(store, consensus, peers, chunks.replicator.lacking)
         self.lags = ReplicationLag(consensus)
         settings = peer_settings.effective(path, options.listen, options.advertise)
@@ -168,7 +171,8 @@ class ClusterParts:
 
     def view(self) -> cluster_events.ObservedCluster:
         """Returns the leader and the members, as this node sees them."""
-        consensus, network = self._store.consensus, self.peering.network
+        consensus = self._store.consensus
+        network = self.peering.network
         up = {self._store.node_id, *(network.connected() if network is not None else ())}
         members = {
             int(node): cluster_events.ObservedMember(
@@ -213,7 +217,8 @@ class ClusterParts:
         return [] if problem is None else [problem]
 
     def _is_down(self, node: int) -> bool:
-        network, leader = self.peering.network, self._store.consensus.leader
+        network = self.peering.network
+        leader = self._store.consensus.leader
         return network is None or (network.peer_error(node) is not None and node != leader)
 
     # --- control methods ---

@@ -35,9 +35,13 @@ class GarbageCollection:
         on_compaction: Callable[[errors.NoSpace | None], object],
         room: Callable[[], int] = lambda: 0,
     ) -> None:
-        self.garbage, self.chunk_store, self.on_compaction = chunks.garbage, chunk_store, on_compaction
+        self.garbage = chunks.garbage
+        self.chunk_store = chunk_store
+        self.on_compaction = on_compaction
         self._collector = ChunkCollector(chunks)
-        self._room, self._must_compact, self._compacted_share = room, True, LIVE_SHARE_MAX
+        self._room = room
+        self._must_compact = True
+        self._compacted_share = LIVE_SHARE_MAX
         self._next_row: bytes | None = b""  # of the search for candidates under way; None: there is none
 
     async def run(self) -> None:
@@ -84,4 +88,5 @@ class GarbageCollection:
             self.on_compaction(error)
             raise
         self.on_compaction(None)
-        self._must_compact, self._compacted_share = False, live_share_max
+        self._must_compact = False
+        self._compacted_share = live_share_max

@@ -42,7 +42,9 @@ _EVENT_BYTES_MAX: Final = 64 << 20
 _GATHER_S: Final = 0.01  # for the rest of a burst
 _IDLE_S: Final = 1.0  # at least, between searches without changes; they find watches before a takeover
 # The rest after a search, in multiples of its CPU time: with watches, without any, and without changes.
-_REST_WATCHED, _REST_UNWATCHED, _REST_IDLE = 5, 100, 500
+_REST_WATCHED = 5
+_REST_UNWATCHED = 100
+_REST_IDLE = 500
 _REST_SAVED_S: Final = 5.0  # of earlier rest that counts, so that a few changes in a row do not wait
 _SEARCHES_SAVED: Final = 4  # likewise, where searches are so costly that their rests take longer
 _WATCHED_S: Final = 60.0  # for which an ended watch counts: a loop around inotifywait(1) soon sets the next
@@ -59,7 +61,9 @@ class Inotify:
     """
 
     def __init__(self, fs: FileSystem, store: Store | None, writers: Writers, *, is_successor: bool) -> None:
-        self._fs, self._store, self._writers = fs, fs.coherence.store if store is None else store, writers
+        self._fs = fs
+        self._store = fs.coherence.store if store is None else store
+        self._writers = writers
         trees = [(tree, tree.inotify) for tree in fs.inodes.trees if tree.inotify is not None]
         self._trees = [Watches(fs.inodes, *each, trio.lowlevel.checkpoint) for each in trees]
         self._origins = [tree.origin for tree, _ in trees if tree.origin is not None]
@@ -71,7 +75,8 @@ class Inotify:
         self._has_gap = self._is_watched = is_successor
         self._rested_s = float("-inf")  # when the searches so far have had their rest
         self._watched_until_s = float("-inf")
-        self._changed, self._failure = trio.Event(), ""
+        self._changed = trio.Event()
+        self._failure = ""
         self._searched_s = time.monotonic()
         # A client does not hear of all changes, so it searches as if there were some.
         self._rest_idle = _REST_UNWATCHED if store is None else _REST_IDLE
@@ -141,17 +146,26 @@ class Inotify:
                 if str(error) != self._failure:
                     is_bug = not isinstance(error, OSError | errors.AspenError)
                     log.log(logging.ERROR if is_bug else logging.INFO, "inotify: %s", error, exc_info=is_bug)
-                self._failure, self._has_gap = str(error), True
+                self._failure = str(error)
+                self._has_gap = True
                 self._client_names.clear()  # only a round prunes them, and a read-only mount fails each
                 await trio.sleep(_IDLE_S)
 
     async def _round(self, echo: Echo) -> float:
         """Raises the events of all changes so far, except CLOSE_WRITE. Returns the search's CPU time."""
         await self._send_all(echo)  # what a failure has left
-        batches, edits, has_gap, names = self._batches, self._client_edits, self._has_gap, self._client_names
-        self._batches, self._client_edits, self._has_gap, self._changed = [], {}, False, trio.Event()
+        batches = self._batches
+        edits = self._client_edits
+        has_gap = self._has_gap
+        names = self._client_names
+        self._batches = []
+        self._client_edits = {}
+        self._has_gap = False
+        self._changed = trio.Event()
         self._event_count = self._event_bytes = 0
-        revision, now_s, inodes = self._store.revision, time.monotonic(), self._fs.inodes
+        revision = self._store.revision
+        now_s = time.monotonic()
+        inodes = self._fs.inodes
         self._client_names = {name: at_s for name, at_s in names.items() if now_s < at_s + _CLIENT_NAME_S}
         found, cost_s = await echo.search()
         watched: dict[Tree, set[int]] = {watches.tree: set() for watches in self._trees}
@@ -214,7 +228,8 @@ class Inotify:
 
     async def _close_files(self, echo: Echo, watches: Watches) -> None:
         """Raises CLOSE_WRITE for the files that no node has open, and that have not changed meanwhile."""
-        source, unclosed = watches.source, watches.unclosed
+        source = watches.source
+        unclosed = watches.unclosed
         places = sorted(unclosed, key=lambda place: place[1] == ITSELF)
         echo.reached.clear()
         with suppress(errors.AspenError, trio.TooSlowError):  # they wait for a majority, or an unseal

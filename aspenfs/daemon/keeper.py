@@ -97,7 +97,8 @@ class Keeper:
         self._directory = directory
         self._plan: Plan = json.loads(os.environ.pop(PLAN_VARIABLE))
         self._ready_fd = readiness.ready_fd(os.environ)
-        self._is_foreground, self._has_reported = self._ready_fd is None, False
+        self._is_foreground = self._ready_fd is None
+        self._has_reported = False
         self._watchdog_s = readiness.watchdog_s(os.environ, os.getpid())
         self._manager = {"NOTIFY_SOCKET": os.environ.get("NOTIFY_SOCKET", "")}
         for name in (readiness.READY_FD_VARIABLE, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
@@ -149,7 +150,8 @@ class Keeper:
         return daemon
 
     def _begin(self, daemon: _Daemon) -> None:
-        self._daemon, descriptors = daemon, self._kept | self._left
+        self._daemon = daemon
+        descriptors = self._kept | self._left
         send(daemon.channel, {"do": "begin", "pid": os.getpid(), "watchdog_s": self._watchdog_s}, descriptors)
 
     def _take_over(self, successor: _Daemon, deadline_s: float) -> bool:
@@ -191,7 +193,8 @@ class Keeper:
 
     def _restart(self, plan: Plan) -> Message:
         """Replaces a daemon that serves. If the successor fails, goes back to the present plan."""
-        old, successor = self._daemon, self._spawn(plan)
+        old = self._daemon
+        successor = self._spawn(plan)
         third_s = max(plan["pause_max_s"], RESTART_S_MIN) / 3
         self._wait(lambda: successor.is_loaded or successor.is_gone, time.monotonic() + 3 * third_s)
         if successor.format != self._format or successor.is_gone:
@@ -215,7 +218,9 @@ class Keeper:
                 sys.exit(self._give_up(f"{error}; with the former settings, {cause}"))
             self._wait(lambda: self._daemon.report is not None or self._daemon.is_gone)
             return {"error": f"{error}; the mount continues as it was before"}
-        self._plan, self._failures, pause_s = plan, 0, time.monotonic() - begun_s
+        self._plan = plan
+        self._failures = 0
+        pause_s = time.monotonic() - begun_s
         self._wait(lambda: successor.report is not None or successor.is_gone)
         if not (successor.is_ready or self._kept):
             return {"error": "it was unmounted meanwhile"}
@@ -261,7 +266,8 @@ class Keeper:
         """Answers ENOTCONN for as long as a thread of an ended daemon waits in the kernel for a request's
         caller. That thread has the device open, so closing ours would not end the connection.
         """
-        device, slots = self._kept["device"], self._kept["slots"]
+        device = self._kept["device"]
+        slots = self._kept["slots"]
         used, slot_bytes = _SLOTS.unpack(os.pread(slots, _SLOTS.size, 0))
         requests = [os.pread(slots, _REQUEST.size, _FIRST_SLOT_AT + n * slot_bytes) for n in range(used)]
         while any(daemon.status(0) is None for daemon in self._daemons):
@@ -302,7 +308,9 @@ class Keeper:
 
     def _watch(self, timeout_s: float) -> float:
         """Pings systemd's watchdog, and kills a daemon whose loop hangs. Returns when to call it again."""
-        now_s, period_s, daemon = time.monotonic(), timeout_s / _PINGS_PER_WATCHDOG, self._daemon
+        now_s = time.monotonic()
+        period_s = timeout_s / _PINGS_PER_WATCHDOG
+        daemon = self._daemon
         if now_s - self._pinged_s >= period_s:
             self._pinged_s = now_s
             self._notify(readiness.ALIVE)

@@ -49,7 +49,8 @@ class RateLimitFilter(logging.Filter):
             if count > RECORDS_MAX:
                 record.msg = f"{record.getMessage()} ({count - RECORDS_MAX} like this were left out before)"
                 record.args = None
-            began, count = now, 0
+            began = now
+            count = 0
         self._kinds.keep(kind, (began, count + 1))
         return count
 
@@ -69,7 +70,9 @@ class LogFile(logging.Handler):
 
     def __init__(self, path: Path, streams: tuple[int, ...], bytes_max: int = DAEMON_LOG_BYTES_MAX) -> None:
         super().__init__()
-        self._path, self._streams, self._bytes_max = path, streams, bytes_max
+        self._path = path
+        self._streams = streams
+        self._bytes_max = bytes_max
         self._descriptor: int | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -93,7 +96,8 @@ class LogFile(logging.Handler):
     def _current(self) -> int:
         if self._descriptor is None:
             self._descriptor = open_log(self._path)
-        opened, is_named = os.fstat(self._descriptor), False
+        opened = os.fstat(self._descriptor)
+        is_named = False
         with suppress(FileNotFoundError):
             is_named = os.path.samestat(opened, self._path.stat())
         if not is_named or opened.st_size > self._bytes_max:

@@ -38,7 +38,10 @@ _FUSE_FIELDS: Final = "opcode={} inode={} uid={} pid={} "
 
 class LoopSteps:
     def __init__(self) -> None:
-        self._began_s, self._longest_s, self._long, self._logged_at_s = math.inf, 0.0, 0, -math.inf
+        self._began_s = math.inf
+        self._longest_s = 0.0
+        self._long = 0
+        self._logged_at_s = -math.inf
         self._sample = math.nan, ""  # the beginning of a step, and what it was doing
         self._timer: KernelTimer | None = None
         self._postponed_s = -math.inf
@@ -72,7 +75,8 @@ class LoopSteps:
         if step_s > LONG_S:
             self._long += 1
             if step_s > LOGGED_S and (step_s > self._longest_s or from_s - self._logged_at_s > _LOG_PAUSE_S):
-                self._logged_at_s, (sampled, text) = from_s, self._sample
+                self._logged_at_s = from_s
+                sampled, text = self._sample
                 text = text if sampled == began_s else "no sample: the process may not have been running"
                 log.info("slow step of the event loop: duration_ms=%d %s", step_s * 1000, text)
         if step_s > self._longest_s:
@@ -91,9 +95,11 @@ class LoopSteps:
 
 def _describe(innermost: FrameType) -> str:
     """Returns the request and the functions of a stack. It shows no argument, since any may be secret."""
-    request, functions = None, []
+    request = None
+    functions = []
     for frame, line in traceback.walk_stack(innermost):
-        module, name = frame.f_globals.get("__name__", ""), frame.f_code.co_qualname
+        module = frame.f_globals.get("__name__", "")
+        name = frame.f_code.co_qualname
         if frame is innermost or module.startswith("aspenfs."):
             functions.append(f"{name}:{line}")
         if request is None:

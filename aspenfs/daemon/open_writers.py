@@ -24,7 +24,9 @@ class OpenWriters:
     """Every node answers, whatever its options. `members` returns the ids of the other nodes."""
 
     def __init__(self, fs: FileSystem, peers: PeerRequests, members: Callable[[], Set[int]]) -> None:
-        self._fs, self._peers, self._members = fs, peers, members
+        self._fs = fs
+        self._peers = peers
+        self._members = members
         self._connected_s: dict[int, float] = {}  # when each node was last seen connected
         self._retry_s: dict[int, float] = {}  # when a node that did not answer gets the next request
         self._open_s: dict[tuple[int, str, bytes], float] = {}  # when a node last reported a file as open
@@ -57,7 +59,8 @@ class OpenWriters:
 
     async def find(self, tree: str, changed_s: Mapping[bytes, float]) -> set[bytes]:
         """Returns the files that may be open for writing, of those that last changed at these times."""
-        found, now_s = set[bytes](), time.monotonic()
+        found = set[bytes]()
+        now_s = time.monotonic()
 
         async def ask(node: int) -> None:
             answer = None

@@ -44,8 +44,11 @@ class OutageReads:
         connected: Callable[[], Set[int]],
         is_removed: Callable[[], bool],
     ) -> None:
-        self._duration_ns, self._store, self._clock = int(duration_s * 10**9), store, clock
-        self._connected, self._is_removed = connected, is_removed
+        self._duration_ns = int(duration_s * 10**9)
+        self._store = store
+        self._clock = clock
+        self._connected = connected
+        self._is_removed = is_removed
         # "current at" is the start of the last barrier that passed. In an outage, "revision" is the copy's.
         self._facts: dict[str, int] = table(OUTAGE_TABLE)
         self._polls = 0
@@ -99,7 +102,8 @@ class OutageReads:
                 await self._store.barrier()
                 break
             await trio.sleep(_POLL_S)
-        self._facts["current at"], self._polls = started_ns, 0
+        self._facts["current at"] = started_ns
+        self._polls = 0
         if self._facts.pop("revision", None) is not None:
             log.info("the quorum is back, and reads are current again")
 
@@ -119,7 +123,8 @@ class OutageReads:
             elif self._polls >= (_SILENT_POLLS if leader or self._can_elect() else _DISCONNECTED_POLLS):
                 if not self.has_begun:
                     log.info("no quorum: reads come from the copy for %d s", self._left_ns() // 10**9)
-                self._facts["revision"], self._silent_leader = self._store.revision, leader
+                self._facts["revision"] = self._store.revision
+                self._silent_leader = leader
             if self.serves_copy:
                 for scope in self._waiting:
                     scope.cancel()

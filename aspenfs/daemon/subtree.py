@@ -20,7 +20,8 @@ _NAMES_A_TURN: Final = 256
 
 async def replace_removed_root(filesystem: FileSystem, subtree: str) -> None:
     """Mounts the directory that has the path now whenever the mounted one is removed, until cancelled."""
-    inodes, is_missing = filesystem.inodes, False
+    inodes = filesystem.inodes
+    is_missing = False
 
     async def check() -> None:
         nonlocal is_missing
@@ -43,7 +44,8 @@ async def replace_removed_root(filesystem: FileSystem, subtree: str) -> None:
 
 async def _invalidate_root(filesystem: FileSystem) -> None:
     """Drops the root's attributes and listing, and its names, which the kernel may have cached as absent."""
-    (tree, ino), behind = filesystem.inodes.root, None
+    tree, ino = filesystem.inodes.root
+    behind = None
     filesystem.invalidate(tree, Invalidation(ino, True))
     with suppress(errors.NotFound, errors.Stale):  # it is removed again
         await tree.prepare_listing(ino)

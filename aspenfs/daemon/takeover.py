@@ -105,7 +105,8 @@ class Takeover:
         self._keeper_pid: int = message["pid"]
         self.lock = self._inherited.pop("lock", None)
         device = self._inherited.pop("device", None)
-        self.is_successor, self.is_keeper_gone = device is not None, False
+        self.is_successor = device is not None
+        self.is_keeper_gone = False
         inherited = self._inherited.pop
         names = [name for name in self._inherited if name.startswith(ports.PREFIX)]
         self.ports = ports.Ports({name: inherited(name) for name in names})

@@ -29,7 +29,8 @@ async def stop_at_signals(stop: Callable[[], None]) -> None:
     """Calls `stop` for the first SIGTERM or SIGINT. Once it is cancelled, the daemon is exiting and ignores
     both: Ctrl-C and Podman signal each process, and the keeper's copy of the signal can come late.
     """
-    numbers, token = (signal.SIGTERM, signal.SIGINT), trio.lowlevel.current_trio_token()
+    numbers = (signal.SIGTERM, signal.SIGINT)
+    token = trio.lowlevel.current_trio_token()
     is_stopping = False
 
     def begin(number: int) -> None:

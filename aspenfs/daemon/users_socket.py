@@ -43,7 +43,8 @@ class UsersSocket:
     def __init__(
         self, options: MountOptions, directory: StateDirectory, succession: Succession | None
     ) -> None:
-        self._options, self._succession = options, succession
+        self._options = options
+        self._succession = succession
         self._path = users_socket(directory.path, os.geteuid())
         self._listening: socket.socket | None = None
         self._is_left = False

@@ -19,7 +19,8 @@ from aspenfs.vfs.values.host import ValueHost
 if TYPE_CHECKING:
     from aspenfs.cluster.store.node_store import NodeStore
 
-_TICK_S, _LATE_S = 0.1, 0.2
+_TICK_S = 0.1
+_LATE_S = 0.2
 _TICKS: Final = 40  # after the clock was last read; no claim lasts longer
 _HELD_UP_S_MAX: Final = 20.0
 
@@ -30,8 +31,11 @@ class ServingClock(SystemClock):
     """
 
     def __init__(self, tasks: BackgroundTasks, is_held_up: Callable[[], bool]) -> None:
-        self._tasks, self._is_held_up = tasks, is_held_up
-        self._ticks_left, self._stops_at_s, self._lost_s = 0, 0.0, 0.0
+        self._tasks = tasks
+        self._is_held_up = is_held_up
+        self._ticks_left = 0
+        self._stops_at_s = 0.0
+        self._lost_s = 0.0
 
     def monotonic_ns(self) -> int:
         if not self._ticks_left:

@@ -26,7 +26,9 @@ def address(key: str, text: str) -> str:
 
 def check_tls(name: str, values: Mapping[str, Any], danger: str) -> None:
     """Raises InvalidArgument unless the options NAME, NAME_cert and NAME_key form a valid combination."""
-    where, certificate, key = values.get(name), values.get(f"{name}_cert"), values.get(f"{name}_key")
+    where = values.get(name)
+    certificate = values.get(f"{name}_cert")
+    key = values.get(f"{name}_key")
     if (certificate is None) != (key is None):
         raise errors.InvalidArgument(f"options {name}_cert and {name}_key belong together: give both")
     if certificate is not None:

@@ -75,7 +75,9 @@ class Departure(DelegationEnd):
 
     def __init__(self, host: int, handles: Collection[int], since: int | None) -> None:
         super().__init__()
-        self._host, self._handles, self._since = host, handles, since
+        self._host = host
+        self._handles = handles
+        self._since = since
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         gone = {lock for lock in table if lock.host == self._host and lock.handle in self._handles}
@@ -88,7 +90,8 @@ class Unparking(LockChange):
 
     def __init__(self, tag: int) -> None:
         super().__init__(self.take_lapsed)
-        self._tag, self.has_found = tag, False
+        self._tag = tag
+        self.has_found = False
 
     def take_lapsed(self, lapsed: Table) -> Table:
         rest = tuple(lock for lock in lapsed if lock.host != PARKED or tag_of(lock) != self._tag)
@@ -104,7 +107,8 @@ class Reclaim(DelegationEnd):
 
     def __init__(self, tag: int, choices: Sequence[Table]) -> None:
         super().__init__()
-        self._tag, self._choices = tag, choices
+        self._tag = tag
+        self._choices = choices
         self._lapsed: Table = ()
         self.chosen: int | None = None
         self.error: errors.AspenError | None = None
@@ -120,7 +124,8 @@ class Reclaim(DelegationEnd):
             for lock in table
         )
         held = [lock for lock in (*table, *self._lapsed) if tag_of(lock) == self._tag and not lock.turn]
-        rest, self.chosen = tuple(lock for lock in table if tag_of(lock) != self._tag), None
+        rest = tuple(lock for lock in table if tag_of(lock) != self._tag)
+        self.chosen = None
         for index, wanted in enumerate(self._choices):
             if includes(held, wanted) and len(rest) + len(wanted) <= LOCKS_MAX:
                 self.chosen = index
@@ -159,7 +164,8 @@ class LockRequest(LockChange):
 
     def __init__(self, wanted: Lock, *, waits: bool) -> None:
         super().__init__()
-        self.wanted, self.waits = wanted, waits
+        self.wanted = wanted
+        self.waits = waits
         self.before: Table | None = None  # the file had this table before the request
         self.error: errors.AspenError | None = None
         self.is_dropped = self.needs_recall = False
@@ -209,7 +215,9 @@ class DeadlockCheck(LockChange):
 
     def __init__(self, request: LockRequest, circle: Callable[[], list[Compare]]) -> None:
         super().__init__()
-        self.request, self._deadlock_compares, self.found = request, circle, False
+        self.request = request
+        self._deadlock_compares = circle
+        self.found = False
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         circle = self._deadlock_compares()

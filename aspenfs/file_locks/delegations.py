@@ -143,7 +143,8 @@ class LockDelegations:
         now = self._now()
         for ino, use in list(self._uses.items()):
             if use.is_used:
-                use.is_used, use.last_ns = False, now
+                use.is_used = False
+                use.last_ns = now
             elif now - use.last_ns >= limits.LOCK_IDLE_MS * _NS_PER_MS:
                 del self._uses[ino]
         return [ino for ino in self.open if ino not in self._uses]

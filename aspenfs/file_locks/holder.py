@@ -21,9 +21,13 @@ from aspenfs.vfs.locks.table import Lock, Table
 
 class DelegationHolder:
     def __init__(self, tables: LockTables, queues: LockQueues, is_committed: Callable[[], bool]) -> None:
-        self.volume, self.store, self.session = tables.volume, tables.store, tables.session
-        self.tables, self.queues = tables, queues
-        self.delegations, self._is_committed = queues.delegations, is_committed
+        self.volume = tables.volume
+        self.store = tables.store
+        self.session = tables.session
+        self.tables = tables
+        self.queues = queues
+        self.delegations = queues.delegations
+        self._is_committed = is_committed
 
     def usable_delegation(self, ino: int) -> Lock | None:
         """Returns the delegation under which a file's locks can change at once, or None."""
@@ -106,7 +110,8 @@ class DelegationHolder:
         """Notes other nodes' locks, and gives a delegation back that is recalled, or that this node has
         without having opened it.
         """
-        own, host = self.store.node_id, int.from_bytes(event.key[11:19], "big")
+        own = self.store.node_id
+        host = int.from_bytes(event.key[11:19], "big")
         if self.store.level < LOCK_DELEGATIONS:
             return
         with suppress(errors.NotSupported):  # the next request for this file reports it

@@ -38,9 +38,13 @@ class LockQueues:
         written: Callable[[int], Awaitable[object]],
         delegation_after: Callable[[lock_rows.LockRows, Table, list[LockChange]], Table],
     ) -> None:
-        self.volume, self.store, self.session = tables.volume, tables.store, tables.session
-        self.tables, self.delegations = tables, delegations
-        self._written, self._delegation_after = written, delegation_after
+        self.volume = tables.volume
+        self.store = tables.store
+        self.session = tables.session
+        self.tables = tables
+        self.delegations = delegations
+        self._written = written
+        self._delegation_after = delegation_after
         # Maps a file to its uncommitted changes, in order. An entry comes with the first change, and the task
         # that works on the queue removes it when it is empty.
         self.by_file: dict[int, list[LockChange]] = {}
@@ -139,15 +143,18 @@ class LockQueues:
         retry = Retry()
         while retry.attempt():
             await self.volume.fences.wait_for_reclaims()  # the rows lack this node's lapsed locks
-            session, conditions = self.session.created, list[Compare]()
+            session = self.session.created
+            conditions = list[Compare]()
             rows = self.tables.rows(ino)
-            table, lapsed = rows.table, rows.lapsed
+            table = rows.table
+            lapsed = rows.lapsed
             for change in changes:
                 lapsed = change.take_lapsed(unopposed(lapsed, table))
                 table = change.made(table, conditions)
             table = with_waiters_granted(table)
             table += unopposed(lapsed, table)
-            stored, delegation = table, self._delegation_after(rows, table, changes)
+            stored = table
+            delegation = self._delegation_after(rows, table, changes)
             # This is read before the proposal, whose commit settles only the earlier proposals.
             validity = self.tables.validity
             if delegation:

@@ -20,9 +20,12 @@ from aspenfs.vfs.locks.table import Table
 
 class Reclaims:
     def __init__(self, queues: LockQueues) -> None:
-        self._queues, self._tables = queues, queues.tables
-        self._volume, self._session = queues.volume, queues.session
-        self._fences, self._locks = queues.volume.fences, queues.volume.fences.locks
+        self._queues = queues
+        self._tables = queues.tables
+        self._volume = queues.volume
+        self._session = queues.session
+        self._fences = queues.volume.fences
+        self._locks = queues.volume.fences.locks
         # These handles of clients had locks when this node's session ended, so their clients must reclaim. An
         # entry goes when its handle is released or its client departs.
         self.of_clients: dict[int, None] = queues.volume.table("files.lost handles")
@@ -53,17 +56,20 @@ class Reclaims:
     async def run(self) -> None:
         """Makes one attempt at each lapsed file. It may be cancelled."""
         self.note_lapsed()
-        lapsed, journals = self._fences.lapsed, self._locks.databases
+        lapsed = self._fences.lapsed
+        journals = self._locks.databases
         for ino in sorted(lapsed, key=lambda ino: (ino not in journals, ino)):
             if ino in lapsed:
                 await self._reclaim(ino, self._session.created)
 
     async def _reclaim(self, ino: int, session: int) -> None:
-        own, wanted = self._volume.store.node_id, self._tables.recorded(ino)
+        own = self._volume.store.node_id
+        wanted = self._tables.recorded(ino)
         if ino in self._queues.in_doubt:  # a release may have been committed
             wanted = self._queues.foreseen(ino, wanted)
         rows = lock_rows.read(self._volume, ino, alone=self._tables.alone)
-        table, tag = rows.table + unopposed(rows.lapsed, rows.table), member_tag(own)
+        table = rows.table + unopposed(rows.lapsed, rows.table)
+        tag = member_tag(own)
         mine = {lock for lock in table if lock.host == own or tag_of(lock) == tag}
         if not (wanted and includes(mine, wanted)) or len(rows.parts.keys() - {own}) >= LOCK_HOSTS_MAX:
             self._lose(ino)

@@ -141,12 +141,14 @@ def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
         int.from_bytes(key[11:19], "big"): record
         for key, record in volume.store.range(prefix, prefix_end(prefix))
     }
-    sessions, parts = dict[int, int](), dict[int, Table]()
+    sessions = dict[int, int]()
+    parts = dict[int, Table]()
     left: Table = ()  # absent hosts have left these locks
     for host, record in records.items():
         session, table = unpack(host, record.value)
         if is_live(volume, host, session):
-            sessions[host], parts[host] = session, table
+            sessions[host] = session
+            parts[host] = table
         else:
             left += table if host == PARKED else parked(table, volume.now())
     own = volume.store.node_id
@@ -202,7 +204,8 @@ def nodes_with_private_locks(volume: LockHost) -> Iterator[tuple[int, bool]]:
     keeps them.
     """
     for key, record in volume.store.range(KEPT_LOCKS_PREFIX, prefix_end(KEPT_LOCKS_PREFIX)):
-        host, value = int.from_bytes(key[3:11], "big"), record.value
+        host = int.from_bytes(key[3:11], "big")
+        value = record.value
         if host != volume.store.node_id and volume.is_member(host):
             if value == BY_KERNEL:
                 yield host, True

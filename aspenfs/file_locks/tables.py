@@ -23,8 +23,11 @@ from aspenfs.vfs.records import HeldLocks, filled
 
 class LockTables:
     def __init__(self, volume: LockHost, session: LockSession) -> None:
-        self.volume, self.store, self.session = volume, volume.store, session
-        self._fences, self._locks = volume.fences, volume.fences.locks
+        self.volume = volume
+        self.store = volume.store
+        self.session = session
+        self._fences = volume.fences
+        self._locks = volume.fences.locks
         # Maps a file to this node's requests that wait in `LockWaits.granted`, while there are any.
         self.waiting: dict[int, list[LockRequest]] = {}
         # Maps a file to its locks, if this node was alone at the mount. It is None otherwise, and once others
@@ -148,7 +151,8 @@ class LockTables:
 
     def take_over(self, still_held: Callable[[Table], Table]) -> list[int]:
         """Adopts the records of the previous daemon. Returns the files in which this node has a row."""
-        own, stored = self.store.node_id, list(lock_rows.files(self.volume))
+        own = self.store.node_id
+        stored = list(lock_rows.files(self.volume))
         if self.facts.setdefault("kept", False):
             self.kept = {}
         for ino, (fence, is_kept, locks) in list(self.records.items()):

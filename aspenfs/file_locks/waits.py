@@ -25,14 +25,18 @@ _POLL_S: Final = 0.02  # a delegation whose holder does not answer is checked th
 
 class LockWaits:
     def __init__(self, tables: LockTables, queues: LockQueues) -> None:
-        self.volume, self.store, self.session = tables.volume, tables.store, tables.session
-        self.tables, self.queues = tables, queues
+        self.volume = tables.volume
+        self.store = tables.store
+        self.session = tables.session
+        self.tables = tables
+        self.queues = queues
 
     async def ready(self, *, waits: bool) -> int:
         """Waits until this node can take locks, and returns its session. Raises NoLocks if it is cut off, or
         if another node's locks are not in rows.
         """
-        tasks, session = self.volume.tasks, self.session
+        tasks = self.volume.tasks
+        session = self.session
         until = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
         while not session.created or self.volume.fences.lapsed or self._is_rising():
             if tasks is None or (not waits and self.volume.monotonic_ns() > until and not is_patient()):
@@ -70,9 +74,11 @@ class LockWaits:
         try:
             # Until the delegations have ended, the rows lack locks through which the request may deadlock.
             while self._waits_for_delegations(ino, request):
-                request.over, request.awaits_delegations = self.volume.tasks.event(), True
+                request.over = self.volume.tasks.event()
+                request.awaits_delegations = True
                 await request.over.wait()
-            request.over, request.awaits_delegations = self.volume.tasks.event(), False
+            request.over = self.volume.tasks.event()
+            request.awaits_delegations = False
             circle = partial(self._deadlock_compares, request.wanted)
             if not request.wanted.is_flock and circle():
                 victim = DeadlockCheck(request, circle)
@@ -116,7 +122,8 @@ class LockWaits:
 
         There is no force, because the holder's processes may have locks. They end with its session.
         """
-        tasks, asked = self.volume.tasks, set[int]()
+        tasks = self.volume.tasks
+        asked = set[int]()
         while holders := holders_to_recall(
             table := self.queues.foreseen(ino, self.tables.rows(ino).table), wanted
         ):
@@ -141,7 +148,8 @@ class LockWaits:
         """Returns the locks under other nodes' delegations, by file and node, for `all`. It recalls nothing,
         and leaves out the nodes that do not answer.
         """
-        own, found = self.store.node_id, dict[tuple[int, int], Table]()
+        own = self.store.node_id
+        found = dict[tuple[int, int], Table]()
         tables = (self.tables.rows(ino).table for ino in self.tables.files())
         for host in sorted({lock.host for table in tables for lock in table if is_delegation(lock)} - {own}):
             answer = await self.volume.ask_holder(host, LIST_LOCKS, None)

@@ -25,7 +25,12 @@ from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.permissions import in_group
 
-LSEEK, COPY_FILE_RANGE, FALLOCATE, TMPFILE, STATX, COPY_FILE_RANGE_64 = 46, 47, 43, 51, 52, 53
+LSEEK = 46
+COPY_FILE_RANGE = 47
+FALLOCATE = 43
+TMPFILE = 51
+STATX = 52
+COPY_FILE_RANGE_64 = 53
 STATFS: Final = 17
 
 _FALLOCATE_IN: Final = struct.Struct("=QQQI4x")  # handle, offset, length, mode
@@ -40,11 +45,13 @@ _WRITE_OUT: Final = struct.Struct("=I4x")  # bytes
 # device, size of a block.
 _ENTRY_OUT: Final = struct.Struct("=4QII3Q3q3I6I4x")
 _OPEN_OUT: Final = struct.Struct("=QI4x")  # handle, flags
-_DIRECT_IO, _KEEP_CACHE = 1, 2
+_DIRECT_IO = 1
+_KEEP_CACHE = 2
 # struct fuse_statx_out: seconds and ns for which it is good; struct fuse_statx: mask, size of a block, links,
 # user, group, mode, inode, size, blocks, seconds and ns of atime, birth, ctime and mtime, device.
 _STATX_OUT: Final = struct.Struct("=QI20xII8x3IH2x3Q8xqI4xqI4xqI4xqI4xII8x112x")
-_STATX_BASIC, _STATX_BTIME = 0x7FF, 0x800
+_STATX_BASIC = 0x7FF
+_STATX_BTIME = 0x800
 # struct fuse_kstatfs: blocks, free and available ones, inodes, free ones; sizes of block, name and fragment.
 _STATFS_OUT: Final = struct.Struct("=5Q3I28x")
 _S: Final = 10**9

@@ -14,7 +14,9 @@ from aspenfs.fuse import tap
 
 # linux/fuse.h: struct fuse_init_in; places of the two words of flags in struct fuse_init_out.
 _INIT_IN: Final = struct.Struct("=IIIII")
-_FLAGS_AT, _BACKGROUND_AT, _FLAGS2_AT = 12, 16, 32
+_FLAGS_AT = 12
+_BACKGROUND_AT = 16
+_FLAGS2_AT = 32
 # RELEASE is a background request, like read-ahead. By default the kernel holds the 13th back, and a program's
 # next request would then overtake the RELEASE that stores its value. The threshold of congestion stays.
 _BACKGROUND: Final = int.from_bytes(struct.pack("=HH", 128, 9), sys.byteorder)
@@ -41,7 +43,8 @@ class Handshake:
     """The capability bits to set in, and to clear from, the reply to INIT."""
 
     def __init__(self, wanted: int, unwanted: int = 0) -> None:
-        self.wanted, self.unwanted = wanted, unwanted
+        self.wanted = wanted
+        self.unwanted = unwanted
 
     def initialised(self, header: tap.FuseInHeader, arguments: bytes) -> bool:
         """Reads the kernel's INIT and schedules the changes to libfuse's reply. As a `tap.Interceptor` it

@@ -48,13 +48,16 @@ class IdleWaiter:
     ) -> None:
         poller = polling.current_poller()
         assert poller is not None
-        self._runnable, self._poller = runnable, poller
-        self._sleep_s, self._dispatch = poller.sleep_s, poller.dispatch
+        self._runnable = runnable
+        self._poller = poller
+        self._sleep_s = poller.sleep_s
+        self._dispatch = poller.dispatch
         self._spin_s = spin_us / 1e6 if (os.cpu_count() or 1) > 1 else 0.0
         self._no_spin = no_spin
         self._spins_to_skip = 0
         self._spin_backoff = 0
-        self._fd, self.loop_fd = fd, poller.fileno()
+        self._fd = fd
+        self.loop_fd = poller.fileno()
         self._epoll = select.epoll()
         self._epoll.register(fd, select.EPOLLIN)
         self._epoll.register(self.loop_fd, select.EPOLLIN)
@@ -122,7 +125,8 @@ class IdleWaiter:
         if self._spins_to_skip:
             self._spins_to_skip -= 1
             return []
-        poll, end_s = self._poll, now_s + self._spin_s
+        poll = self._poll
+        end_s = now_s + self._spin_s
         while monotonic() < end_s:
             ready = poll(0, 2)
             if ready:

@@ -31,7 +31,8 @@ log = logging.getLogger(__name__)
 # A call gets this long after a signal, so one that is only slow, as in an election, gets its true answer.
 GRACE_S: Final = 2.0
 # These are the pauses between two looks. The second applies while a killed process closes its files.
-_LOOK_S, _EXITING_S = 0.5, 0.01
+_LOOK_S = 0.5
+_EXITING_S = 0.01
 # The numbers are GETATTR, READLINK, STATFS, GETXATTR, LISTXATTR, READDIRPLUS, STATX. A READ may be a page
 # fault's.
 _REPEATABLE: Final = frozenset({LOOKUP, OPEN, OPENDIR, 3, 5, 17, 22, 23, 44, 52})
@@ -57,7 +58,8 @@ def _is_news(record: logging.LogRecord) -> bool:
 
 class Interrupts:
     def __init__(self, operations: Operations, notifier: Notifier) -> None:
-        self._operations, self._notifier = operations, notifier
+        self._operations = operations
+        self._notifier = notifier
         # Maps the id of a waiting request to the time at which it was first seen with a signal, or with all
         # workers busy. Each look rebuilds it.
         self._since_s: dict[int, float] = {}
@@ -76,14 +78,18 @@ class Interrupts:
                     hurries_until_s = trio.current_time() + _LOOK_S
 
     def _due(self) -> list[tuple[trio.lowlevel.Task, Request]]:
-        now_s, before, self._since_s, due = trio.current_time(), self._since_s, {}, []
+        now_s = trio.current_time()
+        before = self._since_s
+        self._since_s = {}
+        due = []
         is_deaf = len(waiting.suspended) >= REQUESTS_IN_FLIGHT_MAX  # no worker may be left to read INTERRUPT
         exiting = {request.header.pid for request in waiting.abandoned.values()}
         for task, head in waiting.suspended.items() if waiting.signalled or is_deaf else ():
             _, opcode, unique, *_ = tap.HEADER.unpack_from(head)
             if opcode == SETLKW or task in waiting.abandoned or not (is_deaf or unique in waiting.signalled):
                 continue
-            request, self._since_s[unique] = Request(head), before.get(unique, now_s)
+            request = Request(head)
+            self._since_s[unique] = before.get(unique, now_s)
             is_late = now_s - self._since_s[unique] >= GRACE_S or request.header.pid in exiting
             if is_late and not (request.is_release or request.is_internal) and _must_end(request):
                 due.append((task, request))
@@ -91,7 +97,8 @@ class Interrupts:
         return due
 
     def _abandon(self, task: trio.lowlevel.Task, request: Request, nursery: trio.Nursery) -> None:
-        header, inodes = request.header, self._operations.fs.inodes
+        header = request.header
+        inodes = self._operations.fs.inodes
         log.info("a call is interrupted: opcode=%d inode=%d pid=%d", header.opcode, header.inode, header.pid)
         if request.opcode == FLUSH and (writer := self._writer(request.words[0])):
             writer.note_closer(header.pid)

@@ -44,7 +44,9 @@ class LoopHook:
     def __init__(
         self, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: False, doze_s: float = DOZE_S
     ) -> None:
-        self.spin_us, self.no_spin, self.doze_s = spin_us, no_spin, doze_s
+        self.spin_us = spin_us
+        self.no_spin = no_spin
+        self.doze_s = doze_s
         self.lowlevel = self
         self.current_task = trio.lowlevel.current_task
         self.current_trio_token = trio.lowlevel.current_trio_token
@@ -72,7 +74,8 @@ class _RepeatsFirst:
     """
 
     def __init__(self, behind: Any) -> None:
-        self._behind, self.lowlevel = behind, self
+        self._behind = behind
+        self.lowlevel = self
 
     def wait_readable(self, fd: int) -> Awaitable[None]:
         if tap.has_repeats():
@@ -105,7 +108,8 @@ def install(*, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: Fal
     """
     global _hook
     if _hook is not None:
-        _hook.spin_us, _hook.no_spin = spin_us, no_spin
+        _hook.spin_us = spin_us
+        _hook.no_spin = no_spin
         return True
     cause = _wrong_version() or _wrong_pyfuse3() or self_test()
     if cause is not None:
@@ -168,7 +172,10 @@ def self_test() -> str | None:
 
 async def _exercise(ours: socket.socket, theirs: socket.socket, doze_s: float) -> None:
     hook = LoopHook(0, doze_s=doze_s)
-    woken, released, finished, ended = trio.Event(), trio.Event(), trio.Event(), trio.Event()
+    woken = trio.Event()
+    released = trio.Event()
+    finished = trio.Event()
+    ended = trio.Event()
     served: list[bytes] = []
     lock: list[ReadLock] = []
 

@@ -104,7 +104,8 @@ class Notifier:
         self._invalidate_inodes = invalidate_inodes
         self._known_inodes: Callable[[], Iterable[int]] = lambda: ()
         self._is_known: Callable[[int], bool] = lambda inode: False
-        self._pending_max, self._workers = pending_max, workers
+        self._pending_max = pending_max
+        self._workers = workers
         self._invalidate_inode = invalidate_inode
         self._invalidate_entry = invalidate_entry
         self._expiring = expiring
@@ -161,7 +162,8 @@ class Notifier:
         `known_inodes` is called in a notifier thread, so it must copy them in one atomic step, as
         `list(a_dict)` does. `is_known` tests a single inode.
         """
-        self._known_inodes, self._is_known = known_inodes, is_known
+        self._known_inodes = known_inodes
+        self._is_known = is_known
 
     def start(self) -> None:
         assert not self._threads, "a notifier is started once"

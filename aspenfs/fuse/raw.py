@@ -79,7 +79,9 @@ class RawCalls:
         handlers, which are tried before `handlers`. `echo` gets the requests of echo processes (`echo.py`),
         including those that a previous daemon has left.
         """
-        self._handlers, self._initialised, self._fast_paths = handlers, initialised, fast_paths
+        self._handlers = handlers
+        self._initialised = initialised
+        self._fast_paths = fast_paths
         self.endless = endless or StreamingFiles()  # its reads are interrupted from here too
         self._echo = Uninterruptible(echo)
         # Maps a request's id to the scope that an INTERRUPT cancels, from its arrival until its handler ends.
@@ -95,7 +97,8 @@ class RawCalls:
         tap.take({*self._handlers, INIT, INTERRUPT}, self._take)
 
     def _take(self, header: tap.FuseInHeader, arguments: bytes) -> bool:
-        opcode, unique = header.opcode, header.unique
+        opcode = header.opcode
+        unique = header.unique
         try:
             if opcode == INIT:
                 return self._initialised is not None and self._initialised(header, arguments)
@@ -111,7 +114,8 @@ class RawCalls:
             request = RawRequest(opcode, unique, header.inode, header.uid, header.gid, header.pid, arguments)
             handler, fast_path = self._handlers.get(opcode), self._fast_paths.get(opcode)
             if header.gid == ECHO_GID and header.uid == 0 and opcode != _GETXATTR:
-                handler, fast_path = self._echo, None
+                handler = self._echo
+                fast_path = None
             if handler is None:
                 return False
             if fast_path is not None and (payload := fast_path(request)) is not None:
@@ -130,7 +134,9 @@ class RawCalls:
     async def _serve(
         self, handler: Handler, request: RawRequest, scope: trio.CancelScope, header: bytes
     ) -> None:
-        payload, error, task = b"", errno.EINTR, trio.lowlevel.current_task()
+        payload = b""
+        error = errno.EINTR
+        task = trio.lowlevel.current_task()
         waiting.suspended[task] = header + request.arguments
         try:
             with nullcontext() if isinstance(handler, Uninterruptible) else scope:

@@ -81,7 +81,8 @@ class RequestCounts:
         return found
 
     def unanswered(self) -> list[UnansweredRequest]:
-        now_ns, entries = time.monotonic_ns(), memoryview(_counts.pending).cast("B")
+        now_ns = time.monotonic_ns()
+        entries = memoryview(_counts.pending).cast("B")
         return [
             UnansweredRequest(self._trees[tree], OPERATIONS[opcode], thread, uid, now_ns - began_ns)
             for _, began_ns, thread, uid, tree, opcode in _PENDING.iter_unpack(

@@ -31,13 +31,20 @@ _LEDGER_HALF_BYTES: Final = 4 << 30  # only the pages in use take memory
 _SHARED: Final = struct.Struct("=IIQ")
 # The marks of repeated requests, a byte for each slot, begin at the first offset, and the slots at the
 # second.
-_REPEATED_AT, _FIRST_AT = 1 << 15, 1 << 16
+_REPEATED_AT = 1 << 15
+_FIRST_AT = 1 << 16
 # This file has the limit of a request's pages, which is 256 before Linux 6.13.
 _PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
 
 _FORGETS: Final = frozenset({2, 42})
 _UNANSWERED: Final = _FORGETS | {36}  # INTERRUPT
-_LOOKUP, _OPEN, _READ, _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 1, 14, 15, 16, 21, 24, 33
+_LOOKUP = 1
+_OPEN = 14
+_READ = 15
+_WRITE = 16
+_SETXATTR = 21
+_REMOVEXATTR = 24
+_SETLKW = 33
 # They may wait for a request that is not read yet, and can be repeated: SETLK, SETLKW, READDIRPLUS, LSEEK.
 _LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
 # LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, OPENDIR, GETLK, STATX
@@ -60,7 +67,8 @@ def create() -> tuple[int, int]:
     with contextlib.suppress(OSError, ValueError):
         pages = max(pages, int(_PAGES_LIMIT.read_text(encoding="ascii")))
     slot_bytes = (pages + 2) * mmap.PAGESIZE
-    slots, ledger = linux.memfd_create("aspenfs-slots"), linux.memfd_create("aspenfs-ledger")
+    slots = linux.memfd_create("aspenfs-slots")
+    ledger = linux.memfd_create("aspenfs-ledger")
     os.ftruncate(slots, _FIRST_AT + SLOTS_MAX * slot_bytes)
     os.pwrite(slots, _SHARED.pack(0, slot_bytes, 0), 0)
     os.ftruncate(ledger, WORDS_BYTES + 2 * _LEDGER_HALF_BYTES)
@@ -83,7 +91,8 @@ class Slots:
 
     def __init__(self, slots: int, ledger: int, device: int | None) -> None:
         self.device = device
-        self._memory, self._ledger_memory = _map(slots), _map(ledger)
+        self._memory = _map(slots)
+        self._ledger_memory = _map(ledger)
         _, self._slot_bytes, read_at = _SHARED.unpack_from(self._memory)
         # A FORGET in the slots has had no effect yet if the ledger has recorded nothing since the last
         # request was read.
@@ -155,10 +164,13 @@ class Slots:
         Returns the names, with their directories, that may have changed without the kernel's knowledge.
         """
         assert self.device is not None
-        repeated, failed, names = list[tuple[int, int]](), list[int](), list[tuple[int, bytes]]()
+        repeated = list[tuple[int, int]]()
+        failed = list[int]()
+        names = list[tuple[int, bytes]]()
         used = _SHARED.unpack_from(self._memory)[0]
         for number, header in self._requests():
-            opcode, start = header.opcode, self._offset(number) + tap.ARGUMENTS
+            opcode = header.opcode
+            start = self._offset(number) + tap.ARGUMENTS
             arguments = self._memory[start : start + min(header.length - tap.ARGUMENTS, _ARGUMENTS_BYTES_MAX)]
             if opcode in _UNANSWERED:
                 if opcode in _FORGETS and self._has_new_forget:

@@ -68,7 +68,8 @@ class StreamingFiles:
 
     def stop(self, *, hands_over: bool = False) -> None:
         """Cancels all waiting reads, at the end of the FUSE session. A successor repeats them."""
-        self._nursery, self._hands_over = None, hands_over
+        self._nursery = None
+        self._hands_over = hands_over
         for scope in self._reads.values():
             scope.cancel()
 

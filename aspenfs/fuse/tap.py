@@ -183,7 +183,8 @@ def send(descriptor: int, unique: int, code: int, payload: bytes = b"") -> None:
 
 # --- bursts: see bursts.py ---
 
-_U32, _U64 = ctypes.c_uint32, ctypes.c_uint64
+_U32 = ctypes.c_uint32
+_U64 = ctypes.c_uint64
 Decide: Final = ctypes.CFUNCTYPE(ctypes.c_int64, _U32, _U64, _U32, ctypes.c_char_p, _U32, _U32, _U32)
 Audit: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int)
 IdleNs: Final = ctypes.CFUNCTYPE(ctypes.c_int64)

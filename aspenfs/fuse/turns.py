@@ -56,7 +56,9 @@ class WorkerTurns:
     """
 
     def __init__(self, spin_us: int, no_spin: Callable[[], bool], doze_s: float = DOZE_S) -> None:
-        self.spin_us, self.no_spin, self.doze_s = spin_us, no_spin, doze_s
+        self.spin_us = spin_us
+        self.no_spin = no_spin
+        self.doze_s = doze_s
         self.nursery: trio.Nursery | None = None
         self._context = contextvars.copy_context()  # each worker starts in the context of `pyfuse3.main`
         self._running: _Worker | None = None  # this worker's code runs now
@@ -265,7 +267,8 @@ class ReadLock:
     __slots__ = ("__aenter__", "__aexit__")  # `async with` finds slots too, which saves two calls a request
 
     def __init__(self, session: WorkerTurns) -> None:
-        self.__aenter__, self.__aexit__ = session.acquire, session.release
+        self.__aenter__ = session.acquire
+        self.__aexit__ = session.release
 
 
 class SessionNursery:

@@ -16,7 +16,14 @@ from aspenfs.fuse import tap
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.echo import GID as ECHO_GID
 
-LOOKUP, OPEN, WRITE, RELEASE, FLUSH, OPENDIR, RELEASEDIR, SETLKW = 1, 14, 16, 18, 25, 27, 29, 33
+LOOKUP = 1
+OPEN = 14
+WRITE = 16
+RELEASE = 18
+FLUSH = 25
+OPENDIR = 27
+RELEASEDIR = 29
+SETLKW = 33
 # SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, CREATE, RENAME2
 NAME_CHANGES: Final = frozenset({6, 8, 9, 10, 11, 12, 13, 35, 45})
 # SETATTR, SETXATTR, REMOVEXATTR, FALLOCATE, and both COPY_FILE_RANGEs
@@ -26,7 +33,8 @@ _BEHIND_CHANGES: Final = frozenset({LOOKUP, FLUSH, 20, 44})  # the numbers are F
 _SECOND_INODE_AT: Final = {12: 0, 13: 0, 45: 0, 47: 2, 53: 2}
 _WORDS: Final = struct.Struct("=4Q")
 _FLAGS: Final = struct.Struct("=I8xI4xI")  # this reads the flags of an OPEN, of a RELEASE and of a WRITE
-_FLOCK_UNLOCK, _WRITE_CACHE = 2, 1
+_FLOCK_UNLOCK = 2
+_WRITE_CACHE = 1
 _HOLD_S: Final = 30.0  # a member has given a change up by then; it may also wait for a held WRITE's page
 
 
@@ -36,13 +44,15 @@ class Request:
     def __init__(self, head: bytes) -> None:
         head = head.ljust(tap.HEAD_BYTES, b"\0")
         self.header = header = tap.FuseInHeader._make(tap.HEADER.unpack_from(head))
-        self.opcode, self.words = header.opcode, _WORDS.unpack_from(head, tap.ARGUMENTS)
+        self.opcode = header.opcode
+        self.words = _WORDS.unpack_from(head, tap.ARGUMENTS)
         open_flags, release_flags, write_flags = _FLAGS.unpack_from(head, tap.ARGUMENTS)
         self.inodes = {header.inode}
         if self.opcode in _SECOND_INODE_AT:
             self.inodes.add(self.words[_SECOND_INODE_AT[self.opcode]])
         self.is_change = self.opcode in _CHANGES or (self.opcode == OPEN and bool(open_flags & os.O_TRUNC))
-        self.is_release, self._unlocks = self.opcode in (RELEASE, RELEASEDIR), release_flags & _FLOCK_UNLOCK
+        self.is_release = self.opcode in (RELEASE, RELEASEDIR)
+        self._unlocks = release_flags & _FLOCK_UNLOCK
         # No program waits for these, but a handler may.
         self.is_internal = (header.uid, header.gid) == (0, ECHO_GID) or (
             self.opcode == WRITE and write_flags & _WRITE_CACHE

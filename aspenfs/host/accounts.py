@@ -35,7 +35,8 @@ class _AccountFile(Generic[_Entry]):
         While it is missing or empty, the last entries stay: a user without a name would escape the rules
         that disable that name.
         """
-        path, cause = os.path.join(directory(), self._name), "it has no entries"
+        path = os.path.join(directory(), self._name)
+        cause = "it has no entries"
         try:
             status = os.stat(path)
             version = path, status.st_ino, status.st_ctime_ns, status.st_size
@@ -156,7 +157,8 @@ def has_group(name: str) -> bool:
 
 def look_up(is_group: bool, name: str, number: int) -> tuple[str, int | None]:
     """Returns this host's name for a uid or gid, or "", and its number for `name`, or None."""
-    own_name, own_number = "", None
+    own_name = ""
+    own_number = None
     with suppress(KeyError, OverflowError, OSError):
         own_name = getgrgid(number).gr_name if is_group else getpwuid(number).pw_name
     with suppress(KeyError, ValueError, OSError):

@@ -11,7 +11,8 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 _LOOK_S = 0.02
 _prctl = ctypes.CDLL(None).prctl
 
@@ -60,7 +61,8 @@ def find(spared: Collection[int] = ()) -> list[int]:
             is_dead = fields[0] == b"Z" and fields[17] == b"1"  # a zombie may have threads that run
             if not is_dead and pid not in spared:
                 children.setdefault(int(fields[1]), []).append(pid)
-    found, unvisited = [], [os.getpid()]
+    found = []
+    unvisited = [os.getpid()]
     while unvisited:
         below = children.pop(unvisited.pop(), [])
         found += below

@@ -29,7 +29,10 @@ _CLOCK_READS: Final = 8  # in a row, which take less than eight ticks
 _OPEN_TREE = 428  # a system call of Linux 5.2
 _MOUNT_SETATTR = 442  # a system call of Linux 5.12
 _OPEN_TREE_CLONE = _MOUNT_ATTR_RDONLY = _PR_SET_PDEATHSIG = 1
-_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _MS_PRIVATE = -100, 0x100, 0x1000, 1 << 18
+_AT_FDCWD = -100
+_AT_SYMLINK_NOFOLLOW = 0x100
+_AT_EMPTY_PATH = 0x1000
+_MS_PRIVATE = 1 << 18
 _ONLY_MTIME: Final = (ctypes.c_long * 4)(0, (1 << 30) - 2, 0, (1 << 30) - 1)  # UTIME_OMIT, UTIME_NOW
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -79,7 +82,8 @@ class _WatchSearch:
         self._is_clock_exact = len({time.thread_time_ns() for _ in range(_CLOCK_READS)}) == _CLOCK_READS
 
     def run(self) -> set[int]:
-        known, self._known = self._known if self._is_clock_exact else {}, {}
+        known = self._known if self._is_clock_exact else {}
+        self._known = {}
         for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
             try:
                 key = pid, time.clock_gettime_ns(~pid << 3 | 2)  # as clock_getcpuclockid(3) numbers it
@@ -89,7 +93,8 @@ class _WatchSearch:
         return set[int]().union(*self._known.values())
 
     def _of_process(self, pid: int) -> set[int]:
-        found, directory = set[int](), os.open(f"/proc/{pid}/fd", os.O_RDONLY)
+        found = set[int]()
+        directory = os.open(f"/proc/{pid}/fd", os.O_RDONLY)
         try:
             for number in os.listdir(directory):
                 try:
@@ -107,7 +112,9 @@ class _MountCopy:
     """A copy of the mount without the mounts inside it. It exists from its first use until the unmount."""
 
     def __init__(self, mountpoint: bytes, device: int, hidden: bytes) -> None:
-        self._mountpoint, self._device, self._hidden = mountpoint, device, hidden
+        self._mountpoint = mountpoint
+        self._device = device
+        self._hidden = hidden
         self._root: int | None = None
 
     def close_if_unmounted(self, table: bytes) -> None:
@@ -146,7 +153,8 @@ class _MountCopy:
             return errno.ENODEV
         try:
             with ExitStack() as stack:
-                at, name = self._enter(stack, route), route[2]
+                at = self._enter(stack, route)
+                name = route[2]
                 if is_made_up:  # this makes the kernel look the name up, whatever it has cached
                     with suppress(FileExistsError):
                         os.mknod(name, dir_fd=at)

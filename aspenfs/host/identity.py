@@ -37,8 +37,10 @@ INCARNATION_MAX = (1 << 24) - 1  # proposals are numbered incarnation << 40 | co
 NONCE_BYTES = 8
 LOG_ID_FILE = "wal/born"
 LOG_ID_BYTES = 16
-NODE_KEY_FILE, NODE_CERTIFICATE_FILE = "node.key", "node.crt"
-CA_BUNDLE_FILE, CA_KEY_FILE = "ca.crt", "ca.key"
+NODE_KEY_FILE = "node.key"
+NODE_CERTIFICATE_FILE = "node.crt"
+CA_BUNDLE_FILE = "ca.crt"
+CA_KEY_FILE = "ca.key"
 
 _SECTOR_NONCES = 23  # so many keep the incarnation within 512 bytes, which a disk writes atomically
 _PROMISED = ("wal", "state")
@@ -192,7 +194,8 @@ def incarnation(directory: Path) -> int:
 def _read_incarnations(directory: Path) -> tuple[int, list[int]]:
     """Returns the number of starts so far, and the nonces of the last ones, the latest last."""
     path = directory / INCARNATION_FILE
-    number, nonces = None, []
+    number = None
+    nonces = []
     try:
         fields, _ = json.JSONDecoder().raw_decode(path.read_text("utf-8-sig").lstrip())  # see _overwrite_json
         if fields["format"] == FORMAT:

@@ -9,8 +9,13 @@ from typing import Final
 _MESSAGE: Final = struct.Struct("=IHH8x")  # struct nlmsghdr: length, type, flags
 _ADDRESS: Final = struct.Struct("=BxBB4x")  # struct ifaddrmsg: family, flags, scope
 _ATTRIBUTE: Final = struct.Struct("=HH")  # struct rtattr: length, type
-_RTM_NEWADDR, _RTM_GETADDR, _NLM_F_DUMP_REQUEST = 20, 22, 0x301
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_F_TEMPORARY, _RT_SCOPE_LINK = 1, 2, 1, 253
+_RTM_NEWADDR = 20
+_RTM_GETADDR = 22
+_NLM_F_DUMP_REQUEST = 0x301
+_IFA_ADDRESS = 1
+_IFA_LOCAL = 2
+_IFA_F_TEMPORARY = 1
+_RT_SCOPE_LINK = 253
 
 
 def own_addresses() -> list[str]:

@@ -17,7 +17,9 @@ _SYS_PIDFD_OPEN: Final = 434  # on every architecture but Alpha and MIPS
 # <linux/fs.h>; PowerPC, MIPS and SPARC have other numbers, and refuse these
 _FS_IOC_GETFLAGS: Final = 0x8000_6601 | ctypes.sizeof(ctypes.c_long) << 16
 _FS_IOC_SETFLAGS: Final = 0x4000_6602 | ctypes.sizeof(ctypes.c_long) << 16
-_FS_COMPR_FL, _FS_NOCOMP_FL, _FS_NOCOW_FL = 0x4, 0x400, 0x80_0000
+_FS_COMPR_FL = 0x4
+_FS_NOCOMP_FL = 0x400
+_FS_NOCOW_FL = 0x80_0000
 _SIGSET_BYTES: Final = 128
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 

@@ -40,7 +40,8 @@ def is_own_address(host: str) -> bool:
 class Listeners:
     def __init__(self, new_options: Collection[str] | None = None, ports: Ports | None = None) -> None:
         """`new_options` names the options that the previous mount did not have so. None: all are new."""
-        self._new, self.ports = new_options, ports or Ports()
+        self._new = new_options
+        self.ports = ports or Ports()
         self._failed: dict[tuple[str, OpenListener], str] = {}  # the causes
 
     def is_new(self, option: str) -> bool:

@@ -41,13 +41,15 @@ class MountFlags:
     """Follows the flags of the aspenfs mount at a path. It reads the table again only after a change."""
 
     def __init__(self, mountpoint: str) -> None:
-        self._mountpoint, self._is_read_only = mountpoint, False
+        self._mountpoint = mountpoint
+        self._is_read_only = False
         self._changes: select.poll | None = None
 
     def is_read_only(self) -> bool:
         """The first call opens a descriptor, which lasts as long as the process. Raises OSError."""
         if self._changes is None:
-            table, self._changes = os.open(MOUNTINFO, os.O_RDONLY), select.poll()
+            table = os.open(MOUNTINFO, os.O_RDONLY)
+            self._changes = select.poll()
             self._changes.register(table, select.POLLPRI)  # proc_pid_mounts(5)
         elif not self._changes.poll(0):
             return self._is_read_only

@@ -34,7 +34,8 @@ def covered_files(path: str, names: Sequence[str]) -> list[conditions.Finding]:
     """Returns the condition of a mount that has found these `first_names`. It reads no file."""
     if not names:
         return []
-    place, aside = shlex.quote(path), shlex.quote(f"{path}.covered")
+    place = shlex.quote(path)
+    aside = shlex.quote(f"{path}.covered")
     cause = f"{path} is not empty: the mount covers files that are only on this host ({', '.join(names)})"
     advice = f"unmount, run `mv -T {place} {aside} && mkdir {place}`, mount again, and copy in what you need"
     return [conditions.FILES_COVERED(cause, advice, subject=conditions.HOST)]

@@ -32,7 +32,8 @@ async def repeat(
     A transient error is logged once, however often it repeats. SyncFailed and Closed are raised, because the
     state can no longer be used.
     """
-    pause_s, logged = period_s, ""
+    pause_s = period_s
+    logged = ""
     while True:
         try:
             if pause_s == period_s:

@@ -51,7 +51,8 @@ class _Reader:
     __slots__ = ("callback", "errors", "task")
 
     def __init__(self, callback: Callback) -> None:
-        self.callback, self.task = callback, trio.lowlevel.current_task()
+        self.callback = callback
+        self.task = trio.lowlevel.current_task()
         self.errors: list[BaseException] = []  # at most one; if it stayed here, it would be in a cycle
 
 
@@ -70,7 +71,8 @@ class Poller:
         self._runner = runner
         self.on_wait: Callable[[float, float], None] = lambda from_s, until_s: None  # after each poll
         self.fileno = self._epoll.fileno
-        self.register, self.modify = self._inner.register, self._inner.modify
+        self.register = self._inner.register
+        self.modify = self._inner.modify
         self.unregister = self._inner.unregister
         runner.io_manager._epoll = self  # noqa: SLF001 – of trio
 
@@ -100,7 +102,8 @@ class Poller:
         """Polls once and runs the callbacks of the readable descriptors. Returns whether trio's own epoll has
         events.
         """
-        has_events, readers = False, self._readers
+        has_events = False
+        readers = self._readers
         from_s = monotonic()
         ready = self._epoll.poll(timeout_s, _EVENTS_MAX)
         self.on_wait(from_s, monotonic() if timeout_s else from_s)

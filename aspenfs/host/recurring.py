@@ -67,7 +67,8 @@ class RecurringTask(NamedTuple):
 
     def failed(self, error: Exception | str, part: str = "", *, has_condition: bool = False) -> None:
         """Records a failure until the part succeeds. It raises `task_failing` unless it `has_condition`."""
-        failures, key = _outcomes()[self.name].failures, part or trio.lowlevel.current_task()
+        failures = _outcomes()[self.name].failures
+        key = part or trio.lowlevel.current_task()
         now_s = trio.current_time()
         since_s = failures[key].since_s if key in failures else now_s
         may_pass = isinstance(error, periodic.TRANSIENT_ERRORS) and now_s - since_s < PATIENCE_S
@@ -92,7 +93,8 @@ class RecurringTask(NamedTuple):
         run_s_max: float = RUN_S_MAX,
     ) -> None:
         """Runs `periodic.repeat`, and records each outcome. `work` may call `failed` in place of raising."""
-        own, part = _outcomes()[self.name], trio.lowlevel.current_task()
+        own = _outcomes()[self.name]
+        part = trio.lowlevel.current_task()
 
         async def attempt() -> float | None:
             earlier = own.failures.get(part)

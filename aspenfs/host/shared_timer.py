@@ -39,7 +39,9 @@ class _Waiter:
     __slots__ = ("check", "error", "is_cancelled", "task", "ticks")
 
     def __init__(self, ticks: int, check: Check | None) -> None:
-        self.ticks, self.check, self.task = ticks, check, trio.lowlevel.current_task()
+        self.ticks = ticks
+        self.check = check
+        self.task = trio.lowlevel.current_task()
         self.is_cancelled = False
         self.error: Exception | None = None
 

@@ -68,7 +68,8 @@ class Supervisor:
         for number in (caught := {signal.SIGCHLD, *signals}):
             signal.signal(number, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, caught)
-        waiting, begun_s = select.poll(), time.monotonic()
+        waiting = select.poll()
+        begun_s = time.monotonic()
         waiting.register(woken, select.POLLIN)
         waiting.register(self._line, select.POLLIN)
         while True:

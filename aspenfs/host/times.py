@@ -45,7 +45,8 @@ def _seconds(words: str, now: datetime, now_s: int) -> float | None:
     if (age_s := _age_s(words, now)) is not None:
         return now_s - age_s
     if clock := _CLOCK.fullmatch(words):
-        hour, half = int(clock["hour"]), clock["half"]
+        hour = int(clock["hour"])
+        half = clock["half"]
         if half and not 1 <= hour <= 12:
             return None
         if half:

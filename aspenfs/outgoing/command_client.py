@@ -59,7 +59,8 @@ class HttpClient:
 
     def __init__(self, origin: str, limits: RequestLimits, tls: ssl.SSLContext | None = None) -> None:
         url = urlsplit(origin)
-        self._origin, self._limits = origin, limits
+        self._origin = origin
+        self._limits = limits
         self._tls = (tls or client_context()) if url.scheme == "https" else None
         self._server = url.hostname or "", url.port or (443 if self._tls else 80)
         is_local = is_loopback(self._server[0])
@@ -94,9 +95,11 @@ class HttpClient:
                 if attempt >= limits.attempts_max or isinstance(error, ssl.SSLError):
                     raise errors.Unavailable(cause) from error
             else:
-                cause, most = f"status {answer.status}", limits.attempts_max
+                cause = f"status {answer.status}"
+                most = limits.attempts_max
                 if answer.is_rate_limited:
-                    cause, most = "its rate limit is reached", limits.limited_attempts_max
+                    cause = "its rate limit is reached"
+                    most = limits.limited_attempts_max
                 elif answer.status not in limits.retried:
                     break
                 wait_s = retry_after_s(answer.headers.get("Retry-After", ""), int(time.time()), wait_s)
@@ -109,8 +112,10 @@ class HttpClient:
 
     def _exchange(self, method: str, target: str, headers: dict[str, str], body: bytes | None) -> Answer:
         if self._proxy and not self._tls:  # RFC 9112 §3.2.2
-            target, headers = self._origin + target, headers | self._proxy.basic("Proxy-Authorization")
-        connection, most = self._connection(), self._limits.answer_bytes_max
+            target = self._origin + target
+            headers = headers | self._proxy.basic("Proxy-Authorization")
+        connection = self._connection()
+        most = self._limits.answer_bytes_max
         with ExitStack() as unless_whole:
             unless_whole.callback(connection.close)
             if connection.sock is None:

@@ -31,7 +31,10 @@ class Response:
     """The names of `headers` are in lower case. `body` has what `read` has received, also if that failed."""
 
     def __init__(self, head: h11.Response, stream: trio.abc.Stream, peer: h11.Connection) -> None:
-        self.status, self.body, self._stream, self._peer = head.status_code, bytearray(), stream, peer
+        self.status = head.status_code
+        self.body = bytearray()
+        self._stream = stream
+        self._peer = peer
         self.headers = {name.decode(): value.decode("latin-1") for name, value in head.headers}
 
     async def read(self, bytes_max: int) -> bool:
@@ -52,7 +55,8 @@ async def request(
     body: bytes | None,
 ) -> AsyncIterator[Response]:
     """Sends a GET, or a POST of `body`. Raises PeerUnreachable, also for a failed read within the block."""
-    url, target = route.url, route.url.target
+    url = route.url
+    target = route.url.target
     own = {
         "host": url.authority,
         "user-agent": "aspenfs",
@@ -86,7 +90,8 @@ async def request(
 
 
 async def _connect(route: Route) -> trio.socket.SocketType:
-    causes, families = [], [":" in address for address in route.addresses]
+    causes = []
+    families = [":" in address for address in route.addresses]
     # The families take turns, since one of them may lead nowhere (RFC 8305 §4).
     for index in sorted(range(len(families)), key=lambda index: families[:index].count(families[index])):
         try:
@@ -109,10 +114,8 @@ async def _tunnel(stream: trio.abc.Stream, route: Route, proxy: Url) -> None:
 async def _send(
     stream: trio.abc.Stream, method: str, target: str, headers: Mapping[str, str], body: bytes
 ) -> Response:
-    peer, head = (
-        h11.Connection(h11.CLIENT),
-        h11.Request(method=method, target=target, headers=[*headers.items()]),
-    )
+    peer = h11.Connection(h11.CLIENT)
+    head = h11.Request(method=method, target=target, headers=[*headers.items()])
     await stream.send_all(peer.send(head) + peer.send(h11.Data(body)) + peer.send(h11.EndOfMessage()))
     return Response(await final_response(stream, peer), stream, peer)
 

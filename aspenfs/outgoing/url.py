@@ -37,7 +37,8 @@ def parse_url(text: str) -> Url:
         raise ValueError("has no valid host and port") from None
     if not re.fullmatch(r"https?://[!-~]+", text) or not re.fullmatch(r"[a-z0-9_.:-]+", host):
         raise ValueError("must be https://HOST/PATH or http://HOST/PATH, in ASCII and without spaces")
-    has_tls, target = parts.scheme == "https", (parts.path or "/") + (parts.query and f"?{parts.query}")
+    has_tls = parts.scheme == "https"
+    target = (parts.path or "/") + (parts.query and f"?{parts.query}")
     login = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}" if "@" in parts.netloc else ""
     return Url(host, port or (443 if has_tls else 80), target, has_tls, login)
 

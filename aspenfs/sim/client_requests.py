@@ -39,7 +39,8 @@ def _accept(process: SimProcess, command: Command, encoded: bytes, done: Done) -
     if isinstance(outcome.result, AspenError):
         done(outcome.result)
         return
-    term, kind = process.raft.term, int(EntryKind.NORMAL)
+    term = process.raft.term
+    kind = int(EntryKind.NORMAL)
     entry = Entry(term, index, kind, encoded)
     try:
         process.wal.append(kind, term, index, encoded)
@@ -70,7 +71,9 @@ def read(
     `done` gets the result and its revision. `failed` is called instead if there is no quorum.
     """
     at_call = process.invariants.acknowledged
-    replica, engine, rng = process.replica, process.engine, process.machine.rng
+    replica = process.replica
+    engine = process.engine
+    rng = process.machine.rng
 
     def answer(how: str, seen: Any, revision: int) -> None:
         process.invariants.may_read(process.node, revision, at_call, how)

@@ -28,7 +28,9 @@ class Sampler(Protocol):
 
 class ClockExchange:
     def __init__(self, process: Sampler, machine: SimMachine, world: SimWorld) -> None:
-        self._process, self._clock, self._world = process, machine.clock, world
+        self._process = process
+        self._clock = machine.clock
+        self._world = world
         self.rates = ClockRates(self._clock.monotonic_ns, self._clock.awake_ns)
 
     def begin(self) -> None:
@@ -50,13 +52,15 @@ class ClockExchange:
 
     def _ask(self, node: int, life: int, readings: tuple[ClockReading, ...]) -> None:
         sent_ns = self._clock.monotonic_ns()
-        process, world = self._process, self._world
+        process = self._process
+        world = self._world
 
         def arrives() -> None:
             peer = world.source(node, process.node)
             if peer is None:
                 return
-            of_life, peer_ns = peer.incarnation, peer.clock.monotonic_ns()
+            of_life = peer.incarnation
+            peer_ns = peer.clock.monotonic_ns()
             after_ns = world.question_ns()
             world.scheduler.after(after_ns, lambda: process.do(answered, of_life, peer_ns), "clocks")
 

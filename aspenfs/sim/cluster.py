@@ -91,7 +91,8 @@ class SimCluster:
 
     def down(self, node: int, power: bool) -> None:
         """Kills the process of `node`; with `power`, its machine also loses unsynced data."""
-        machine, process = self.machines[node], self.running.pop(node, None)
+        machine = self.machines[node]
+        process = self.running.pop(node, None)
         if process is not None:
             self.trace(f"node {node} goes down, power={power}, {process.described()}")
         machine.halt(power)
@@ -201,7 +202,8 @@ class SimCluster:
         """Returns a hash that is equal for identical runs: of the transcript without single messages, and of
         the totals.
         """
-        network, operations = self.network, [machine.disk.operations for machine in self.machines.values()]
+        network = self.network
+        operations = [machine.disk.operations for machine in self.machines.values()]
         self.trace(
             f"events={self.scheduler.events} sent={network.sent} delivered={network.delivered} "
             f"disk={operations} committed={self.invariants.commit}"

@@ -53,7 +53,10 @@ class _Fault:
     __slots__ = ("at", "errno", "operation", "times")
 
     def __init__(self, operation: Operation, at: int, errno_: int, times: int) -> None:
-        self.operation, self.at, self.errno, self.times = operation, at, errno_, times
+        self.operation = operation
+        self.at = at
+        self.errno = errno_
+        self.times = times
 
 
 class SimFile:
@@ -62,7 +65,9 @@ class SimFile:
     __slots__ = ("_disk", "closed", "epoch", "inode")
 
     def __init__(self, disk: "SimDisk", inode: SimInode, epoch: int) -> None:
-        self._disk, self.inode, self.epoch = disk, inode, epoch
+        self._disk = disk
+        self.inode = inode
+        self.epoch = epoch
         self.closed = False
 
     def pread(self, size: int, offset: int) -> bytes:
@@ -442,7 +447,8 @@ class SimDisk:
                 self._unlinked(replaced)
             directory.entries[name] = node
             if isinstance(node, SimInode):
-                node.links, node.name = 1, name
+                node.links = 1
+                node.name = name
         self._names.append(change)
         if down:
             self._go_down()

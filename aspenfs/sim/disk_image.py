@@ -70,7 +70,8 @@ class SimInode:
         sizes = sum(isinstance(change, int) for change in self.pending)
         survive = rng.choice((0.0, 1.0, rng.random(), rng.random()))
         sizes_kept = sizes if survive == 1.0 else rng.randint(0, sizes) if survive else 0
-        size, seen = len(self.durable), 0
+        size = len(self.durable)
+        seen = 0
         sectors: dict[int, bytes] = {}
         cut_at = size  # sectors at and beyond it that are not in `sectors` read as zeros
         lost_from = 1 << 62  # what is written beyond a truncation is lost if the truncation is
@@ -143,7 +144,9 @@ class NameChange:
         removed: tuple[SimDirectory, str, SimInode | SimDirectory] | None,
         added: tuple[SimDirectory, str, SimInode | SimDirectory] | None,
     ) -> None:
-        self.home, self.removed, self.added = home, removed, added
+        self.home = home
+        self.removed = removed
+        self.added = added
 
     def persist(self) -> None:
         if self.removed is not None:

@@ -71,7 +71,9 @@ class FaultInjector:
         swarm: FaultMix,
         left_out: frozenset[int] = frozenset(),
     ) -> None:
-        self.cluster, self.swarm, self._left_out = cluster, swarm, left_out
+        self.cluster = cluster
+        self.swarm = swarm
+        self._left_out = left_out
         self._streams = streams.fork("faults")
         self._restarts = streams.stream("restarts")
         self._number = 0
@@ -179,21 +181,27 @@ class FaultInjector:
     # --- processes and machines ---
 
     def _crash(self, rng: random.Random) -> str:
-        process, power = self._some_process(rng), rng.random() < 0.5
+        process = self._some_process(rng)
+        power = rng.random() < 0.5
         if process is None:
             return ""
         self.cluster.down(process.node, power)
         return f"node {process.node} power={power}"
 
     def _crash_in_effect(self, rng: random.Random) -> str:
-        process, power, effects = self._some_process(rng), rng.random() < 0.5, rng.randint(1, 40)
+        process = self._some_process(rng)
+        power = rng.random() < 0.5
+        effects = rng.randint(1, 40)
         if process is None:
             return ""
-        process.machine.crash_in, process.machine.power = effects, power
+        process.machine.crash_in = effects
+        process.machine.power = power
         return f"node {process.node} in effect {effects} power={power}"
 
     def _crash_in_disk(self, rng: random.Random) -> str:
-        process, power, operation = self._some_process(rng), rng.random() < 0.7, rng.randint(1, 30)
+        process = self._some_process(rng)
+        power = rng.random() < 0.7
+        operation = rng.randint(1, 30)
         if process is None:
             return ""
         machine = process.machine
@@ -205,8 +213,11 @@ class FaultInjector:
         """Waits until a node has an unfinished deletion of a snapshot, mostly one that has made a step, and
         crashes it within its next few effects.
         """
-        process, power, effects = self._some_process(rng), rng.random() < 0.5, rng.randint(1, 12)
-        steps, end_ns = rng.choice((0, 1, 1)), self.cluster.scheduler.now_ns + 3 * SECOND
+        process = self._some_process(rng)
+        power = rng.random() < 0.5
+        effects = rng.randint(1, 12)
+        steps = rng.choice((0, 1, 1))
+        end_ns = self.cluster.scheduler.now_ns + 3 * SECOND
         if process is None:
             return ""
 
@@ -215,7 +226,8 @@ class FaultInjector:
                 return
             rows = process.engine.range(snapshots.DELETED, prefix_end(snapshots.DELETED))
             if any(row.version > steps for _, row in rows):
-                process.machine.crash_in, process.machine.power = effects, power
+                process.machine.crash_in = effects
+                process.machine.power = power
             else:
                 self.cluster.scheduler.after(50 * MS, look, "fault")
 
@@ -276,7 +288,8 @@ class FaultInjector:
         """Isolates one holder of delegations from a healthy majority, for long enough that they are
         revoked.
         """
-        links, nodes = self.cluster.network, list(self.cluster.machines)
+        links = self.cluster.network
+        nodes = list(self.cluster.machines)
         holders = [one.node for one in self.cluster.processes() if writers.find(one.engine, one.node)]
         if not holders or not all(links.reachable(*link) for link in network.between(nodes, nodes)):
             return ""
@@ -399,7 +412,8 @@ class FaultInjector:
         ]
         if ends:
             name, end = rng.choice(ends)
-            at, bit = rng.randrange(end), rng.randrange(8)
+            at = rng.randrange(end)
+            bit = rng.randrange(8)
             machine.disk.flip(f"wal/{name}", at, bit)
             machine.flipped = True
             words = f"node {machine.node} {name} at {at} bit {bit}"
@@ -487,7 +501,8 @@ class FaultInjector:
 
     def _caught_up(self, leader: SimProcess) -> list[int]:
         """Returns the running learners that are close enough to the leader's log to be promoted."""
-        progress, last = leader.raft.progress(), leader.raft.last_index
+        progress = leader.raft.progress()
+        last = leader.raft.last_index
         return [
             node
             for node in leader.raft.configuration.learners

@@ -181,7 +181,8 @@ class Invariants:
 
     def sync_started(self, node: int) -> None:
         record = self.node(node)
-        record.covered, record.hard_covered = record.last, record.hard
+        record.covered = record.last
+        record.hard_covered = record.hard
 
     def sync_ended(self, node: int) -> None:
         record = self.node(node)
@@ -232,7 +233,8 @@ class Invariants:
             self._wrong("term-monotone", f"node {node} forgot {record.hard_durable}, it has {hard}")
         if applied < record.state_durable:
             self._wrong("state-durable", f"node {node} lost its state of {record.state_durable}")
-        before, durable = record.terms, record.durable
+        before = record.terms
+        durable = record.durable
         # What the log does not go back to is in the state, or the check of that says so.
         record.terms = {index: its for index, its in before.items() if index <= base}
         if base == applied:
@@ -261,9 +263,13 @@ class Invariants:
             )
         record.durable = record.covered = record.last
         record.hard = record.hard_durable = record.hard_covered = hard
-        record.commit, record.applied, record.role = applied, applied, Role.FOLLOWER
+        record.commit = applied
+        record.applied = applied
+        record.role = Role.FOLLOWER
         record.voters = configuration
-        record.started_ns, record.heard_ns, record.heard_term = own_ns, 0, 0
+        record.started_ns = own_ns
+        record.heard_ns = 0
+        record.heard_term = 0
         record.committed_own_term = 0
 
     def decides(self, node: int, upto: int) -> None:
@@ -354,7 +360,8 @@ class Invariants:
         if message.type == MessageType.TIMEOUT_NOW:
             self.called.add((message.term, node))
         elif message.term == term and message.type in _FROM_LEADER:
-            record.heard_ns, record.heard_term = own_ns, term
+            record.heard_ns = own_ns
+            record.heard_term = term
 
     def conflict(self, node: int, term: int, leader: int, later: int) -> None:
         """Reports that `node` still had a leader lease of `term` when `leader` was elected in the term

@@ -19,7 +19,9 @@ class LeaseChecks:
     def __init__(
         self, running: Mapping[int, SimProcess], scheduler: SimScheduler, invariants: Invariants
     ) -> None:
-        self._running, self._scheduler, self._invariants = running, scheduler, invariants
+        self._running = running
+        self._scheduler = scheduler
+        self._invariants = invariants
         self._requests: Counter[int] = Counter()  # that have arrived, by sender
 
     def _holders(self) -> list[SimProcess]:
@@ -45,7 +47,8 @@ class LeaseChecks:
     def delivered(self, receiver: SimProcess, message: Message) -> None:
         if message.type is MessageType.LEASE:
             self._requests[message.sender] += 1
-            node, count = message.sender, self._requests[message.sender]
+            node = message.sender
+            count = self._requests[message.sender]
             self._scheduler.after(READ_LEASE_MS * MS, lambda: self._check_expired(node, count), "lease")
         elif message.type is MessageType.LEASE_GRANT:
             receiver.do(self._check_log, receiver)

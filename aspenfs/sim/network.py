@@ -40,7 +40,8 @@ class SimNetwork:
         deliver: Callable[[int, int, Any], object],
         quality: LinkQuality | None = None,
     ) -> None:
-        self._scheduler, self._deliver = scheduler, deliver
+        self._scheduler = scheduler
+        self._deliver = deliver
         self._rng = streams.stream("network")
         self.quality = quality or LinkQuality()
         self._own: dict[Link, LinkQuality] = {}  # links that are unlike the others

@@ -67,10 +67,14 @@ class SimProcess(Consensus):
     """One run of a node: the real `Consensus` driver on a simulated disk, network and clock."""
 
     def __init__(self, machine: SimMachine, world: SimWorld) -> None:
-        self.machine, self.world, self.node = machine, world, machine.node
-        self.invariants, self.scheduler = self.world.invariants, self.world.scheduler
+        self.machine = machine
+        self.world = world
+        self.node = machine.node
+        self.invariants = self.world.invariants
+        self.scheduler = self.world.scheduler
         self.settings = self.world.settings
-        self.alive, self.paused = True, False
+        self.alive = True
+        self.paused = False
         self._deferred: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._sync_number = 0  # of the sync under way: late events of earlier syncs are ignored
         self._sync_again = False
@@ -148,7 +152,8 @@ class SimProcess(Consensus):
     def _make_raft(self, configuration: Configuration, tail: Sequence[Entry]) -> Raft:
         """Creates the Raft core from the recovered log and state, as `NodeStore` does."""
         revision = self.engine.revision
-        written, last_term = hard_state_of(self.wal), tail[-1].term if tail else self.term_at(revision)
+        written = hard_state_of(self.wal)
+        last_term = tail[-1].term if tail else self.term_at(revision)
         hard = HardState(max(written.term, last_term), written.vote if written.term >= last_term else 0)
         return self.settings.make_raft(
             self.node,
@@ -277,7 +282,8 @@ class SimProcess(Consensus):
 
     def _take(self, message: Message) -> None:
         raft = self.raft
-        term, vote = raft.term, raft.vote
+        term = raft.term
+        vote = raft.vote
         self.replica.receive(message)
         own_ns = self.machine.clock.monotonic_ns()
         self.invariants.received(self.node, message, raft.term, own_ns)
@@ -433,7 +439,9 @@ class SimProcess(Consensus):
         """Writes the committed effects to the state database, and trims the log up to the durable state, as
         the daemon does.
         """
-        machine, state, engine = self.machine, self.machine.state, self.engine
+        machine = self.machine
+        state = self.machine.state
+        engine = self.engine
         upto = engine.committed_revision
         if upto > state.applied_index:
             self._effect()
@@ -462,7 +470,8 @@ class SimProcess(Consensus):
         if source is None or source.state.applied_index < position.index:
             self._fetch_failed()
             return
-        image, incarnation = source.state.image(), source.incarnation
+        image = source.state.image()
+        incarnation = source.incarnation
         delay = self.world.transfer_ns()
         self.scheduler.after(delay, lambda: self.do(self._fetched, image, source, incarnation), "transfer")
 

@@ -25,7 +25,8 @@ class SimReleases:
     """
 
     def __init__(self, cluster: SimCluster, rng: random.Random, *, is_mixed: bool = True) -> None:
-        self._cluster, self._is_mixed = cluster, is_mixed
+        self._cluster = cluster
+        self._is_mixed = is_mixed
         for machine in cluster.machines.values():
             self.install(machine, rng)
         self._plan()

@@ -174,7 +174,8 @@ def _no_sync_for_votes(self: Raft) -> Ready:
 
 
 def _count_learners(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
-    progress, configuration = self.progress, self.configuration
+    progress = self.progress
+    configuration = self.configuration
     figures = [figure(progress[one]) for one in (*configuration.voters, *configuration.learners)]
     return sorted(figures, reverse=True)[len(configuration.voters) // 2]
 
@@ -384,7 +385,8 @@ def _of_files(
 
 
 def _of_locks(name: str, about: str, patch: Patch, check: str, *kinds: str, **mix: float) -> Sabotage:
-    files, locks = FileMix(think_s=5.0), replace(LockMix(think_s=1.0), **mix)
+    files = FileMix(think_s=5.0)
+    locks = replace(LockMix(think_s=1.0), **mix)
     return Sabotage(
         name, about, [patch], frozenset({check}), kinds, 1_500 * MS, steps=6_000, files=files, locks=locks
     )

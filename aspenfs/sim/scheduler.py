@@ -21,7 +21,9 @@ class ScheduledEvent:
     __slots__ = ("action", "label", "time_ns")
 
     def __init__(self, time_ns: int, action: Action | None, label: str) -> None:
-        self.time_ns, self.action, self.label = time_ns, action, label
+        self.time_ns = time_ns
+        self.action = action
+        self.label = label
 
     def cancel(self) -> None:
         self.action = None

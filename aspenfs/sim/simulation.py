@@ -326,7 +326,8 @@ class Simulation:
         Also returns True where the level cannot rise: on a single node, or in a joint configuration that
         waits for its operator.
         """
-        members, configuration = self.cluster.members(), self.cluster.newest_configuration()
+        members = self.cluster.members()
+        configuration = self.cluster.newest_configuration()
         if len(members) == 1 or (configuration.outgoing and not configuration.auto_leave):
             return True
         return all(one.engine.level == levels.KNOWN for one in members)
@@ -342,7 +343,8 @@ class Simulation:
     def report(self, result: SimResult) -> None:
         cluster = self.cluster
         result.faults = self.faults.done
-        result.events, result.virtual_ns = cluster.scheduler.events, cluster.scheduler.now_ns
+        result.events = cluster.scheduler.events
+        result.virtual_ns = cluster.scheduler.now_ns
         result.committed, result.operations = cluster.invariants.commit, self.workload.operations()
         result.operations += len(self.topics.published) + len(self.files.history)
         result.figures = self.files.figures() + self.snapshots.figures + self.locks.all_figures()
@@ -364,7 +366,8 @@ def shrink(
     assert best.failed, "only a run that fails can be shrunk"
     left_out = failing.left_out
     kept = [number for number, _ in best.faults]
-    runs, size = 1, len(kept)
+    runs = 1
+    size = len(kept)
     while size >= 1:
         at = 0
         while at < len(kept):
@@ -372,7 +375,8 @@ def shrink(
             result = runner(trial)
             runs += 1
             if result.check == best.check and len(result.faults) < len(best.faults):
-                best, left_out = result, trial.left_out
+                best = result
+                left_out = trial.left_out
                 kept = [number for number, _ in result.faults]
             else:
                 at += size
@@ -384,7 +388,8 @@ def shrink(
 
 def describe(plan: SimPlan) -> list[tuple[str, Any]]:
     """Returns the main parameters of a plan as (label, value) rows for display."""
-    settings, mix = plan.settings, plan.mix
+    settings = plan.settings
+    mix = plan.mix
     return [
         ("nodes", plan.nodes),
         ("kinds of fault", ", ".join(plan.swarm.kinds) or "none"),

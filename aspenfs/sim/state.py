@@ -26,7 +26,9 @@ class StateImage:
     def __init__(
         self, items: Sequence[tuple[bytes, Record]], applied_index: int, meta: Mapping[str, bytes]
     ) -> None:
-        self.items, self.applied_index, self.meta = items, applied_index, dict(meta)
+        self.items = items
+        self.applied_index = applied_index
+        self.meta = dict(meta)
 
 
 class SimState:

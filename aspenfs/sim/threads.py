@@ -17,7 +17,8 @@ class SyncThread:
     """
 
     def __init__(self) -> None:
-        self._turn, self._back = threading.Lock(), threading.Lock()
+        self._turn = threading.Lock()
+        self._back = threading.Lock()
         self._turn.acquire()
         self._back.acquire()
         self._work: Callable[[], int] | None = None
@@ -32,7 +33,9 @@ class SyncThread:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="sim-sync", daemon=True)
             self._thread.start()
-        self._work, self.busy, self._error = work, True, None
+        self._work = work
+        self.busy = True
+        self._error = None
         self.go_on()
 
     def go_on(self) -> None:
@@ -124,7 +127,9 @@ class SimTask:
         soon: Callable[[Callable[[], object]], object],
         ended: Callable[[Exception | None], object],
     ) -> None:
-        self._coroutine, self._soon, self._ended = coroutine, soon, ended
+        self._coroutine = coroutine
+        self._soon = soon
+        self._ended = ended
         self._over = False
         self.wake()
 

@@ -39,8 +39,11 @@ class AsOf:
     alone = True
 
     def __init__(self, live: Store, name: bytes, revision: int, *, pauses: bool = False) -> None:
-        self.live, self.revision, self._key = live, revision, NAMED + name
-        self.node_id, self.level = live.node_id, live.level
+        self.live = live
+        self.revision = revision
+        self._key = NAMED + name
+        self.node_id = live.node_id
+        self.level = live.level
         self._checked_at = 0
         self._gaps = Lru[Span, Span](_GAPS_MAX) if pauses else None  # a span -> the same without a first gap
 
@@ -78,7 +81,9 @@ class AsOf:
         the keys that it has covered. The result has the kept rows that were alive at the snapshot, and the
         live rows that have not changed since. Field 2 of a record is its mod revision.
         """
-        now, revision, (start, end) = self.check(), self.revision, span
+        now = self.check()
+        revision = self.revision
+        start, end = span
         if start >= end:
             return [], None
         rows: dict[bytes, Record] = {}
@@ -97,7 +102,8 @@ class AsOf:
             is_full = len(live) == limit
         else:  # users' keys may be large, so their pages are bounded by bytes too
             page = self.live.page(start, end, limit, revision=now)
-            live, is_full = [row[:2] for row in page.rows], page.rest is not None
+            live = [row[:2] for row in page.rows]
+            is_full = page.rest is not None
         if is_full:
             start, end = (live[-1][0], end) if reverse else (start, live[-1][0] + b"\0")
         found = [item for item in live if item[1][2] <= revision]
@@ -111,9 +117,12 @@ class AsOf:
         self, start: bytes, end: bytes, *, reverse: bool = False, first_rows: int = _FIRST_ROWS
     ) -> Iterator[tuple[bytes, Record]]:
         span: Span | None = start, end
-        limit, gaps = first_rows, self._gaps
+        limit = first_rows
+        gaps = self._gaps
         while span is not None:
-            rows, gap, pages = Rows(), span, 0
+            rows = Rows()
+            gap = span
+            pages = 0
             if gaps is not None:
                 span = gaps.get(gap) or gap
             while span is not None and not rows:
@@ -121,7 +130,8 @@ class AsOf:
                     gaps.keep(gap, span)
                     raise Unfinished
                 rows, span = self.page(span, limit, reverse=reverse)
-                limit, pages = min(PAGE_ROWS, 4 * limit), pages + 1
+                limit = min(PAGE_ROWS, 4 * limit)
+                pages = pages + 1
             if rows:  # so that a repeated scan meets the same gap, wherever its pages end
                 span = span and ((start, rows[-1][0]) if reverse else (rows[-1][0] + b"\0", end))
             yield from rows

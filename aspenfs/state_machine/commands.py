@@ -36,7 +36,8 @@ CLIENT_BYTES = 16
 _HISTORY_KEY_BYTES_MAX = KEY_BYTES_MAX + 2
 _LEASED_KEY_BYTES_MAX = STORE_KEY_BYTES_MAX - 10  # its attachment adds a prefix and the lease id
 _GROUP_HEAD_BYTES = 64  # at most, encoded, beside fences and operations
-_INT64_MIN, _INT64_MAX = -(1 << 63), (1 << 63) - 1
+_INT64_MIN = -(1 << 63)
+_INT64_MAX = (1 << 63) - 1
 
 _packer = msgpack.Packer()  # shared: creating a packer costs as much as packing a command
 
@@ -140,7 +141,9 @@ def peek_group(data: bytes, start: int) -> Command | None:
     with suppress(ValueError, msgpack.UnpackException):
         head.read_array_header()
         if (head.unpack(), head.unpack()) == (FORMAT, GROUP):
-            time_ns, dedup, _ = head.unpack(), head.unpack(), head.read_array_header()
+            time_ns = head.unpack()
+            dedup = head.unpack()
+            _ = head.read_array_header()
             return Command(GROUP, time_ns, dedup, (head.unpack(), head.unpack()))
     return None
 

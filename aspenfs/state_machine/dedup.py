@@ -27,7 +27,8 @@ from aspenfs.state_machine import history, keys, leases, levels, txn
 from aspenfs.state_machine.state import Effect, State, internal
 from aspenfs.state_machine.types import DELETE_RANGE, GET, RANGE, Operation, Record, TxnResult
 
-_GET, _RANGE = 1, 2
+_GET = 1
+_RANGE = 2
 _EXPIRED_AT_ONCE = 4  # rows dropped by each entry that adds one, so the table shrinks back
 
 
@@ -59,7 +60,8 @@ class _Before:
     """The keys with history as entry `index` has found them. Other keys are absent, and each lease exists."""
 
     def __init__(self, state: State, index: int) -> None:
-        self._state, self._revision = state, index - 1
+        self._state = state
+        self._revision = index - 1
 
     def get(self, key: bytes) -> Record | None:
         if key[:2] in keys.HISTORY_KEYSPACES:

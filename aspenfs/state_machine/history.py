@@ -218,7 +218,8 @@ def items_at(
     """Yields the items of [start, end) as of `revision`. The range must lie in one keyspace with history."""
     live = state.items(start, end, reverse=reverse)
     old = _versions_at(state, start, end, revision, reverse)
-    here, there = next(live, None), next(old, None)
+    here = next(live, None)
+    there = next(old, None)
     while here is not None or there is not None:
         if there is None or (here is not None and here[0] != there[0] and (here[0] < there[0]) != reverse):
             key, record = here  # type: ignore[misc]  # one of the two is there

@@ -26,7 +26,8 @@ ROWS: Final = b"j/r"  # revision, number of the part
 NOTICE: Final = b"j/n"  # what the leader logs about the cluster
 
 HEAD_FIELDS: Final = Struct("<qq")  # the first revision after those trimmed; bytes of all rows
-FLOOR_AT, BYTES_AT = 0, 8
+FLOOR_AT = 0
+BYTES_AT = 8
 _ROW_OVERHEAD_BYTES: Final = 64  # key, record header and checksum, about
 _PART_CHANGES: Final = 128  # so a row stays below the limit of a value
 

@@ -20,7 +20,8 @@ class LogClock:
 
     def __init__(self, clock: Clock, state: State) -> None:
         """`state` holds the last recorded log time."""
-        self._clock, self._state = clock, state
+        self._clock = clock
+        self._state = state
         self._known_ns = self._known_at_ns = 0  # log time, and the boot time at which it was that
         self.outages = Outages()
         self.downtime_ns = 0  # the log time at which the downtime began, if one was counted
@@ -36,13 +37,17 @@ class LogClock:
 
     def now_ns(self) -> int:
         """Returns the current log time. It is cheap."""
-        boot_ns, written_ns = self._clock.monotonic_ns(), leases.log_time(self._state)
+        boot_ns = self._clock.monotonic_ns()
+        written_ns = leases.log_time(self._state)
         if not self._known_ns:
             # The first lease of a cluster begins log time at the wall clock's.
-            self._known_ns, self._known_at_ns = written_ns or self._clock.time_ns(), boot_ns
+            self._known_ns = written_ns or self._clock.time_ns()
+            self._known_at_ns = boot_ns
         now_ns = self._known_ns + boot_ns - self._known_at_ns
         if written_ns > now_ns:
-            self._known_ns, self._known_at_ns, now_ns = written_ns, boot_ns, written_ns
+            self._known_ns = written_ns
+            self._known_at_ns = boot_ns
+            now_ns = written_ns
         return now_ns
 
     def count_downtime(self) -> None:

@@ -64,9 +64,12 @@ class MemoryStore:
         )
         self._journal = journal
         self.get = self.engine.get
-        self.range, self.page = self.engine.range, self.engine.page
-        self.last_values, self.first_with_history = self.engine.last_values, self.engine.first_with_history
-        self.past_values, self.departure = self.engine.past_values, self.engine.departure
+        self.range = self.engine.range
+        self.page = self.engine.page
+        self.last_values = self.engine.last_values
+        self.first_with_history = self.engine.first_with_history
+        self.past_values = self.engine.past_values
+        self.departure = self.engine.departure
 
     @property
     def revision(self) -> int:

@@ -22,9 +22,11 @@ from aspenfs.state_machine.types import (
 )
 
 _INT64 = Struct("<q")
-_read, _write = _INT64.unpack_from, _INT64.pack_into
+_read = _INT64.unpack_from
+_write = _INT64.pack_into
 _NUMERIC = (ADD, MAX)
-_INT64_MIN, _INT64_MAX = -(1 << 63), (1 << 63) - 1
+_INT64_MIN = -(1 << 63)
+_INT64_MAX = (1 << 63) - 1
 
 
 def apply_edits(value: bytes, attributes: Attributes, edits: Sequence[Edit]) -> tuple[bytes, Attributes]:

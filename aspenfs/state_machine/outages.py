@@ -39,7 +39,8 @@ class Outages:
             if last < start_ns or end_ns < first:
                 apart.append((first, last))
             else:
-                start_ns, end_ns = min(first, start_ns), max(last, end_ns)
+                start_ns = min(first, start_ns)
+                end_ns = max(last, end_ns)
         if len(apart) >= LEASE_OUTAGES_MAX:
             apart.remove(min(apart, key=lambda interval: interval[1] - interval[0]))
         self._intervals = sorted([*apart, (start_ns, end_ns)])

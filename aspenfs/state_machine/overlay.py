@@ -119,7 +119,8 @@ class Overlay:
 
     def evict(self, index: int) -> None:
         """Drops the effects of the entries up to `index`, which the base state now includes."""
-        entries, staged = self._entries, self._staged
+        entries = self._entries
+        staged = self._staged
         while entries and entries[0][0] <= index:
             at, effects, size = entries.popleft()
             self.bytes -= size
@@ -182,7 +183,9 @@ class Overlay:
             evictions = self._evictions
             base = walk(start, end, reverse=reverse)
             over = self._walk(start, end, reverse)
-            there, mine, deleted = next(base, None), next(over, None), 0
+            there = next(base, None)
+            mine = next(over, None)
+            deleted = 0
             while evictions == self._evictions:
                 if there is None and mine is None:
                     return

@@ -138,7 +138,8 @@ def _closed_in_backup(state: State, key: bytes, versions_max: int | None, backup
 
 def _versions(state: State, key: bytes, successor: Record | None) -> Iterator[tuple[Record, Ending | None]]:
     """Yields the old versions of a key, the newest first. Those that count as values have an ending."""
-    prefix, endings = keys.versions_prefix(key), Endings(state)
+    prefix = keys.versions_prefix(key)
+    endings = Endings(state)
     for _, stored in state.items(prefix, prefix_end(prefix), reverse=True):
         version = stored
         if successor is not None and stored.version:

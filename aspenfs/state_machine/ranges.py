@@ -49,7 +49,9 @@ def items_at(
 
 def page(items: Iterable[tuple[bytes, Record]], limit: int, *, keys_only: bool) -> RangePage:
     """Takes one page from `items`. See `Store.page`."""
-    rows, kept, passed = [], 0, 0
+    rows = []
+    kept = 0
+    passed = 0
     for key, record in items:
         size = size_of(record.value)
         rows.append((key, Record(b"", *record[1:]) if keys_only else record, size))
@@ -75,7 +77,8 @@ async def count(
     It counts the present keys, which needs none of their records, and then undoes the creations and deletions
     that each step has seen. Without `swap_files`, it reads the few keys with such names to leave those out.
     """
-    total, position = 0, start
+    total = 0
+    position = start
     stops = list[bytes]()  # where each step has ended
     seen = list[int]()  # at which revision each step ran
     swap_names = set[bytes]()
@@ -86,10 +89,13 @@ async def count(
         total += len(found)
         swap_names.update(filter(has_swap_name, found))
         stops.append(position)
-    position, last = keys.changed_key(revision + 1), keys.changed_key(max(seen, default=0) + 1)
+    position = keys.changed_key(revision + 1)
+    last = keys.changed_key(max(seen, default=0) + 1)
     while position < last:
         history.check_readable(state, revision, await pause())
-        rows, position, read = state.items(position, last), last, 0
+        rows = state.items(position, last)
+        position = last
+        read = 0
         for row_key, row in rows:
             for key, replaced, is_deleted in history.changes(row):
                 read += 1

@@ -17,13 +17,16 @@ from aspenfs.state_machine.state import Unloaded
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 
 FORMAT = 1
-_LEASED, _ATTRIBUTED = 1, 2
+_LEASED = 1
+_ATTRIBUTED = 2
 _HEADER = Struct("<BBHQQQ")
 _LEASE = Struct("<q")
 _LENGTH = Struct("<I")
 _PLAIN = FORMAT  # format and flags of a plain record, read as one little-endian u16
 _FIRST = Struct("<HHQQQ")
-_pack, _unpack, _head = _FIRST.pack, _FIRST.unpack_from, _HEADER.size
+_pack = _FIRST.pack
+_unpack = _FIRST.unpack_from
+_head = _HEADER.size
 _new = tuple.__new__
 # A new packer costs more than the rest of a record. Several threads pack, so each takes one from this list.
 _idle_packers: list[msgpack.Packer] = []
@@ -77,7 +80,9 @@ def _unpack_full(data: bytes | memoryview, first: int, counts: tuple[int, int, i
     flags = first >> 8
     if first & 0xFF != FORMAT or flags & ~(_LEASED | _ATTRIBUTED):
         raise _corrupt(f"record format {first & 0xFF}, flags {flags}")
-    lease, attributes, offset = 0, NO_ATTRIBUTES, _head
+    lease = 0
+    attributes = NO_ATTRIBUTES
+    offset = _head
     try:
         if flags & _LEASED:
             (lease,) = _LEASE.unpack_from(data, offset)

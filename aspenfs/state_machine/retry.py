@@ -26,7 +26,9 @@ class Retry:
         limit: int = TXN_ATTEMPTS_MAX,
         error: type[errors.AspenError] = errors.Conflict,
     ) -> None:
-        self._message, self._left, self._error = message, limit, error
+        self._message = message
+        self._left = limit
+        self._error = error
 
     def attempt(self) -> Literal[True]:
         """Uses up one attempt. Raises the error if none is left, so a loop over it never ends by itself."""

@@ -20,7 +20,8 @@ Row = tuple[bytes, bytes]  # key, packed record
 
 FRAMING_BYTES = 8  # of a row, beside key and record
 _LENGTH = Struct("<I")
-_pack, _unpack = _LENGTH.pack, _LENGTH.unpack_from
+_pack = _LENGTH.pack
+_unpack = _LENGTH.unpack_from
 
 
 def pack(key: bytes, record: bytes) -> bytes:
@@ -31,7 +32,8 @@ def unpack(block: bytes) -> Iterator[Row]:
     """Yields the rows of `block`, after checking that each record decodes. Raises Corrupt at a
     malformed row.
     """
-    at, size = 0, len(block)
+    at = 0
+    size = len(block)
     while at < size:
         start = at
         try:

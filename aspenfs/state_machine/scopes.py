@@ -25,7 +25,8 @@ from aspenfs.state_machine.types import ATTRIBUTES, DELETE_RANGE, GET, MERGE, RA
 Scope = Collection[int] | None  # None meets every command
 
 _ROW, _BELOW, _DIRECTORY, _RANGES, _SECRETS = range(5)
-_MARKERS, _SEALED = b"d/", b"s/"
+_MARKERS = b"d/"
+_SEALED = b"s/"
 _TIMES: Final = frozenset(("mtime", "ctime", "atime", "mode_since"))  # see `features/kv/tree/attributes.py`
 _ANY_RANGE: Final = hash((_RANGES, b""))
 SECRETS: Final = (hash((_SECRETS, b"")),)

@@ -85,11 +85,13 @@ def unpack_list(key: bytes, row: Record) -> tuple[int, list[Kept]]:
 
 def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
     """Returns the digests that a row of files/ or forge/ names. It repeats their formats."""
-    kind, value = key[:3], record.value
+    kind = key[:3]
+    value = record.value
     if kind == b"f/e" and value[:1] == b"\1":
         return (value[9:],)
     if kind == b"g/D" and value[:1] == b"\1":
-        value, start = value[: 2 + value[1] * _DIGEST_BYTES], 2
+        value = value[: 2 + value[1] * _DIGEST_BYTES]
+        start = 2
     elif kind == b"g/q":
         start = 8
     elif kind == b"g/Q":
@@ -128,9 +130,11 @@ def extended(state: State, index: int, outcome: Outcome, revisions: Sequence[int
     if not replaced:
         return outcome
     effects: list[Effect] = []
-    entries, named = [], list[bytes]()
+    entries = []
+    named = list[bytes]()
     for key, previous in replaced:
-        stored, digests = kept_key(key, index), chunks_of(key, previous)
+        stored = kept_key(key, index)
+        digests = chunks_of(key, previous)
         effects.append((stored, previous))
         entries.append((key, previous[2], len(stored) + len(previous[0]) + _ROW_OVERHEAD_BYTES, digests))
         named += digests

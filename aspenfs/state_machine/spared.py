@@ -94,7 +94,9 @@ class _Changes:
     """Collects what one command changes in the three kinds of rows. A repair may have dropped any row."""
 
     def __init__(self, state: State, index: int, step_bytes: int = _STEP_BYTES) -> None:
-        self._state, self._index, self._step_bytes = state, index, step_bytes
+        self._state = state
+        self._index = index
+        self._step_bytes = step_bytes
         self._values: dict[bytes, Record | None] = {}
         self._entries: dict[bytes, list[_Entry]] = {}
         self._added_bytes = [0 for _ in _QUEUES]
@@ -125,14 +127,16 @@ class _Changes:
             note = _NOTE.pack(min(time_ns, 2**63 - 1), is_deleted) + (moved_to or b"")
             version = Record(*version[:6], {**version.attributes, _ENDING: note})
             version = with_stamp(version, _DELETED_BY, deleted_by)
-        entries, digest = self._of(key), blake3(identity).digest(16)
+        entries = self._of(key)
+        digest = blake3(identity).digest(16)
         if entries and entries[-1][2] == digest:
             version = self._with_first_writer(key, version, entries[-1][0])
             self._drop(key, *entries.pop()[:2])
         elif len(entries) == ROWS_MAX:
             self._drop(key, *entries.pop(0)[:2])
         queue = int(version.lease != 0 or len(version.value) > SMALL_BYTES_MAX)
-        place, size = _PLACE.pack(queue, ended, time_s), _size(key, version)
+        place = _PLACE.pack(queue, ended, time_s)
+        size = _size(key, version)
         entries.append((place, size, digest))
         self._values[keys.SPARED + place + key] = version
         self._added_bytes[queue] += size
@@ -158,7 +162,8 @@ class _Changes:
         for row_key, record in rows:
             if self.is_full:
                 return 1
-            key, place = key_of(row_key), _PLACE.pack(*_place(row_key))
+            key = key_of(row_key)
+            place = _PLACE.pack(*_place(row_key))
             self._entries[key] = [entry for entry in self._of(key) if entry[0] != place]
             self._drop(key, place, _size(key, record))
             self._work_bytes += _ROW_WORK_BYTES + len(record.value)
@@ -211,10 +216,8 @@ def sparing(
     theirs are not even read.
     """
     revision = max(revision, history.compacted(state))
-    effects, changes = (
-        history.marked(state, index, revision),
-        _Changes(state, index, (1 + steps) * _STEP_BYTES),
-    )
+    effects = history.marked(state, index, revision)
+    changes = _Changes(state, index, (1 + steps) * _STEP_BYTES)
     deleted: list[tuple[bytes, int]] = []
 
     def step(more: int) -> Step:
@@ -250,7 +253,8 @@ def compaction(state: State, index: int, revision: int) -> Step:
     """
     if levels.in_force(state) < levels.SPARED_VALUES:
         return history.compaction(state, index, revision)
-    mark, changes = history.compacted(state), _Changes(state, index)
+    mark = history.compacted(state)
+    changes = _Changes(state, index)
     more, effects = history.dropped(state, revision, history.marked(state, index, max(revision, mark)))
     for queue in _QUEUES:
         more |= changes.drop_rows(takewhile(lambda row: _place(row[0])[1] < revision, _queue(state, queue)))
@@ -275,7 +279,8 @@ def values_of(state: State, key: bytes, successor: Record | None) -> Iterator[tu
     """Yields the spared values of a key, the newest first. `successor` is its oldest other version."""
     for place, _, _ in reversed(_entries(state, key)):
         if record := state.get(keys.SPARED + place + key):
-            attributes, ended = dict(record.attributes), _PLACE.unpack(place)[1]
+            attributes = dict(record.attributes)
+            ended = _PLACE.unpack(place)[1]
             if isinstance(note := attributes.pop(_ENDING, None), bytes):
                 by = attributes.pop(_DELETED_BY, b"")
                 ending = Ending._make((ended, *_NOTE.unpack_from(note), note[_NOTE.size :], by))

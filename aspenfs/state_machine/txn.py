@@ -56,7 +56,8 @@ def run(
     """
     before: Known = {}  # records as the state has them
     get = state.get
-    succeeded, has_ranges = True, False
+    succeeded = True
+    has_ranges = False
     for compare in compares:
         target, _, key, operand = compare
         if target == EXISTS:
@@ -88,8 +89,12 @@ def run(
             else:
                 held = before[key] = get(key)
             if held is None:
-                value, attributes, lease = b"", NO_ATTRIBUTES, 0
-                create, version, ordinal = index, 1, created
+                value = b""
+                attributes = NO_ATTRIBUTES
+                lease = 0
+                create = index
+                version = 1
+                ordinal = created
                 created += 1
             else:
                 value, create, modified, version, lease, ordinal, attributes = held
@@ -218,9 +223,11 @@ def _hold_for_each(state: State, compares: Sequence[Compare]) -> bool:
     for kind, operator, start, operand in compares:
         if kind == EACH:
             end, target, operand = operand
-            single, record = (target, operator, start, operand), None
+            single = (target, operator, start, operand)
+            record = None
             for key, record in _visible(state, {}, start, end):
-                count, size = count + 1, size + len(key) + len(record.value)
+                count = count + 1
+                size = size + len(key) + len(record.value)
                 _check_range("compare", count, size)
                 if not holds_for(record, single):
                     return False

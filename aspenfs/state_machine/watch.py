@@ -182,7 +182,8 @@ class WatchHub:
         leap = self.committed + 1
         self._ring.clear()
         self._replayed.clear()
-        self._ring_bytes, self._ring_from = 0, committed + 1
+        self._ring_bytes = 0
+        self._ring_from = committed + 1
         self.committed = committed
         for reader in self._readers:
             revision = max(leap, reader.next_revision) if reader.idle else reader.next_revision
@@ -283,7 +284,9 @@ class Watcher(AsyncIterator[Batch]):
     """
 
     def __init__(self, hub: WatchHub, reader: _Cursor, signals: Callable[[], Signal]) -> None:
-        self._hub, self._reader, self._signals = hub, reader, signals
+        self._hub = hub
+        self._reader = reader
+        self._signals = signals
         self._turns = 0
         self._ended = False
 

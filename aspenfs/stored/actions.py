@@ -2,9 +2,15 @@
 
 from typing import Final
 
-ADDED, REMOVED, MODIFIED, RENAMED = "added", "removed", "modified", "renamed"
-RESTORED, OVERWRITTEN, DELETED = "restored", "overwritten", "deleted"
-UNCHANGED, SKIPPED = "unchanged", "skipped"
+ADDED = "added"
+REMOVED = "removed"
+MODIFIED = "modified"
+RENAMED = "renamed"
+RESTORED = "restored"
+OVERWRITTEN = "overwritten"
+DELETED = "deleted"
+UNCHANGED = "unchanged"
+SKIPPED = "skipped"
 LEASED: Final = "leased"  # a key with a lease, which a restore leaves alone
 OF_RESTORES: Final = RESTORED, OVERWRITTEN, DELETED, UNCHANGED, SKIPPED, LEASED
 DIFFERS: Final = "it differs from the snapshot"  # the reason for most that is skipped

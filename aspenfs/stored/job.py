@@ -24,8 +24,10 @@ class Report:
     """
 
     def __init__(self, call: Call, quiet: Sequence[str] = ()) -> None:
-        self._call, self._quiet = call, quiet
-        self.counts, self.bytes = Counter[str](), 0
+        self._call = call
+        self._quiet = quiet
+        self.counts = Counter[str]()
+        self.bytes = 0
         self._staged: Report | None = None
         self._entries: list[dict[str, Any]] = []
         self._turn_at = self._beat_at = trio.current_time()
@@ -46,9 +48,12 @@ class Report:
             self._turn_at = trio.current_time()
 
     async def flush(self) -> None:
-        entries, self._entries, self._beat_at = self._entries, [], trio.current_time()
+        entries = self._entries
+        self._entries = []
+        self._beat_at = trio.current_time()
         parts = [self, self._staged] if self._staged else [self]
-        done, size = sum(one.counts.total() for one in parts), sum(one.bytes for one in parts)
+        done = sum(one.counts.total() for one in parts)
+        size = sum(one.bytes for one in parts)
         await self._call.item({"entries": entries, "done": done, "bytes": size})
 
     def show_staged(self, staged: "Report | None") -> None:
@@ -61,8 +66,11 @@ class HeldReport(Report):
     """Keeps the entries of work that has not taken effect yet, and may never."""
 
     def __init__(self, pause: Callable[[], Awaitable[None]]) -> None:
-        self._pause, self._quiet, self._entries = pause, (UNCHANGED,), []
-        self.counts, self.bytes = Counter[str](), 0
+        self._pause = pause
+        self._quiet = (UNCHANGED,)
+        self._entries = []
+        self.counts = Counter[str]()
+        self.bytes = 0
 
     async def pause(self) -> None:
         await self._pause()
@@ -145,7 +153,8 @@ async def paired(
     left: AsyncIterator[tuple[bytes, Record]], right: AsyncIterator[tuple[bytes, Record]]
 ) -> AsyncIterator[tuple[bytes, Record | None, Record | None]]:
     """Joins two results of `rows_below`. A row is None on the side that lacks its key."""
-    one, other = await anext(left, None), await anext(right, None)
+    one = await anext(left, None)
+    other = await anext(right, None)
     while both := [item[0] for item in (one, other) if item is not None]:
         key = min(both)
         rows = [item[1] if item is not None and item[0] == key else None for item in (one, other)]

@@ -61,7 +61,8 @@ def last_removal(deleted: Sequence[Deleted]) -> set[bytes]:
     deletions with neither a write nor a pause between them.
     """
     last_write = max((one.written for one in deleted), default=0)
-    names, next_ns = set[bytes](), 0
+    names = set[bytes]()
+    next_ns = 0
     for one in sorted(deleted, reverse=True):
         if names and (one.deleted <= last_write or one.time_ns < next_ns - _PAUSE_NS_MAX):
             break

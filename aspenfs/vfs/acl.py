@@ -74,7 +74,8 @@ def mode_bits(acl: Acl) -> int:
 def narrow_mode(acl: Acl, mode: int) -> int:
     """Returns `mode` with group and other bits that, without the ACL, grant nobody more than it does."""
     mask = mode >> 3 & 7
-    group, other = mask, mode & 7
+    group = mask
+    other = mode & 7
     for tag, permissions, _ in acl:
         if tag in (USER, GROUP_OBJ):  # a named user may be in the group
             group &= permissions

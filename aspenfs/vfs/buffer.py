@@ -26,7 +26,9 @@ class Buffer:
         too_large: str = "",
         reserve: Callable[[int], None] | None = None,
     ) -> None:
-        self._content, self._bytes_max, self._reserve = bytearray(content), bytes_max, reserve
+        self._content = bytearray(content)
+        self._bytes_max = bytes_max
+        self._reserve = reserve
         self._too_large = too_large or f"this file has {bytes_max} bytes at most"
         self._refusal: errors.AspenError | None = None
         self._is_edited_in_place = bool(content)
@@ -73,7 +75,8 @@ class Buffer:
         if size:
             self.check()
         else:
-            self._refusal, self._is_edited_in_place = None, False
+            self._refusal = None
+            self._is_edited_in_place = False
         self._set_size(size, size)
 
     def refuse(self, error: errors.AspenError) -> None:
@@ -103,7 +106,8 @@ class BufferedFile(OpenFile):
     needs_flush = True
 
     def __init__(self, buffer: Buffer, *, is_changed: bool = False) -> None:
-        self.buffer, self._is_changed = buffer, is_changed
+        self.buffer = buffer
+        self._is_changed = is_changed
 
     async def read(self, offset: int, size: int) -> bytes:
         return self.buffer.read(offset, size)

@@ -89,7 +89,8 @@ class MountChanges:
             self.fronts.changed(tree, Invalidation(parent=parent, name=name), by)
         has_failed = True
         try:
-            result, has_failed = await operation(), False
+            result = await operation()
+            has_failed = False
             return result
         finally:
             for (parent, name), child in zip(names, children, strict=True):

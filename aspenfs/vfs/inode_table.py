@@ -21,10 +21,12 @@ class InodeTable(Generic[T]):
     """
 
     def __init__(self, root: T, key: Callable[[T], Hashable] = lambda item: item) -> None:
-        self._key, self._last = key, ROOT_INO
+        self._key = key
+        self._last = ROOT_INO
         # `_items` maps an inode number to its item, and `_numbers` an item's key to the number. Entries come
         # with `number` or `adopt`, and go with `forget`.
-        self._items, self._numbers = {ROOT_INO: root}, {key(root): ROOT_INO}
+        self._items = {ROOT_INO: root}
+        self._numbers = {key(root): ROOT_INO}
 
     def number(self, item: T) -> int:
         """Returns the inode number of `item`, and assigns one if it has none."""

@@ -54,7 +54,9 @@ def _with(process: int, others: tuple[int, ...]) -> tuple[int, ...]:
 
 class LastLines:
     def __init__(self, values: WholeValues) -> None:
-        self._values, self._host, self._inodes = values, values.host, values.inodes
+        self._values = values
+        self._host = values.host
+        self._inodes = values.inodes
         # Maps a handle to its unfinished line, from the write that begins the line until it ends or is lost.
         self.begun: dict[int, LineRecord] = self._inodes.table("begun lines")
 
@@ -66,7 +68,8 @@ class LastLines:
             except errors.AspenError as error:
                 file.refuse_line(error)
                 raise
-        number, callers = file.line_number, self._host.callers
+        number = file.line_number
+        callers = self._host.callers
         try:
             written = await file.write(0, data)
         finally:
@@ -88,7 +91,8 @@ class LastLines:
     async def flush(self, file: LineWriter, thread: int) -> None:
         if (line := self.begun.get(file.handle)) is None:
             return
-        callers, doubted = self._host.callers, line.doubted
+        callers = self._host.callers
+        doubted = line.doubted
         closer = callers.process(thread)
         pid = closer.pid if closer else _UNKNOWN
         if closer and pid in line.writers and (not closer.is_exiting or callers.exit_status(thread) == 0):

@@ -35,7 +35,8 @@ _WARM_BYTES: Final = 1 << 20  # this much of each half stays in memory, which sa
 # one that is being sent, and the request which that one answers; then those of `prepared_read`.
 _END, _REPLIED, _REPLYING, _REQUEST, _READ_HANDLE, _READ_REQUEST = range(6)
 _LOOKUP, _FORGET, _PUT, _DELETE, _ALL_COUNTS, _ALL_ITEMS = range(6)
-_put, _pop = dict.__setitem__, dict.pop
+_put = dict.__setitem__
+_pop = dict.pop
 
 
 class Tables(Protocol):
@@ -62,7 +63,8 @@ class LoggedTable(dict[Any, Any]):
 
     def __init__(self, name: str, append: Callable[[tuple[Any, ...]], None], items: Any = ()) -> None:
         super().__init__(items)
-        self._name, self._append = name, append
+        self._name = name
+        self._append = append
 
     def __setitem__(self, key: Any, value: Any) -> None:
         dict.__setitem__(self, key, value)
@@ -101,7 +103,8 @@ class LoggedTable(dict[Any, Any]):
 def _pieces(known: dict[int, int], tables: dict[str, dict[Any, Any]]) -> Iterator[bytes]:
     """Yields a log that has these counts and tables, in pieces of a few items."""
     packer = msgpack.Packer(unicode_errors="surrogateescape")
-    inodes, counts = iter(known), iter(known.values())
+    inodes = iter(known)
+    counts = iter(known.values())
     while some := array("Q", islice(inodes, _PIECE_ITEMS)):
         yield packer.pack((_ALL_COUNTS, some.tobytes(), array("Q", islice(counts, len(some))).tobytes()))
     for name, table in tables.items():
@@ -126,12 +129,15 @@ class Ledger:
         `is_waiting(request)` returns whether the kernel still waits for a reply. `discard(start, length)`
         gives a part of the memory back to the system.
         """
-        self._memory, self._discard, self.is_waiting = memory, discard, is_waiting
+        self._memory = memory
+        self._discard = discard
+        self.is_waiting = is_waiting
         self.answers = memory[_ANSWERS_AT:WORDS_BYTES]
         self._words = memory[: 8 * 6].cast("Q")
         self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
         self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
-        self._end, self._limit = self._words[_END] or WORDS_BYTES, 0
+        self._end = self._words[_END] or WORDS_BYTES
+        self._limit = 0
         self._compaction: Iterator[int] | None = None
         self._due_bytes = 0  # the compaction is behind by this much
         self.known: dict[int, int] = {}  # this is `MountInodes.known`
@@ -185,7 +191,8 @@ class Ledger:
         self._append((_DELETE, HANDLES, handle))
 
     def _append(self, record: tuple[Any, ...]) -> None:
-        data, start = self._pack(record), self._end
+        data = self._pack(record)
+        start = self._end
         end = start + len(data)
         self._memory[start:end] = data
         self._words[_END] = self._end = end
@@ -199,7 +206,8 @@ class Ledger:
 
     def _continue_compaction(self, due_bytes: int) -> None:
         if self._compaction is None:
-            self._compaction, self._due_bytes = self._compact_in_steps(), _FIRST_STEP_BYTES
+            self._compaction = self._compact_in_steps()
+            self._due_bytes = _FIRST_STEP_BYTES
         self._due_bytes += due_bytes
         while self._due_bytes > 0:
             if (size := next(self._compaction, None)) is None:
@@ -211,7 +219,9 @@ class Ledger:
         """Writes the present counts and tables to the other half, and yields the size of each piece. Then it
         adds the records that have come meanwhile, and switches over.
         """
-        old, words, copied_at = self._start(), self._words, self._end
+        old = self._start()
+        words = self._words
+        copied_at = self._end
         end = start = WORDS_BYTES if old == self._second else self._second
         for piece in _pieces(self.known.copy(), {name: table.copy() for name, table in self._tables.items()}):
             self._memory[end : end + len(piece)] = piece
@@ -233,7 +243,8 @@ class Ledger:
         """Reads the log. Behind `replied`, lookups, new handles and refusals have not reached the kernel."""
         start = self._start()
         middle = replied if start <= replied <= self._end else self._end
-        known, tables = self.known, dict[str, dict[Any, Any]]()
+        known = self.known
+        tables = dict[str, dict[Any, Any]]()
         for part, is_replied in ((slice(start, middle), True), (slice(middle, self._end), False)):
             records = msgpack.Unpacker(
                 use_list=False, strict_map_key=False, max_buffer_size=0, unicode_errors="surrogateescape"

@@ -31,7 +31,8 @@ class RemovingProcesses:
     """The processes of one mount. `mount` sets them apart from other hosts', and outlasts a takeover."""
 
     def __init__(self, mount: bytes, now_s: Callable[[], float]) -> None:
-        self._mount, self._now_s = mount, now_s
+        self._mount = mount
+        self._now_s = now_s
         # Maps an inode to the threads that have created it or opened it for writing. Inodes and threads have
         # the newest last, and only their limits remove the oldest.
         self._writers: dict[int, tuple[int, ...]] = {}

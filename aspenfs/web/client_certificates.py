@@ -75,7 +75,8 @@ def _absent_authority() -> x509.Certificate:
     A browser offers its user the certificates of the named issuers, or all if none is named. So it shows no
     dialog. Vault's clients, curl and Python send the certificate that they were given, whatever is named.
     """
-    key, time = Ed25519PrivateKey.generate(), datetime.fromtimestamp(0, UTC)
+    key = Ed25519PrivateKey.generate()
+    time = datetime.fromtimestamp(0, UTC)
     name = x509.Name.from_rfc4514_string("CN=aspenfs: a certificate is optional")
     return x509.CertificateBuilder(name, name, key.public_key(), 1, time, time).sign(key, None)
 
@@ -86,7 +87,9 @@ class RequestingSession:
     server_side: Final = True
 
     def __init__(self, connection: SSL.Connection, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> None:
-        self._connection, self._incoming, self._outgoing = connection, incoming, outgoing
+        self._connection = connection
+        self._incoming = incoming
+        self._outgoing = outgoing
         connection.set_accept_state()
 
     def getpeercert(self) -> tuple[bytes, ...]:

@@ -92,7 +92,8 @@ class HttpConnection:
         self.is_new = True  # its first request has not arrived
         self._receive_bytes = _RECEIVE_BYTES
         self._is_kept_alive = False
-        self._plain, self._transport = stream, _Transport(stream)
+        self._plain = stream
+        self._transport = _Transport(stream)
         self._stream: _Transport | trio.SSLStream[_Transport] = self._transport
         self._turn = trio.Lock()
 
@@ -103,7 +104,8 @@ class HttpConnection:
         self.evictable_at_s = trio.current_time() + HTTP_SILENT_S
 
     def begin_request(self) -> None:
-        self.evictable_at_s, self.is_new = inf, False
+        self.evictable_at_s = inf
+        self.is_new = False
 
     def end_request(self) -> None:
         self.evictable_at_s = trio.current_time() + HTTP_REST_S
@@ -129,7 +131,8 @@ class HttpConnection:
         stream = trio.SSLStream(self._transport, context, server_side=True, https_compatible=True)
         with trio.move_on_after(HTTP_HANDSHAKE_S):
             await stream.do_handshake()
-            self._stream, self.is_secured = stream, True
+            self._stream = stream
+            self.is_secured = True
             self.peer = self.peer._replace(certificates=cast(tuple[bytes, ...], stream.getpeercert() or ()))
             self.expect_request()
             return
@@ -148,7 +151,8 @@ class HttpConnection:
         """Returns the next bytes, or b"" at the end of the stream. Raises BrokenResourceError or
         ClosedResourceError.
         """
-        stream, size = self._stream, self._receive_bytes
+        stream = self._stream
+        size = self._receive_bytes
         pieces = [await stream.receive_some(size)]
         if size == _BULK_BYTES and isinstance(stream, trio.SSLStream):
             # trio decrypts one record of 16 KiB for each turn of the loop, and has no public way to the

@@ -36,7 +36,8 @@ class ConnectionLimiter:
     """
 
     def __init__(self, name: str, limit: int) -> None:
-        self.name, self.limit = name, limit
+        self.name = name
+        self.limit = limit
         self._clients: set[HttpConnection] = set()
         self._requests = trio.Semaphore(HTTP_REQUESTS_MAX)
         self._lasting: Counter[str] = Counter()  # by holder

@@ -38,7 +38,8 @@ class ResponseFraming:
         Raises ValueError for a header that HTTP does not allow.
         """
         assert not self.is_begun
-        lines, length = [b"HTTP/1.1 %d " % status], None
+        lines = [b"HTTP/1.1 %d " % status]
+        length = None
         for name, value in headers:
             if not _NAME.fullmatch(name) or _FORBIDDEN.search(value):
                 raise ValueError(f"the header {name!r} has a character that HTTP does not allow")
@@ -64,7 +65,8 @@ class ResponseFraming:
         assert self.is_begun
         assert not self.is_whole
         if not self._has_body:
-            piece, self._left = b"", 0
+            piece = b""
+            self._left = 0
         elif self._left is not None:
             if len(piece) > self._left:
                 raise ValueError("the body is longer than its Content-Length")

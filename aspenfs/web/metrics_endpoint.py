@@ -51,7 +51,8 @@ async def serve(
         return Response(text(), media_type=CONTENT_TYPE.decode())
 
     async def probe(request: Request) -> Response:
-        checks, excluded = PROBES[request.scope["path"]], request.query_params.getlist("exclude")
+        checks = PROBES[request.scope["path"]]
+        excluded = request.query_params.getlist("exclude")
         found = figures() if checks else {}
         failed = [
             f"[-]{name} failed\n"

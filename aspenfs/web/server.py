@@ -58,9 +58,12 @@ class HttpServer:
         observer: HttpObserver | None = None,
         trusted_proxies: Sequence[str] = (),
     ) -> None:
-        self._observer, self._trusted_proxies = observer, trusted_proxies
-        self._wants_certificates, self._late_writes = wants_certificates, late_writes
-        self._routes, self._connections_max = routes, connections_max
+        self._observer = observer
+        self._trusted_proxies = trusted_proxies
+        self._wants_certificates = wants_certificates
+        self._late_writes = late_writes
+        self._routes = routes
+        self._connections_max = connections_max
         self._addresses: list[ConnectionLimiter] = []
         self._worker: Worker | None = None
         self._loading = trio.Lock()

@@ -52,7 +52,8 @@ class _Callback(BaseHTTPRequestHandler):
 
 def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, Any]:
     """Returns the response that has the token. Raises Failure."""
-    redirect, nonce = f"http://localhost:{port}{CALLBACK_PATH}", secrets.token_urlsafe(24)
+    redirect = f"http://localhost:{port}{CALLBACK_PATH}"
+    nonce = secrets.token_urlsafe(24)
     try:
         listener = _Listener(("127.0.0.1", port), _Callback)
     except OSError as error:
@@ -60,7 +61,8 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
     with listener:
         wanted = {"redirect_uri": redirect, "client_nonce": nonce, **({"role": role} if role else {})}
         url = str((send("update", f"auth/{mount}/oidc/auth_url", wanted)["data"] or {}).get("auth_url", ""))
-        listener.state, listener.timeout = dict(parse_qsl(urlsplit(url).query)).get("state", ""), _POLL_S
+        listener.state = dict(parse_qsl(urlsplit(url).query)).get("state", "")
+        listener.timeout = _POLL_S
         if not (url.startswith(("https://", "http://")) and url.isprintable() and listener.state):
             raise Failure(
                 f"auth/{mount} offers no login in a browser for this role",

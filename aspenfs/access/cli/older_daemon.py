@@ -24,7 +24,8 @@ from aspenfs.console.output import Failure, failures
 from aspenfs.host.local_user import Ownership
 from aspenfs.vfs.values.paths import levels
 
-_USERS, _POLICIES = "auth/unix/users/", "sys/policies/acl/"
+_USERS = "auth/unix/users/"
+_POLICIES = "sys/policies/acl/"
 
 
 def change_grants(settings: GlobalOptions, name: str, data: JSON) -> list[JSON]:
@@ -102,7 +103,8 @@ def link(settings: GlobalOptions, name: str, aliases: Sequence[str]) -> str:
     def holder_of(accessor: str, alias: str) -> Mapping[str, Any]:
         return _write(settings, "lookup/entity", alias_mount_accessor=accessor, alias_name=alias)
 
-    entity, wanted = _write(settings, "lookup/entity", name=name), [one.split(":", 1) for one in aliases]
+    entity = _write(settings, "lookup/entity", name=name)
+    wanted = [one.split(":", 1) for one in aliases]
     for accessor, alias in wanted:
         if (holder := holder_of(accessor, alias)) and holder["id"] != entity.get("id"):
             with failures():

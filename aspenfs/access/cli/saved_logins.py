@@ -57,7 +57,8 @@ def origin(address: str) -> str:
     """Returns an address as SCHEME://HOST[:PORT] without a default port. Raises Failure if it is none."""
     try:
         url = urlsplit(address.strip() if "://" in address else f"https://{address.strip()}")
-        port, host = url.port, url.hostname
+        port = url.port
+        host = url.hostname
         if url.scheme not in ("http", "https") or not host or "@" in url.netloc or url.path.strip("/"):
             raise ValueError
     except ValueError:

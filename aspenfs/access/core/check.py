@@ -21,14 +21,19 @@ async def check_rows(core: AccessCore, report: Callable[[str, str], Awaitable[No
 
     Raises Sealed if the node is sealed.
     """
-    opened, start, count, failed = core.opened(), ENTRIES, 0, 0
+    opened = core.opened()
+    start = ENTRIES
+    count = 0
+    failed = 0
     while True:
         await core.seal.follow_root()
         if not (page := core.store.range(start, ENTRIES_END, limit=ROWS_PER_STEP)):
             break
         ring = core.store.get(KEYRING)  # of the same moment as the page: a pass may drop terms meanwhile
-        start, count = page[-1][0] + b"\0", count + len(page)
-        causes, wanted = {}, {}
+        start = page[-1][0] + b"\0"
+        count = count + len(page)
+        causes = {}
+        wanted = {}
         for key, record in page:
             try:
                 wanted[key] = derivation_of(record.value)

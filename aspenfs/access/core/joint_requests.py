@@ -21,7 +21,8 @@ async def joint_requests(
         await core.seal.takeover.wait()
     await core.store.barrier()
     await core.seal.prepare()
-    who, mounts = await core.authorizer(by), core.opened().mounts
+    who = await core.authorizer(by)
+    mounts = core.opened().mounts
     with ExitStack() as records:
         for operation, path, data in requests:
             records.enter_context(who.record(operation, path))
@@ -36,5 +37,6 @@ async def joint_requests(
 
 def with_system_rows(opened: UnsealedCore, rows: GuardedChanges) -> Commit:
     """Returns a commit for the rows of tokens that also writes `rows` of policies and exports."""
-    tokens, system = opened.storage_of(TOKENS), opened.storage_of(SYSTEM)
+    tokens = opened.storage_of(TOKENS)
+    system = opened.storage_of(SYSTEM)
     return lambda changes, expected: tokens.commit_together({tokens: (changes, expected), system: rows})

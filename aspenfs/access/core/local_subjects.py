@@ -39,8 +39,13 @@ class LocalSubjects:
         look_up: LookUp = no_names,
     ) -> None:
         self._look_up = look_up
-        self._store, self._clock, self._host, self._owner = store, clock, host, owner
-        self._index, self._accounts, self._record = IdentityIndex(store), accounts, record
+        self._store = store
+        self._clock = clock
+        self._host = host
+        self._owner = owner
+        self._index = IdentityIndex(store)
+        self._accounts = accounts
+        self._record = record
         self._known: Lru[tuple[int, int | None], tuple[object, int, Subject]] = Lru(PEOPLE_KEPT)
         self._revision = 0
         self._rows: dict[str, dict[str, Any]] = {"policy": {}, "user": {}, "holder": {}}
@@ -49,9 +54,11 @@ class LocalSubjects:
         """Returns the subject of a process. Without `gid` it has the primary group of its account."""
         is_exempt = uid in (0, self._owner)
         revisions = () if is_exempt else (self._index.revision, denials.revision(self._store))
-        now_ns, known = self._clock.monotonic_ns(), self._known.get((uid, gid))
+        now_ns = self._clock.monotonic_ns()
+        known = self._known.get((uid, gid))
         if known is None or known[0] != revisions or known[1] <= now_ns:
-            identity, acl = CallerIdentity(name=f"uid {uid}", uid=uid, gid=gid), UNRESTRICTED.acl
+            identity = CallerIdentity(name=f"uid {uid}", uid=uid, gid=gid)
+            acl = UNRESTRICTED.acl
             if any(revisions):
                 identity, acl = self._resolve(uid, gid)
             subject = Subject(identity, acl, True, self._record)
@@ -75,7 +82,8 @@ class LocalSubjects:
         known = identity_by_rules(users, uid, gid, None, self._host(), self._look_up)
         entity = self._index.of_account(uid, name)
         is_linked = bool(entity and self._index.account_of(entity))
-        person, limit = self._person(entity, is_linked, [*groups, str(gid)]), None
+        person = self._person(entity, is_linked, [*groups, str(gid)])
+        limit = None
         linked = person
         if entity and not is_linked:
             linked = self._person(entity, True, [])
@@ -92,7 +100,8 @@ class LocalSubjects:
     def _person(self, entity: str, is_linked: bool, local_groups: list[str]) -> Person:
         """Returns what `People.of_user` does, with only the policies and values that are in clear."""
         index = self._index
-        name, linked = index.name_of(entity), entity if is_linked else ""
+        name = index.name_of(entity)
+        linked = entity if is_linked else ""
         ids = [linked, *(index.named(GROUP, group) for group in index.group_names(linked, local_groups))]
         holders = [found for id_ in ids if (found := self._rows["holder"].get(id_))]
         return Person(

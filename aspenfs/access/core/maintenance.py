@@ -34,7 +34,8 @@ class SecretsMaintenance:
         for _, lockouts in await lockout.of_mounts(core.opened().mounts):  # each node publishes its own
             await lockouts.save()
         await core.opened().logins.owners.expire(core.clock.time_ns())
-        row, now_ns = core.store.get(TURN), core.clock.time_ns()
+        row = core.store.get(TURN)
+        now_ns = core.clock.time_ns()
         began_ns = int.from_bytes(row.value, "big") if row is not None else 0
         if abs(now_ns - began_ns) < PERIOD_S * 1_000_000_000:
             await core.opened().tokens.expire(now_ns)  # their certificates do not wait for the next turn
@@ -59,11 +60,13 @@ class SecretsMaintenance:
         (`RowKeys.guards`), so the walk finds all of their rows. A rotation during the pass is left to the
         next one. Raises Corrupt at the end if a row cannot be decrypted; its term is kept.
         """
-        core, count = self._core, 0
+        core = self._core
+        count = 0
         former = set((await core.seal.terms())[:-1])
         if not former:
             return 0
-        opened, start = core.opened(), ENTRIES
+        opened = core.opened()
+        start = ENTRIES
         damaged: dict[int, errors.Corrupt] = {}
         while page := core.store.range(start, ENTRIES_END, limit=ROWS_PER_STEP):
             start = page[-1][0] + b"\0"

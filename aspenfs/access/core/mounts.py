@@ -85,7 +85,9 @@ class MountTable:
     def __init__(
         self, storage: EngineStorage, entropy: Entropy, make: EngineFactory, fixed: Sequence[EngineMount] = ()
     ) -> None:
-        self._storage, self._entropy, self._make = storage, entropy, make
+        self._storage = storage
+        self._entropy = entropy
+        self._make = make
         self._fixed = {mount.path: mount for mount in fixed}
         self._fixed_storages = {mount.storage for mount in fixed}
         self._revision = -1
@@ -255,7 +257,8 @@ def _check_config(mount: EngineMount, changed: Mapping[str, Any]) -> None:
     """Raises InvalidArgument if the settings in `changed` contradict the mount's others, or could have no
     effect.
     """
-    default_s, tuning = mount.config.get("default_lease_ttl") or 0, mount.tuning
+    default_s = mount.config.get("default_lease_ttl") or 0
+    tuning = mount.tuning
     if changed.keys() & {"default_lease_ttl", "max_lease_ttl"} and default_s > tuning.bound_s > 0:
         raise errors.InvalidArgument(
             f"default_lease_ttl of {fields.show_duration(default_s)} is greater than the mount's "

@@ -29,7 +29,10 @@ class FollowedRows:
     """Follows the rows below `prefixes`, or only those of them whose keys `concerns` accepts."""
 
     def __init__(self, store: Store, *prefixes: bytes, concerns: Callable[[bytes], bool] = bool) -> None:
-        self._store, self._prefixes, self._concerns, self.revision = store, prefixes, concerns, store.revision
+        self._store = store
+        self._prefixes = prefixes
+        self._concerns = concerns
+        self.revision = store.revision
         store.observe(self._observe, {prefix[:2] for prefix in prefixes})
         _ALL.add(self)
 
@@ -50,7 +53,8 @@ class RowParts:
     """Follows many parts of a keyspace apart. The first `prefix_bytes` of a key name its part."""
 
     def __init__(self, store: Store, keyspace: bytes, prefix_bytes: int) -> None:
-        self._store, self._prefix_bytes = store, prefix_bytes
+        self._store = store
+        self._prefix_bytes = prefix_bytes
         self._parts = WeakValueDictionary[bytes, _Part]()
         store.observe(self._observe, (keyspace,))
         _ALL.add(self)
@@ -74,7 +78,9 @@ class RowParts:
 
 class RevisionCache(Generic[Key, Value]):
     def __init__(self, rows: Rows, kept_max: int = KEPT_MAX) -> None:
-        self._rows, self._revision, self._kept_max = rows, -1, kept_max
+        self._rows = rows
+        self._revision = -1
+        self._kept_max = kept_max
         self._known: dict[Key, Value] = {}
         _ALL.add(self)
 

@@ -149,7 +149,10 @@ class ApiRoute:
         **verbs: Fields,
     ) -> None:
         self.admitted_as = admitted_as
-        self.path, self.sudo, self.is_open, self.is_login = path, sudo, is_open or is_login, is_login
+        self.path = path
+        self.sudo = sudo
+        self.is_open = is_open or is_login
+        self.is_login = is_login
         self.verbs = {SecretsOperation(verb): taken for verb, taken in verbs.items()}
         self.pattern = re.compile(
             _PARAMETER.sub(lambda part: f"(?P<{part[1]}>{'.+' if part[2] else '[^/]+'})", path), re.DOTALL
@@ -199,7 +202,8 @@ class RouteTable:
 
     def find(self, path: str, operation: SecretsOperation) -> RouteMatch | None:
         """Returns the route that matches `path`, preferring one that has the verb; None if none matches."""
-        path, other = path.rstrip("/"), None
+        path = path.rstrip("/")
+        other = None
         wanted = SecretsOperation.UPDATE if operation is SecretsOperation.CREATE else operation
         for route in self._by_first.get(path.partition("/")[0], self._by_first[""]):
             if found := route.pattern.fullmatch(path):

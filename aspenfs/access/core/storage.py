@@ -150,7 +150,9 @@ class SealedStorage:
         mount: bytes,
         parts: RowParts | None = None,
     ) -> None:
-        self._store, self._keys, self._entropy = store, keys, entropy
+        self._store = store
+        self._keys = keys
+        self._entropy = entropy
         self._prefix = ENTRIES + mount
         self._bound = b"aspenfs secrets row 1\0" + realm + mount
         self._stats: RevisionCache[str, tuple[StorageStat | None]] = RevisionCache(
@@ -173,7 +175,8 @@ class SealedStorage:
     async def get_many(self, paths: Sequence[str]) -> list[StorageEntry | None]:
         self._check_open()
         while True:
-            guards, records = self._keys.guards, [self._store.get(self._key(path)) for path in paths]
+            guards = self._keys.guards
+            records = [self._store.get(self._key(path)) for path in paths]
             wanted = [derivation_of(record.value) for record in records if record is not None]
             try:
                 keys = iter(await self._keys.derive(wanted))
@@ -200,7 +203,8 @@ class SealedStorage:
     def stat(self, path: str) -> StorageStat | None:
         self._check_open()
         if (known := self._stats.get(path)) is None:
-            key, found = self._key(path), None
+            key = self._key(path)
+            found = None
             if self._has_large_rows:
                 row = next(self._store.heads(key, key + b"\0"), (key, None))[1]
             else:

@@ -38,13 +38,16 @@ class RequestTarget:
     ) -> None:
         """Resolves the route. `found` is the result of `mounts.find(path)`."""
         self.mount, self._below = found or (EngineMount("", "", ""), path)
-        self._path, self._engine = path, mounts.engine(self.mount) if found else None
+        self._path = path
+        self._engine = mounts.engine(self.mount) if found else None
         self._has_table = self.mount.type in routes.ROUTE_PREFIXES
         self._match = routes.find(self.mount.type, self._below, operation) if self._has_table else None
         self.is_open = self.is_login = self._needs_sudo = self.is_preflight = False
         if self._match is not None:
             route = self._match.route
-            self.is_open, self.is_login, self._needs_sudo = route.is_open, route.is_login, route.sudo
+            self.is_open = route.is_open
+            self.is_login = route.is_login
+            self._needs_sudo = route.sudo
             self.is_preflight = route in routes.PREFLIGHT
         elif isinstance(self._engine, SpecialPaths):
             self.is_open = self._engine.is_open(self._below, operation)

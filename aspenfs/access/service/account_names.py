@@ -28,7 +28,9 @@ class MemberAccounts:
     def __init__(
         self, peers: PeerRequests | None, own: Callable[[], str], others: Callable[[], Mapping[int, str]]
     ) -> None:
-        self._peers, self._own, self._others = peers, own, others
+        self._peers = peers
+        self._own = own
+        self._others = others
         if peers is not None:
             peers.handle(_KIND, lambda sender, body: _look_up(body))
 
@@ -60,7 +62,8 @@ class NameMismatches:
 
     async def refresh(self, core: AccessCore) -> None:
         """Compares again if a rule has changed, or a minute has passed. Raises Sealed."""
-        users, host = core.opened().users, core.host()
+        users = core.opened().users
+        host = core.host()
         if self._compared == (state := (users.revision, core.clock.monotonic_ns() // _AGAIN_NS)):
             return
         rules = [rule for rule in await users.all() if rule.account_name and rule.is_for(host)]
@@ -69,9 +72,7 @@ class NameMismatches:
             None, (rule.mismatch("this host", one) for rule, one in zip(rules, answers, strict=True))
         )
         advice = "number the account alike on all members, or grant each number with --host"
-        self.warnings, self._compared = (
-            [conditions.ACCOUNT_MISMATCH(text, advice, subject=conditions.HOST) for text in found][
-                :_WARNINGS_MAX
-            ],
-            state,
-        )
+        self.warnings = [
+            conditions.ACCOUNT_MISMATCH(text, advice, subject=conditions.HOST) for text in found
+        ][:_WARNINGS_MAX]
+        self._compared = state

@@ -59,7 +59,8 @@ class _Reader:
         self.found: list[Setting] = []
 
     async def add_system(self) -> None:
-        seal, openers = self._core.seal.status(), await self._list("sys/openers")
+        seal = self._core.seal.status()
+        openers = await self._list("sys/openers")
         self.found += settings_of(
             "seal", {"shares": seal["n"], "threshold": seal["t"]}, "aspen secrets rekey --output FILE"
         )
@@ -71,7 +72,8 @@ class _Reader:
         for name, device in (await self._read("sys/audit")).items():
             if device["local"]:  # each host's own trail, which is always on
                 continue
-            path, values = f"sys/audit/{name.rstrip('/')}", {one: device[one] for one in ("type", "options")}
+            path = f"sys/audit/{name.rstrip('/')}"
+            values = {one: device[one] for one in ("type", "options")}
             command = f"aspen secrets delete {shlex.quote(path)}, and write it anew"
             self.found += settings_of(f"secrets.{path}", values, command)
 
@@ -101,7 +103,8 @@ class _Reader:
         entities, groups = [await self._by_id(kind) for kind in ("entity", "group")]
         names = {id_: one["name"] for id_, one in (entities | groups).items()}
         for one in entities.values():
-            name, logins = one["name"], sorted(map(_login, one["aliases"]))
+            name = one["name"]
+            logins = sorted(map(_login, one["aliases"]))
             values = {field: one[field] for field in ("policies", "disabled", "metadata")}
             if any(values.values()) or len(logins) > 1 or not is_generated(name):
                 self._add(path := f"identity/entity/name/{name}", values)

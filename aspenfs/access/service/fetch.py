@@ -30,7 +30,8 @@ _context: Final = functools.lru_cache(_CONTEXTS_MAX)(client_context)
 
 class HttpFetch:
     def __init__(self, deadline_s: float = DEADLINE_S) -> None:
-        self._deadline_s, self._resolvers = deadline_s, trio.CapacityLimiter(_RESOLVERS_MAX)
+        self._deadline_s = deadline_s
+        self._resolvers = trio.CapacityLimiter(_RESOLVERS_MAX)
 
     def lock(self) -> trio.Lock:
         return trio.Lock()
@@ -71,7 +72,9 @@ class HttpFetch:
             found = await trio.to_thread.run_sync(resolve, abandon_on_cancel=True, limiter=self._resolvers)
             return Route(url, [str(one[4][0]) for one in found])
 
-        headers, body, tls = {**more, "accept": "application/json, application/jwk-set+json"}, None, None
+        headers = {**more, "accept": "application/json, application/jwk-set+json"}
+        body = None
+        tls = None
         if form is not None:
             headers["content-type"], body = "application/x-www-form-urlencoded", urlencode(form).encode()
         if url.has_tls:

@@ -31,7 +31,9 @@ class SecretsMonitor:
     def __init__(
         self, seal: Seal, trails: Sequence[AuditTrail] = (), names: NameMismatches | None = None
     ) -> None:
-        self._seal, self._trails, self._names = seal, trails, names
+        self._seal = seal
+        self._trails = trails
+        self._names = names
 
     def warnings(self) -> list[ClusterProblem]:
         losses = [loss for trail in self._trails for loss in trail.losses()]

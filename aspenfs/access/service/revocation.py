@@ -204,8 +204,13 @@ class _Revocation:
         spares: bool,
         is_for_page: bool,
     ) -> None:
-        self._core, self._by, self._item, self._holder, self._opened = core, by, item, holder, core.opened()
-        self._spares, self._ending = spares, ("own", "void") if spares else ("own", "void", "made")
+        self._core = core
+        self._by = by
+        self._item = item
+        self._holder = holder
+        self._opened = core.opened()
+        self._spares = spares
+        self._ending = ("own", "void") if spares else ("own", "void", "made")
         self._is_for_page = is_for_page
         self.left: list[str] = []
         self._failed: dict[str, str] = {}  # the errors, by credential
@@ -233,7 +238,8 @@ class _Revocation:
         marks = self._holder.marks
         named = {one for one in marks if not one.startswith("token:")}
         for _ in range(_PASSES_MAX):
-            before, held = self._ended, []
+            before = self._ended
+            held = []
             for mark in sorted(named or marks):  # a name covers its tokens
                 await self._opened.tokens.rows.void_unstored(OWN + mark if self._spares else mark)
             for kind in inventory.kinds(self._core):
@@ -286,7 +292,8 @@ class _Revocation:
 
     async def _name_the_rest(self) -> None:
         """Reports what ends without a row of its own, and what has left no trace of its maker."""
-        holder, store = self._holder, self._core.store
+        holder = self._holder
+        store = self._core.store
         has_ssh = any(one.type == "ssh" for one in (await self._opened.mounts.table()).values())
         unstored = (
             ["all batch tokens that it holds"] if self._opened.tokens.rows.may_have_batch_tokens else []

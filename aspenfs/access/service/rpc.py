@@ -69,7 +69,8 @@ def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Map
         raise errors.InvalidArgument("a request needs text as its path, and a map as its data")
     if params.get("token") or params.get("wrap_ttl_s"):
         raise errors.AccessDenied("tokens are for Vault's API: this socket knows its users by their uid")
-    path, reads = clean(params["path"]), operation in (SecretsOperation.READ, SecretsOperation.LIST)
+    path = clean(params["path"])
+    reads = operation in (SecretsOperation.READ, SecretsOperation.LIST)
     if path.partition("/")[0] in _NO_ENGINES and not (reads and f"{path}/".startswith(_READ_BY_USERS)):
         raise errors.AccessDenied(f"only root and the user who runs the daemon may ask for {path!r:.80}")
     if not view.allows(call.user, os.R_OK if reads else os.W_OK, Ownership(0o600, call.uid, call.gid)):

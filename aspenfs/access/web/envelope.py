@@ -71,7 +71,8 @@ def of_response(operation: SecretsOperation, path: str, response: SecretsRespons
             return of_refusal(404)
         if not response.warnings:  # 204 has no body that could carry them
             return HTTPResponse(None, 204, _HEADERS)
-    data, status = response.data or {}, 200 if response.status in (0, 204) else response.status
+    data = response.data or {}
+    status = 200 if response.status in (0, 204) else response.status
     area, _, below = path.partition("/")
     section = below.partition("/")[0] if area == "sys" and not below.startswith("remount/") else ""
     if section in _BARE:

@@ -62,7 +62,9 @@ class Permit:
         check: Callable[[], Awaitable[Authorizer]],
         catch_up: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
-        self.authorizer, self._check, self._catch_up = authorizer, check, catch_up
+        self.authorizer = authorizer
+        self._check = check
+        self._catch_up = catch_up
 
     async def renew(self) -> None:
         """Checks the token and its policies again. Raises AccessDenied, Sealed or NoQuorum."""
@@ -78,7 +80,10 @@ class ApiExchange:
     """One request and its response. `fields` are those of a POST's body, or of a GET's query."""
 
     def __init__(self, secrets: AccessCore, scope: Scope, receive: Receive, send: Send) -> None:
-        self._secrets, self._scope, self._receive, self._send = secrets, scope, receive, send
+        self._secrets = secrets
+        self._scope = scope
+        self._receive = receive
+        self._send = send
         self.path: str = scope["path"].removeprefix(PREFIX + "/")
         self.headers = Headers(scope=scope)
         self.fields: JSON = {}
@@ -96,7 +101,8 @@ class ApiExchange:
         if self._scope["method"] != method:
             raise HTTPException(405, f"this path takes {method}", {"allow": method})
         vault.check_headers(self.headers)
-        query, is_post = self._scope["query_string"], method == "POST"
+        query = self._scope["query_string"]
+        is_post = method == "POST"
         if query if is_post else body:
             raise errors.InvalidArgument(f"fields belong in the {'body, as JSON' if is_post else 'query'}")
         self.fields = parse(body) if is_post else vault.parse_query(query)
@@ -108,7 +114,8 @@ class ApiExchange:
         asked = self.credentials, operation, path, allows
 
         async def check() -> Authorizer:
-            known, key = rechecks.authenticated(), (asked[0], self._secrets.store.revision)
+            known = rechecks.authenticated()
+            key = (asked[0], self._secrets.store.revision)
             if key not in known or not allows(known[key]):
                 known[key] = await self._secrets.permit(*asked, is_repeated=True, barrier=False)
             return known[key]
@@ -177,7 +184,9 @@ class ApiExchange:
 
     async def _transmit(self, status: int, headers: Mapping[str, str], *, is_last: bool) -> None:
         """Sends what was written, preceded by `status` and `headers` if it is the first part."""
-        body, self._unsent, self._is_sending = self._unsent, bytearray(), True
+        body = self._unsent
+        self._unsent = bytearray()
+        self._is_sending = True
         if not self._is_begun:
             self._is_begun = True
             lines = [
@@ -207,7 +216,10 @@ class TokenApi:
     def __init__(
         self, secrets: AccessCore, method: str, answer: Callable[[ApiExchange], Awaitable[None]]
     ) -> None:
-        self._secrets, self._method, self._answer, self._bodies = secrets, method, answer, BodyReader()
+        self._secrets = secrets
+        self._method = method
+        self._answer = answer
+        self._bodies = BodyReader()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         exchange = ApiExchange(self._secrets, scope, receive, send)

@@ -71,7 +71,8 @@ class VaultApi:
     """The ASGI application that serves Vault's API."""
 
     def __init__(self, core: VaultBackend) -> None:
-        self._core, self._bodies = core, BodyReader()
+        self._core = core
+        self._bodies = BodyReader()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:

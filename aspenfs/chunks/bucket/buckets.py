@@ -38,8 +38,11 @@ class Buckets:
         cache_bytes: int | None = None,
     ) -> None:
         """`upload` and `cache_bytes` are this mount's options, which override the cluster's values."""
-        self._store, self._cluster_id, self._opener = store, cluster_id, opener
-        self._upload, self._cache_bytes = upload, cache_bytes
+        self._store = store
+        self._cluster_id = cluster_id
+        self._opener = opener
+        self._upload = upload
+        self._cache_bytes = cache_bytes
         self._open: dict[tuple[int, BucketAddress], Bucket] = {}
         self.settings = ChunkSettings()
         self.in_doubt: set[int] = set()  # places whose marker was wrong or refused when it was last read

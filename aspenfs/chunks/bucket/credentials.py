@@ -69,7 +69,8 @@ def resolver(session: Any, environ: Mapping[str, str], region: str, timeout_s: f
             by_method = {one.METHOD: one for one in own}
             return [by_method.get(one.METHOD, one) for one in builder.providers(profile_name)]
 
-    keys, container = boto.EnvProvider(environ), boto.ContainerProvider(environ)
+    keys = boto.EnvProvider(environ)
+    container = boto.ContainerProvider(environ)
     machine = boto.InstanceMetadataProvider(_metadata_fetcher(session, environ))
     sources = boto.CanonicalNameCredentialSourcer([keys, container, machine])
     role = boto.AssumeRoleProvider(

@@ -29,7 +29,10 @@ class BucketProbes:
         self, store: Store, buckets: Buckets, peers: PeerRequests, used: Callable[[], Collection[int]]
     ) -> None:
         """`used` returns the places that the cluster depends on."""
-        self._store, self._buckets, self._peers, self._used = store, buckets, peers, used
+        self._store = store
+        self._buckets = buckets
+        self._peers = peers
+        self._used = used
         self._failures: dict[int, str] = {}
         self._pause = trio.CancelScope()
         buckets.changed.append(lambda: self._pause.cancel())

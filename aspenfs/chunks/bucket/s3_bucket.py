@@ -50,10 +50,8 @@ class _Transfer:
         self.scope = trio.move_on_after(retry_window_s)
         self.has_begun = False  # in the latest attempt
         self.failures = 0
-        self._allowed_s, self._token = (
-            retry_window_s + size / _BYTES_PER_S_MIN,
-            trio.lowlevel.current_trio_token(),
-        )
+        self._allowed_s = retry_window_s + size / _BYTES_PER_S_MIN
+        self._token = trio.lowlevel.current_trio_token()
 
     def advance(self) -> None:
         """Reports progress from the attempt's thread. Raises there if the caller has been cancelled."""
@@ -85,7 +83,9 @@ class S3Bucket:
         `awaits_role`.
         """
         self.url = address.url
-        self._address, self._login, self._retry_window_s = address, login, retry_window_s
+        self._address = address
+        self._login = login
+        self._retry_window_s = retry_window_s
         self._awaits_role = awaits_role
         self._uploads: set[_Transfer] = set()
         self._client: S3Requests | None = None
@@ -159,7 +159,8 @@ class S3Bucket:
         No attempt starts after `retry_window_s`, but one that is transferring bytes continues.
         """
         transfer = transfer or _Transfer(0, self._retry_window_s)
-        end, pause_s = time.monotonic() + self._retry_window_s, _FIRST_PAUSE_S
+        end = time.monotonic() + self._retry_window_s
+        pause_s = _FIRST_PAUSE_S
         cause = "asks for a pause (Retry-After)" if self._quiet_until >= end else "does not answer in time"
         failure = errors.BucketUnavailable(f"{self._address} {cause}; check the store's load and the network")
         start = self._quiet_until
@@ -217,7 +218,8 @@ class S3Bucket:
                 client = S3Requests(
                     self._address, self._login(), self._retry_window_s / 2, awaits_role=self._awaits_role
                 )
-                self._client, self._client_made_at = client, time.monotonic()
+                self._client = client
+                self._client_made_at = time.monotonic()
         trio.from_thread.check_cancelled()  # the caller may have given up while the client was made
         return client
 

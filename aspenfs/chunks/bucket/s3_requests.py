@@ -71,7 +71,9 @@ class _Body(io.RawIOBase):
     """The body of an upload. It calls `check` before each piece, so that an abandoned upload ends."""
 
     def __init__(self, data: bytes | bytearray, check: Callable[[], None]) -> None:
-        self._data, self._check, self._position = memoryview(data), check, 0
+        self._data = memoryview(data)
+        self._check = check
+        self._position = 0
 
     def close(self) -> None:
         """Releases the data, because a failed request lives on in reference cycles."""
@@ -205,7 +207,8 @@ class S3Requests:
         with self._translated(name, (404, 416)):
             answer = self._get_object(name, more)
             with answer["Body"]:
-                most, size = length or BUCKET_ANSWER_BYTES_MAX, answer.get("ContentLength")
+                most = length or BUCKET_ANSWER_BYTES_MAX
+                size = answer.get("ContentLength")
                 if "ContentRange" in answer:
                     is_placed = answer["ContentRange"].startswith(f"bytes {offset}-")
                 elif _is_page(answer):
@@ -282,7 +285,8 @@ class S3Requests:
         without a known cause is NotSupported, and all others are BucketRefused.
         """
         status, code = _status_and_code(response)
-        answer, path = f"{status} {code}".strip(), f"{self._address.url}/{name}"
+        answer = f"{status} {code}".strip()
+        path = f"{self._address.url}/{name}"
         if status in expected and code == "NoSuchKey":  # another 404 may be a proxy's, whose store is down
             return errors.NotFound(f"{path} does not exist")
         if status in expected and status == 412:

@@ -58,7 +58,8 @@ def make_client(address: BucketAddress, login: Login, stall_s: float) -> BotoCli
     """Creates an S3 client that uses `login`. Raises botocore's errors, and any error of a credential
     provider.
     """
-    session, region = botocore.session.Session(), address.region or _REGION
+    session = botocore.session.Session()
+    region = address.region or _REGION
     environ = logins.environment(login, os.environ)
     for variable in SETTINGS.keys() & login.keys():
         convert = BOTOCORE_DEFAUT_SESSION_VARIABLES[SETTINGS[variable]][3] or str

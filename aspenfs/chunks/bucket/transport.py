@@ -49,8 +49,10 @@ class _Stall:
     """Detects a stalled upload, by watching a socket's unacknowledged bytes (SIOCOUTQ in tcp(7))."""
 
     def __init__(self, sock: Any, stall_s: float) -> None:
-        self._sock, self._stall_s = sock, stall_s
-        self._queued, self._end = b"", math.inf
+        self._sock = sock
+        self._stall_s = stall_s
+        self._queued = b""
+        self._end = math.inf
 
     def look(self) -> bool:
         """Returns whether unacknowledged bytes remain. Raises TimeoutError if their number is constant for
@@ -58,7 +60,8 @@ class _Stall:
         """
         queued = fcntl.ioctl(self._sock.fileno(), termios.TIOCOUTQ, bytes(4))
         if queued != self._queued:
-            self._queued, self._end = queued, time.monotonic() + self._stall_s
+            self._queued = queued
+            self._end = time.monotonic() + self._stall_s
         elif time.monotonic() > self._end:
             raise TimeoutError
         return any(queued)
@@ -90,14 +93,18 @@ class _Connection(HTTPConnection):
                 stall.look()
 
     def getresponse(self) -> Any:
-        timeouts, body_bytes, self._body_bytes = self.timeouts, self._body_bytes, 0
+        timeouts = self.timeouts
+        body_bytes = self._body_bytes
+        self._body_bytes = 0
         if body_bytes <= SMALL_BODY_BYTES:
             return super().getresponse()
-        stall, answer = _Stall(self.sock, timeouts.stall_s), select.poll()
+        stall = _Stall(self.sock, timeouts.stall_s)
+        answer = select.poll()
         answer.register(self.sock, select.POLLIN)
         while not answer.poll(1000 * timeouts.stall_s / _LOOKS_A_STALL) and stall.look():
             pass
-        self.timeout, began = timeouts.answer_s, time.monotonic()
+        self.timeout = timeouts.answer_s
+        began = time.monotonic()
         try:
             return super().getresponse()
         finally:
@@ -117,7 +124,8 @@ class BucketTransport:
             for scheme in ("http", "https", "no")
             if (url := environ.get(f"{scheme}_proxy", environ.get(f"{scheme.upper()}_PROXY")))
         }
-        timeouts, pools = _Timeouts(stall_s), {}
+        timeouts = _Timeouts(stall_s)
+        pools = {}
         for pool in (AWSHTTPConnectionPool, AWSHTTPSConnectionPool):
             connection = type("Connection", (pool.ConnectionCls, _Connection), {"timeouts": timeouts})
             pools[pool.scheme] = type("Pool", (pool,), {"ConnectionCls": connection})

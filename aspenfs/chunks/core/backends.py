@@ -98,7 +98,9 @@ class Replicas(Protocol):
 class NoReplicas:
     """The `Replicas` of a single node: there are no other copies of its chunks."""
 
-    is_clustered, may_collect, removes_rows = False, True, True
+    is_clustered = False
+    may_collect = True
+    removes_rows = True
     objects = None
 
     def poll_room(self) -> bool:

@@ -16,7 +16,8 @@ class ChunkCollector:
     """Deletes the unreferenced chunks from this node's disk."""
 
     def __init__(self, chunks: RefcountedChunks) -> None:
-        self.chunks, self.store = chunks, chunks.store
+        self.chunks = chunks
+        self.store = chunks.store
 
     def find_garbage(self, start: bytes, limit: int) -> bytes | None:
         """Scans up to `limit` reference count rows from `start` (b"" at first) and adds the unreferenced
@@ -36,7 +37,9 @@ class ChunkCollector:
         after the chunk, so that `find_garbage` can find the chunk until then. Chunk deletions are synced
         before the log's own entries.
         """
-        chunks, replicas, candidates = self.chunks, self.chunks.replicas, self.chunks.garbage.candidates
+        chunks = self.chunks
+        replicas = self.chunks.replicas
+        candidates = self.chunks.garbage.candidates
         if not candidates or not replicas.may_collect:
             return 0
         # Without a quorum this node does not know the current references. There is no other await between the

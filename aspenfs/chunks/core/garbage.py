@@ -19,13 +19,15 @@ class GarbageCandidates:
     """
 
     def __init__(self, store: Store, most: int = CANDIDATES_MAX) -> None:
-        self._store, self.most = store, most
+        self._store = store
+        self.most = most
         self.candidates: dict[bytes, int] = {}
         self.overlooked = False
         self._protections: list[Callable[[bytes], bool]] = []
 
     def add(self, digests: Iterable[bytes]) -> None:
-        candidates, revision = self.candidates, self._store.revision
+        candidates = self.candidates
+        revision = self._store.revision
         for digest in digests:
             if len(candidates) < self.most:
                 candidates[digest] = revision

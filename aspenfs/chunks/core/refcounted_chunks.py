@@ -33,7 +33,9 @@ class RefcountedChunks:
         garbage: GarbageCandidates | None = None,
         yield_to_loop: Callable[[], Awaitable[None]] = no_pause,
     ) -> None:
-        self.store, self.local, self.yield_to_loop = store, local, yield_to_loop
+        self.store = store
+        self.local = local
+        self.yield_to_loop = yield_to_loop
         self.replicas: Replicas = replicas or NoReplicas()
         self.garbage = garbage or GarbageCandidates(store)
         # Chunks that were stored but that no accepted transaction names yet: they must not be collected.
@@ -80,7 +82,8 @@ class RefcountedChunks:
         """Runs a transaction like `Store.txn`, which also adds the deltas in `named`, by digest, to the
         reference counts of chunks.
         """
-        objects, counts = self.replicas.objects, References()
+        objects = self.replicas.objects
+        counts = References()
         if objects is not None and (new := [one for one in named if named[one] > 0 and one in self.pinned]):
             await objects.wait_for_room()
             if objects.writes_through:

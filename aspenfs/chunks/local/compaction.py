@@ -87,8 +87,11 @@ class _SegmentMove:
         step_bytes: int,
     ) -> None:
         self.tombstones = 0  # still needed: their chunk lies in a segment that is still there
-        self._segments, self._index, self._damaged = segments, index, damaged
-        self._segment, self._table = segment, segments.files.table(segment)
+        self._segments = segments
+        self._index = index
+        self._damaged = damaged
+        self._segment = segment
+        self._table = segments.files.table(segment)
         self._step_bytes = step_bytes
         self._base = location_of(segment.id, 0)
 
@@ -169,7 +172,8 @@ class _SegmentMove:
                 cost = copied = 0
 
     def _leave(self, copied: int) -> Iterator[CollectStep]:
-        segment, segments = self._segment, self._segments
+        segment = self._segment
+        segments = self._segments
         position = segments.position()
         if not segments.is_durable(position):
             yield CollectStep(segment.id, copied, 0, True)

@@ -72,7 +72,8 @@ class PrefixIndex:
 
     def remove(self, prefix: int, location: int) -> bool:
         shard = prefix >> _SHIFT
-        prefixes, locations = self._prefixes[shard], self._locations[shard]
+        prefixes = self._prefixes[shard]
+        locations = self._locations[shard]
         first = at = bisect_left(prefixes, prefix)
         while at < len(prefixes) and prefixes[at] == prefix:
             if locations[at] == location:

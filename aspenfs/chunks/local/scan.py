@@ -113,12 +113,16 @@ class _Window:
     __slots__ = ("_data", "_file", "_start")
 
     def __init__(self, file: DiskFile) -> None:
-        self._file, self._data, self._start = file, b"", 0
+        self._file = file
+        self._data = b""
+        self._start = 0
 
     def read(self, offset: int, size: int) -> bytes:
         at = offset - self._start
         if at < 0 or at + size > len(self._data):
-            self._data, self._start, at = self._file.pread(_WINDOW_BYTES, offset), offset, 0
+            self._data = self._file.pread(_WINDOW_BYTES, offset)
+            self._start = offset
+            at = 0
         return self._data[at : at + size]
 
     def find(self, magic: bytes, offset: int, size: int) -> int:

@@ -27,7 +27,8 @@ class ChunkSegment:
     __slots__ = ("end", "file", "full", "id", "kept", "live", "path", "sealed", "synced", "table", "used")
 
     def __init__(self, segment: int, path: str) -> None:
-        self.id, self.path = segment, path
+        self.id = segment
+        self.path = path
         self.file: DiskFile | None = None
         self.table: fmt.SegmentTable | None = None  # None: in the file beside the segment
         self.end = self.synced = fmt.SEGMENT_HEADER_BYTES
@@ -43,7 +44,8 @@ class SegmentFiles:
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self.segments: dict[int, ChunkSegment] = {}
-        self._disk, self._directory = disk, directory
+        self._disk = disk
+        self._directory = directory
         self._opened: deque[ChunkSegment] = deque()
 
     # --- tables ---
@@ -95,7 +97,8 @@ class SegmentFiles:
 
     def header(self, location: int) -> fmt.RecordHeader:
         """Reads the header of the record at `location`. Raises Corrupt if it is damaged."""
-        segment, offset = self.segments[location >> 32], location & 0xFFFFFFFF
+        segment = self.segments[location >> 32]
+        offset = location & 0xFFFFFFFF
         data = self._pread(segment, fmt.RECORD_HEADER_BYTES, offset)
         header = fmt.decode_record_header(data, location)
         if header is None:
@@ -104,7 +107,8 @@ class SegmentFiles:
 
     def chunk(self, location: int, header: fmt.RecordHeader) -> bytes:
         """Reads the chunk that follows `header`. Raises Corrupt if it does not match its digest."""
-        segment, offset = self.segments[location >> 32], location & 0xFFFFFFFF
+        segment = self.segments[location >> 32]
+        offset = location & 0xFFFFFFFF
         chunk = self._pread(segment, header.length, offset + fmt.RECORD_HEADER_BYTES)
         if fmt.digest_of(chunk) != header.digest:
             name = header.digest.hex()

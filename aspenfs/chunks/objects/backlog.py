@@ -41,8 +41,11 @@ class UploadBacklog:
         peers: PeerRequests,
         leads: Callable[[], bool],
     ) -> None:
-        self._catalog, self._uploader, self._replicator = catalog, uploader, replicator
-        self._peers, self._leads = peers, leads
+        self._catalog = catalog
+        self._uploader = uploader
+        self._replicator = replicator
+        self._peers = peers
+        self._leads = leads
         self._due_at: dict[bytes, float] = {}  # the earliest first
         self._must_search = True
         peers.handle(QUEUED, self._answer)

@@ -42,8 +42,12 @@ class DiskCache:
         disk_size: DiskSize,
     ) -> None:
         """`is_in_use` returns whether a write on this node still needs a chunk."""
-        self._catalog, self._chunks, self._pins = catalog, replicator.chunk_store, replicator.pins
-        self._is_in_use, self._sync, self._disk_size = is_in_use, sync, disk_size
+        self._catalog = catalog
+        self._chunks = replicator.chunk_store
+        self._pins = replicator.pins
+        self._is_in_use = is_in_use
+        self._sync = sync
+        self._disk_size = disk_size
         self._resting: dict[int, float] = {}  # segment -> when it is examined again
         self._round_ended = trio.Event()
         self._least_bytes = self._seen_bytes = self._synced_bytes = self._chunks.total_bytes
@@ -75,7 +79,8 @@ class DiskCache:
 
     def measure(self) -> None:
         """Derives the thresholds from the settings and the free space."""
-        used, (disk, free) = self._chunks.total_bytes, self._disk_size()
+        used = self._chunks.total_bytes
+        disk, free = self._disk_size()
         if not self._catalog.target:
             self._least_bytes = used
             self._chunks.resize_segments(CHUNK_SEGMENT_BYTES)
@@ -103,7 +108,8 @@ class DiskCache:
     async def _round(self) -> float:
         self.measure()
         used = self._chunks.total_bytes
-        has_changed, self._seen_bytes = used != self._seen_bytes, used
+        has_changed = used != self._seen_bytes
+        self._seen_bytes = used
         if self._catalog.target and used > self._low_bytes:
             try:
                 await self._shrink()
@@ -119,7 +125,8 @@ class DiskCache:
         await self._sync()  # seals the full segments
         await self._compact()
         goal = self.evicted_bytes + min(self._chunks.total_bytes - self._low_bytes, _HEADROOM_BYTES_MAX)
-        segments, now = self._chunks.coldest_segments(), trio.current_time()
+        segments = self._chunks.coldest_segments()
+        now = trio.current_time()
         self._resting = {segment: until for segment, until in self._resting.items() if until > now}
         has_hope = False
         for segment in segments:
@@ -128,7 +135,8 @@ class DiskCache:
             if segment in self._resting:
                 continue
             if await self._evict_segment(segment):
-                has_hope, self.is_stuck = True, False
+                has_hope = True
+                self.is_stuck = False
             else:
                 self._resting[segment] = now + _REST_S * len(segments)
         else:
@@ -139,7 +147,8 @@ class DiskCache:
         """Evicts the evictable chunks of a segment. Returns whether it had any that can be evicted now or
         soon.
         """
-        digests, has_located = self._chunks.digests(segment), False
+        digests = self._chunks.digests(segment)
+        has_located = False
         while some := list(islice(digests, OBJECT_CHUNKS_MAX)):
             located = list(filter(self._is_spare, some))
             has_located |= bool(located)
@@ -150,7 +159,8 @@ class DiskCache:
 
     def _is_spare(self, digest: bytes) -> bool:
         """Whether a chunk may be evicted: a usable object store has it, and no write needs the local copy."""
-        location, buckets = self._catalog.location(digest), self._catalog.buckets
+        location = self._catalog.location(digest)
+        buckets = self._catalog.buckets
         if location is None or self._is_in_use(digest):
             return False
         if location.place in buckets.in_doubt or buckets.is_abandoned(location.place):

@@ -65,7 +65,9 @@ class ObjectCatalog:
 
     def __init__(self, store: Store, buckets: Buckets, entropy: Entropy, in_thread: InThread) -> None:
         self._in_thread = in_thread
-        self.store, self.buckets, self._entropy = store, buckets, entropy
+        self.store = store
+        self.buckets = buckets
+        self._entropy = entropy
         self.uploads = self.uploaded_bytes = self.downloads = self.downloaded_bytes = 0
 
     # --- rows ---
@@ -147,8 +149,10 @@ class ObjectCatalog:
         await self.store.barrier()  # without a majority, each attempt would leave an orphan object
         if not self.can_upload:
             return False
-        place, fence = self.target, self.unchanged(rows.FENCE)
-        bucket, address = self.buckets.bucket(place), self.buckets.settings.places[place].address
+        place = self.target
+        fence = self.unchanged(rows.FENCE)
+        bucket = self.buckets.bucket(place)
+        address = self.buckets.settings.places[place].address
         if place in self.buckets.in_doubt:  # the address may lead to another store by now
             await self.buckets.confirm(place)
         manifest = Manifest.of_chunks(place, self._entropy.random_bytes(ID_BYTES), chunks.items())
@@ -184,8 +188,10 @@ class ObjectCatalog:
         first, last = min(wanted.values()), max(wanted.values())
         if self.buckets.is_abandoned(first.place):
             return {}
-        key, size = self.key(first.place), last.offset + last.length + TAG_BYTES - first.offset
-        bucket, consume = self.buckets.bucket(first.place), partial(fmt.open_chunks, key, wanted)
+        key = self.key(first.place)
+        size = last.offset + last.length + TAG_BYTES - first.offset
+        bucket = self.buckets.bucket(first.place)
+        consume = partial(fmt.open_chunks, key, wanted)
         try:
             chunks = await bucket.stream(rows.name_of(first.object), first.offset, size, consume)
         except (errors.NotFound, errors.OutOfRange):
@@ -201,7 +207,9 @@ class _Pages:
     """
 
     def __init__(self, store: Store, prefix: bytes) -> None:
-        self._store, self._start, self._end = store, prefix, prefix_end(prefix)
+        self._store = store
+        self._start = prefix
+        self._end = prefix_end(prefix)
 
     def __aiter__(self) -> "_Pages":
         return self

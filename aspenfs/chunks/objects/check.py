@@ -46,7 +46,10 @@ class ObjectCheck:
     def __init__(
         self, catalog: ObjectCatalog, replicator: ChunkReplicator, report: Report, *, read: bool
     ) -> None:
-        self._catalog, self._replicator, self._report, self._read = catalog, replicator, report, read
+        self._catalog = catalog
+        self._replicator = replicator
+        self._report = report
+        self._read = read
 
     async def run(self, progress: Callable[[int, int], None] = lambda *_: None) -> int:
         """Checks all objects, and returns their number. Raises BucketError or NoQuorum.

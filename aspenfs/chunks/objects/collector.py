@@ -40,8 +40,12 @@ class ObjectCollector:
     def __init__(
         self, catalog: ObjectCatalog, replicator: ChunkReplicator, clock: Clock, leads: Callable[[], bool]
     ) -> None:
-        self._catalog, self._store, self._buckets = catalog, catalog.store, catalog.buckets
-        self._replicator, self._clock, self._leads = replicator, clock, leads
+        self._catalog = catalog
+        self._store = catalog.store
+        self._buckets = catalog.buckets
+        self._replicator = replicator
+        self._clock = clock
+        self._leads = leads
         self._revisions: deque[tuple[float, int]] = deque()  # samples of the last OBJECT_GRACE_S
         self._horizon = 0  # a revision that is older than OBJECT_GRACE_S
         self._due_at: dict[bytes, float] = {}  # by the key of a manifest, the earliest first
@@ -64,11 +68,14 @@ class ObjectCollector:
         state.
         """
         self._due_at.clear()
-        self._search_at, self._lost, self._error = 0.0, None, None
+        self._search_at = 0.0
+        self._lost = None
+        self._error = None
 
     def note(self, row: Record | None, previous: Record | None) -> None:
         """Schedules an object for examination if a change of a chunk's row may have left garbage in it."""
-        now, before = location_in(row), location_in(previous)
+        now = location_in(row)
+        before = location_in(previous)
         if before is not None and before != now:
             self._examine_later(rows.manifest_key(before.place, before.object))
         if now is not None and count_in(row) <= 0:
@@ -253,7 +260,9 @@ class ObjectCollector:
 
     async def _delete(self, manifest: Manifest) -> bool:
         """Deletes an empty object, or defers that for a backup. Returns False if it must be tried again."""
-        store, buckets, is_own = self._store, self._buckets, self._buckets.owns(manifest.place)
+        store = self._store
+        buckets = self._buckets
+        is_own = self._buckets.owns(manifest.place)
         if store.range(*_HOLDS, limit=1):
             return False
         compares = [kv.exists(manifest.key), kv.range_empty(*_HOLDS), self._catalog.unchanged(settings.KEY)]
@@ -278,7 +287,8 @@ class ObjectCollector:
 
     def _is_elsewhere(self, digest: bytes, manifest: Manifest) -> Compare:
         """Returns a compare that holds only if the chunk's row does not point at this object."""
-        key, row = CHUNK_PREFIX + digest, self._catalog.row(digest)
+        key = CHUNK_PREFIX + digest
+        row = self._catalog.row(digest)
         if location_in(row) is not None:
             return points_at(digest, manifest.id, kv.NOT_EQUAL)
         return kv.absent(key) if row is None else kv.compare_value(key, kv.EQUAL, row.value)

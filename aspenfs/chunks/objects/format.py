@@ -32,7 +32,8 @@ def seal(key: bytes, manifest: Manifest, chunks: Iterable[bytes]) -> bytearray:
     """Builds the encrypted object for `chunks`, given in the manifest's order. An id must never be used
     twice.
     """
-    cipher, body = _cipher(key, manifest.id), bytearray(manifest.size)
+    cipher = _cipher(key, manifest.id)
+    body = bytearray(manifest.size)
     head = _HEAD.pack(_MAGIC, len(manifest.table))
     with memoryview(body) as view:
         view[:HEAD_BYTES] = head
@@ -59,7 +60,9 @@ def open_chunks(key: bytes, wanted: Mapping[bytes, Location], read: Read) -> dic
     lowest offset.
     """
     first = min(wanted.values())
-    cipher, position, chunks = _cipher(key, first.object), first.offset, {}
+    cipher = _cipher(key, first.object)
+    position = first.offset
+    chunks = {}
     for (_, _, offset, length), digest in sorted(zip(wanted.values(), wanted, strict=True)):
         if offset > position:
             read(offset - position)

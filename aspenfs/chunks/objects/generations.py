@@ -47,7 +47,8 @@ class Generations:
     """Advances the target's generation after objects were added or deleted."""
 
     def __init__(self, catalog: ObjectCatalog, leads: Callable[[], bool]) -> None:
-        self._catalog, self._leads = catalog, leads
+        self._catalog = catalog
+        self._leads = leads
         self._covered = 0  # the revision of the target's totals at the latest success
         self.failure: errors.BucketError | None = None
 
@@ -65,7 +66,9 @@ class Generations:
         return None
 
     async def _advance(self, place: int, changed: int) -> None:
-        catalog, store, key = self._catalog, self._catalog.store, rows.GENERATIONS + pack_u64(place)
+        catalog = self._catalog
+        store = self._catalog.store
+        key = rows.GENERATIONS + pack_u64(place)
         stored = await confirm(catalog, place)
         if changed > self._revision(key):
             # One above the object and no more: a copy must not overtake the original while its puts fail.

@@ -22,7 +22,8 @@ async def find(
     catalog: ObjectCatalog, place: int, take: Callable[[list[ListedObject]], Awaitable[None]]
 ) -> None:
     """Lists a place, and passes the names that have no row to `take`, a page at a time."""
-    bucket, after = catalog.buckets.bucket(place), ""
+    bucket = catalog.buckets.bucket(place)
+    after = ""
     while page := await bucket.list(rows.NAMES, after):
         after = page[-1].name
         await take([listed for listed in page if not _has_row(catalog, listed.name)])
@@ -44,7 +45,8 @@ async def sweep(catalog: ObjectCatalog, place: int, now_ns: int) -> None:
     """Deletes the orphan objects of a place that this cluster owns. Raises BucketError, or a transaction's
     error.
     """
-    store, bucket = catalog.store, catalog.buckets.bucket(place)
+    store = catalog.store
+    bucket = catalog.buckets.bucket(place)
 
     async def delete(page: list[ListedObject]) -> None:
         is_fenced = False
@@ -74,7 +76,8 @@ def _has_row(catalog: ObjectCatalog, name: str) -> bool:
     """Whether any place has a manifest for this object. Two places may be one prefix under different
     addresses.
     """
-    object_id, places = rows.id_of(name), catalog.buckets.settings.places
+    object_id = rows.id_of(name)
+    places = catalog.buckets.settings.places
     return object_id is not None and any(
         catalog.manifest(rows.manifest_key(one, object_id)) for one in places
     )

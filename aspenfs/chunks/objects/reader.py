@@ -75,7 +75,10 @@ class ObjectReader:
         nursery: trio.Nursery,
     ) -> None:
         """`keep` stores a chunk on the disk if there is room."""
-        self._catalog, self._chunks, self._keep, self._nursery = catalog, chunk_store, keep, nursery
+        self._catalog = catalog
+        self._chunks = chunk_store
+        self._keep = keep
+        self._nursery = nursery
         self._requests: dict[bytes, _Request] = {}
         self._unread: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()  # with the time of arrival
         self._unread_bytes = 0
@@ -141,7 +144,8 @@ class ObjectReader:
             manifest := self._catalog.manifest(manifest_key(before.place, before.object))
         ):
             return []
-        is_sequential, is_small = _follows(before, location), location.length < SMALL_CHUNK_BYTES
+        is_sequential = _follows(before, location)
+        is_small = location.length < SMALL_CHUNK_BYTES
         return [
             digest
             for digest, other in manifest.locations().items()

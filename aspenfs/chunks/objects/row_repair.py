@@ -23,7 +23,8 @@ def rebuilt_rows(state: RowReader, revision: int) -> list[tuple[bytes, Record]]:
     if row is None:
         return []
     values = {settings.KEY: row.value, settings.COPY: row.value}
-    counts, sizes = Counter[int](), Counter[int]()
+    counts = Counter[int]()
+    sizes = Counter[int]()
     for manifest in rows.objects(state):
         counts[manifest.place] += 1
         sizes[manifest.place] += manifest.size

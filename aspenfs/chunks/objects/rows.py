@@ -84,7 +84,8 @@ class Manifest(NamedTuple):
         """Returns each chunk's location in this object, by digest, in order. Its row may point elsewhere by
         now.
         """
-        found, offset = {}, HEAD_BYTES + len(self.table) + TAG_BYTES
+        found = {}
+        offset = HEAD_BYTES + len(self.table) + TAG_BYTES
         for digest, length in ENTRY.iter_unpack(self.table):
             found[digest] = Location(self.id, self.place, offset, length)
             offset += length + TAG_BYTES

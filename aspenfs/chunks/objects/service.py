@@ -76,9 +76,17 @@ class ObjectService:
 
         `disk_size` returns the total and free bytes of the state directory's file system.
         """
-        self._buckets, self._replicator, self._store = buckets, replicator, replicator.store
-        self._peers, self._clock, self._entropy, self._in_thread = peers, clock, entropy, in_thread
-        self._is_in_use, self._leads, self._sync, self._disk_size = is_in_use, leads, sync, disk_size
+        self._buckets = buckets
+        self._replicator = replicator
+        self._store = replicator.store
+        self._peers = peers
+        self._clock = clock
+        self._entropy = entropy
+        self._in_thread = in_thread
+        self._is_in_use = is_in_use
+        self._leads = leads
+        self._sync = sync
+        self._disk_size = disk_size
         self._directory = directory
         self._holds: set[int] = set()  # their leases
         self.tier: BucketTier | None = None
@@ -202,7 +210,8 @@ class ObjectService:
         await self._store.barrier()
         if self.tier is None:
             return MoveProgress(0, 0, 0, "")
-        target, row = self._buckets.settings.target, self._store.get(settings.KEY)
+        target = self._buckets.settings.target
+        row = self._store.get(settings.KEY)
         since = 0 if row is None else row.mod_revision
         chunks = moved = left = 0
         async for page in self.tier.catalog.pages(CHUNK_PREFIX):

@@ -65,9 +65,12 @@ class BucketTier:
         directory: Path | None = None,
     ) -> None:
         """Creates the parts, and starts their tasks in `nursery`. `ObjectService` describes the options."""
-        self.catalog, self._replicator = catalog, replicator
+        self.catalog = catalog
+        self._replicator = replicator
         self.cache = DiskCache(catalog, replicator, self._must_stay, sync, disk_size)
-        self._clock, self._is_in_use, self._leads = clock, is_in_use, leads
+        self._clock = clock
+        self._is_in_use = is_in_use
+        self._leads = leads
         self.uploader = ObjectUploader(catalog, replicator.chunk_store, self._is_wanted, clock.monotonic_ns)
         self.reader = ObjectReader(catalog, replicator.chunk_store, self._keep, nursery)
         self.losses = LostChunks(catalog, directory)
@@ -149,7 +152,8 @@ class BucketTier:
         """Moves rewritten chunks out of another cluster's objects to the disks, since their owner may delete
         them.
         """
-        catalog, waiting = self.catalog, iter(list(self._borrowed))
+        catalog = self.catalog
+        waiting = iter(list(self._borrowed))
         while some := list(islice(waiting, _UNBORROWED_A_STEP)):
             await trio.lowlevel.checkpoint()
             same_target = catalog.unchanged(settings.KEY)  # no node evicts a pinned chunk while this holds
@@ -204,8 +208,10 @@ class BucketTier:
         if not self.must_wait():
             return
         self.waits += 1
-        uploader, cache = self.uploader, self.cache
-        progress, earlier = (cache.evicted_bytes, self.catalog.uploads), uploader.failure
+        uploader = self.uploader
+        cache = self.cache
+        progress = (cache.evicted_bytes, self.catalog.uploads)
+        earlier = uploader.failure
         with trio.move_on_after(OBJECT_WAIT_S):
             while self.must_wait() and not (cache.is_stuck and uploader.was_refused_since(earlier)):
                 if cache.is_stuck:
@@ -316,7 +322,8 @@ class BucketTier:
         if not self._leads():
             return None
         await self.collector.review_deferrals()
-        places, self._to_sweep = {*self._to_sweep, *self.catalog.places_in_use()}, {self.catalog.target}
+        places = {*self._to_sweep, *self.catalog.places_in_use()}
+        self._to_sweep = {self.catalog.target}
         pause_s = SWEEP_S
         for place in filter(self.catalog.buckets.owns, sorted(places)):
             try:

@@ -51,7 +51,10 @@ class ObjectUploader:
         now_ns: Callable[[], int],
     ) -> None:
         """`is_wanted` returns whether a chunk is referenced, or may still become so."""
-        self._catalog, self._chunks, self._is_wanted, self._now = catalog, chunk_store, is_wanted, now_ns
+        self._catalog = catalog
+        self._chunks = chunk_store
+        self._is_wanted = is_wanted
+        self._now = now_ns
         self._queue: OrderedDict[bytes, tuple[int, float]] = OrderedDict()  # length, when it is due
         self._urgent: set[bytes] = set()  # queued, and waited for
         self._sending: set[bytes] = set()
@@ -59,7 +62,8 @@ class ObjectUploader:
         self._held: dict[bytes, bytes] = {}
         self._held_bytes = 0
         self._secured_ns: OrderedDict[bytes, int] = OrderedDict()  # when a chunk's grace period began
-        self._wake, self._ended = trio.Event(), trio.Event()
+        self._wake = trio.Event()
+        self._ended = trio.Event()
         self._succeeded_at = self._busy_since = -math.inf
         self.queued_bytes = self._sending_bytes = 0
         self.failures = 0
@@ -133,7 +137,8 @@ class ObjectUploader:
         Raises BucketFull or BucketRefused after the next attempt, and any other failure after OBJECT_WAIT_S
         in which no upload has succeeded or advanced.
         """
-        began, earlier = trio.current_time(), self.failure
+        began = trio.current_time()
+        earlier = self.failure
         while lacking := list(filter(is_lacking, digests)):
             if not self._catalog.can_upload:
                 return False
@@ -231,14 +236,16 @@ class ObjectUploader:
         return batch, urgent
 
     async def _send(self, batch: dict[bytes, int], urgent: set[bytes], slots: trio.Semaphore) -> None:
-        is_done, chunks = False, {}
+        is_done = False
+        chunks = {}
         try:
             chunks = await self._load(batch, urgent)
             digests = list(chunks)
             is_done = not chunks or await self._catalog.write(chunks)
             if is_done and digests:
                 self._note_secured(digests)
-                self._succeeded_at, self.failure = trio.current_time(), None
+                self._succeeded_at = trio.current_time()
+                self.failure = None
                 recurring.UPLOADS.succeeded("chunks")
         except TRANSIENT_ERRORS as error:
             chunks.clear()  # the error may keep this frame
@@ -265,7 +272,8 @@ class ObjectUploader:
 
     async def _load(self, batch: dict[bytes, int], urgent: set[bytes]) -> dict[bytes, bytes]:
         """Returns the data of the chunks in `batch` that still need uploading and are readable."""
-        catalog, chunks = self._catalog, {}
+        catalog = self._catalog
+        chunks = {}
         for digest in batch:
             data = self._held.pop(digest, b"")
             self._held_bytes -= len(data)

@@ -61,7 +61,10 @@ class ChunkFetcher:
         kept: Callable[[bytes], object],
     ) -> None:
         """`kept` is called with the digest of each fetched chunk that was stored."""
-        self._chunk_store, self._peers, self._now, self._kept = chunk_store, peers, now_ns, kept
+        self._chunk_store = chunk_store
+        self._peers = peers
+        self._now = now_ns
+        self._kept = kept
         self.has_room = has_room
         self._nursery: trio.Nursery | None = None
         self._wants: dict[bytes, _PendingFetch] = {}
@@ -168,7 +171,9 @@ class ChunkFetcher:
 
     def _in_order(self) -> list[NodeId]:
         """Returns the connected peers, best first: those without a recent failure, then the least loaded."""
-        now, failed, load = self._now(), self._failed_ns, self._load
+        now = self._now()
+        failed = self._failed_ns
+        load = self._load
         return sorted(
             map(NodeId, self._peers.connected()),
             key=lambda node: (now - failed.get(node, -AVOID_NS) < AVOID_NS, load.get(node, 0), node),

@@ -41,8 +41,12 @@ class GarbageSearch:
         is_shared: Callable[[], bool],
         leads: Callable[[], bool],
     ) -> None:
-        self._store, self._chunk_store, self._pins, self._garbage = store, chunk_store, pins, garbage
-        self._is_shared, self._leads = is_shared, leads
+        self._store = store
+        self._chunk_store = chunk_store
+        self._pins = pins
+        self._garbage = garbage
+        self._is_shared = is_shared
+        self._leads = leads
         self._led = False
         self._to_sweep = True
         self._walk: Iterator[list[bytes]] | None = None  # of the sweep under way
@@ -75,7 +79,8 @@ class GarbageSearch:
                 except errors.ClusterError as error:
                     recurring.CHUNK_COLLECTION.failed(error)
                     logger.info("looking for chunks without a name waits: %s", error)
-                    self._walk, self._to_sweep = None, True
+                    self._walk = None
+                    self._to_sweep = True
 
     async def _once(self) -> None:
         for some in _slices(self._pins.ended()):

@@ -14,7 +14,8 @@ class GroupSync:
 
     def __init__(self, sync: Callable[[], object], is_dirty: Callable[[], bool]) -> None:
         """`sync` must be safe to run in any thread. `is_dirty` returns whether there is anything to sync."""
-        self._sync, self._is_dirty = sync, is_dirty
+        self._sync = sync
+        self._is_dirty = is_dirty
         self._asked = self._covered = 0  # tickets
         self._ended = trio.Event()  # replaced after each sync
         self.busy = False

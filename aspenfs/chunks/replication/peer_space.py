@@ -41,7 +41,10 @@ class PeerSpace:
         node: NodeId,
         now_ns: Callable[[], int],
     ) -> None:
-        self._peers, self._configuration, self._node, self._now = peers, configuration, node, now_ns
+        self._peers = peers
+        self._configuration = configuration
+        self._node = node
+        self._now = now_ns
         self._nursery: trio.Nursery | None = None
         self._voters: dict[int, _Voter] = {}
         self._stored_bytes = 0
@@ -61,7 +64,9 @@ class PeerSpace:
 
         It refreshes old answers in the background, so the first call after a pause returns False.
         """
-        configuration, now_ns, with_room = self._configuration(), self._now(), [int(self._node)]
+        configuration = self._configuration()
+        now_ns = self._now()
+        with_room = [int(self._node)]
         for node in self._peers.connected() & {*configuration.voters, *configuration.outgoing}:
             voter = self._voters.setdefault(node, _Voter())
             if now_ns >= voter.next_poll_ns and self._nursery is not None:
@@ -72,7 +77,8 @@ class PeerSpace:
         return has_majority(configuration, with_room)
 
     async def _request(self, node: NodeId, voter: _Voter) -> None:
-        sent_ns, stored_bytes = self._now(), self._stored_bytes
+        sent_ns = self._now()
+        stored_bytes = self._stored_bytes
         with suppress(AspenError):  # its last answer expires
             answer = await self._peers.request(node, wire.ROOM, None, timeout_s=VALID_NS / 1e9)
             # All members may write at once, and each may have a queue of chunks on the way already.

@@ -21,7 +21,8 @@ class ChunkPins:
     def __init__(
         self, now_ns: Callable[[], int], *, pin_s: float = CHUNK_PIN_S, most: int = CHUNK_PINS_MAX
     ) -> None:
-        self._now, self._most = now_ns, most
+        self._now = now_ns
+        self._most = most
         self._part_ns = int(pin_s * _NS) // _PARTS
         self._began = now_ns()  # of the newest generation
         self._generations: list[set[bytes]] = [set() for _ in range(_PARTS + 1)]  # the newest first

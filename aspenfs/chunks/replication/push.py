@@ -72,7 +72,9 @@ class _Chunk:
     )
 
     def __init__(self, digest: bytes, size: int, began_ns: int) -> None:
-        self.digest, self.size, self.began_ns = digest, size, began_ns
+        self.digest = digest
+        self.size = size
+        self.began_ns = began_ns
         self.data: bytes | None = None  # None: read it from the store when it is sent
         self.holders: set[int] = set()  # nodes that have it on disk
         self.queued: set[int] = set()  # nodes for which it is queued or in flight
@@ -108,13 +110,12 @@ class ChunkPusher:
         now_ns: Callable[[], int],
     ) -> None:
         """`sync` waits until all chunks stored on this node so far are durable."""
-        self._chunk_store, self._peers, self._configuration, self._node = (
-            chunk_store,
-            peers,
-            configuration,
-            node,
-        )
-        self._sync, self._now = sync, now_ns
+        self._chunk_store = chunk_store
+        self._peers = peers
+        self._configuration = configuration
+        self._node = node
+        self._sync = sync
+        self._now = now_ns
         self._nursery: trio.Nursery | None = None
         self._chunks: dict[bytes, _Chunk] = {}
         self._queues: dict[int, _Peer] = {}
@@ -274,7 +275,8 @@ class ChunkPusher:
             is_refusing = peer.paused or self._now() < peer.full_until_ns
             return is_refusing, len(peer.queue) + peer.in_flight, peer.took_ns
 
-        configuration, chosen = self._configuration(), {int(self._node)}
+        configuration = self._configuration()
+        chosen = {int(self._node)}
         voters = self._peers.connected() & {*configuration.voters, *configuration.outgoing}
         for node in sorted(voters, key=load):
             if not has_majority(configuration, chosen):
@@ -392,7 +394,8 @@ class ChunkPusher:
         """Takes the chunks for one request from a peer's queue. Returns (HAVE rather than PUT,
         chunks, body).
         """
-        queue, node = peer.queue, peer.node
+        queue = peer.queue
+        node = peer.node
         batch: list[_Chunk] = []
         sent: list[tuple[bytes, bytes]] = []
         size = 0

@@ -33,8 +33,11 @@ class ChunkReceiver:
         damaged: Callable[[bytes], object],
     ) -> None:
         """`damaged` is called with the digest of each local chunk that turns out to be unreadable."""
-        self._chunk_store, self._pins, self._sync = chunk_store, pins, sync
-        self._has_room, self._damaged = has_room, damaged
+        self._chunk_store = chunk_store
+        self._pins = pins
+        self._sync = sync
+        self._has_room = has_room
+        self._damaged = damaged
         self.received_bytes = self.served_bytes = 0
 
     def serve(self, peers: PeerRequests) -> None:

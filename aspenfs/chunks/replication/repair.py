@@ -54,8 +54,11 @@ class ChunkRepair:
         is_busy: Callable[[], bool],
     ) -> None:
         """`is_busy` returns whether readers or writers are transferring chunks through this node."""
-        self._store, self._chunk_store, self._fetcher = store, chunk_store, fetcher
-        self._connected, self._is_busy = connected, is_busy
+        self._store = store
+        self._chunk_store = chunk_store
+        self._fetcher = fetcher
+        self._connected = connected
+        self._is_busy = is_busy
         self._missing: dict[bytes, float] = {}  # when to fetch it, trio's time; the first to come first
         self._unavailable: dict[bytes, None] = {}  # no reachable peer had these
         self._retry_at = 0.0
@@ -91,7 +94,8 @@ class ChunkRepair:
 
     def walk(self) -> None:
         """Starts, or restarts, the walk over all references that finds missing chunks."""
-        self._position, self._overlooked = b"", False
+        self._position = b""
+        self._overlooked = False
         self._wake.set()
 
     def miss(self, digest: bytes, delay_s: float = 0.0) -> None:

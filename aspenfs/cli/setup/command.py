@@ -104,7 +104,8 @@ def setup(
         # run has left, and only then from a question. The checks come next, before a node is created or
         # mounted. `HostSetup` does the rest on the running node.
         directory = node.directory(settings)
-        found, before = identity.read(directory.path), choices.read(directory.path)
+        found = identity.read(directory.path)
+        before = choices.read(directory.path)
         given = {name: value for name, value in flags.items() if value not in (None, ())}
         asks = before is None and not (yes or as_json) and sys.stdin.isatty()
         last = last_mount.find(directory)

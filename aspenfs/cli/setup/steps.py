@@ -80,7 +80,8 @@ class HostSetup:
     """The steps for one mounted node. `notes` has a sentence about each result, by topic."""
 
     def __init__(self, directory: StateDirectory, timeout_s: float, chosen: Choices) -> None:
-        self._directory, self._chosen = directory, chosen
+        self._directory = directory
+        self._chosen = chosen
         self._settings = GlobalOptions(str(directory.path), timeout_s)
         self._running = running = KeptMount.require(directory).options
         network = peer_settings.effective(directory.path, running.listen, running.advertise)
@@ -115,7 +116,8 @@ class HostSetup:
             if "unseals" not in shared:
                 self._call("setup.shared", backup_recipients=recipients, unseals=self._chosen.unseals)
             words = [*self._arrange_unsealing(), *self._arrange_https(shared, new_port)]
-            port, names = self._chosen.https_port, self._chosen.https_names
+            port = self._chosen.https_port
+            names = self._chosen.https_names
             self._call("setup.shared", backup_recipients=recipients, https_port=port, https_names=names)
             https = self._call("setup.show")
             self._apply(words + (self._arrange_inotify() if self._chosen.inotify else []))
@@ -124,7 +126,8 @@ class HostSetup:
             except Failure:
                 self.notes["now"] = "the new daemon is sealed: run `aspen secrets unseal`"
             self._choose(is_finished=True)
-        running, keys = self._running, self._chosen.keys
+        running = self._running
+        keys = self._chosen.keys
         if keys and not os.path.exists(keys):
             self.notes["keys"] = "the shares and the backup key were handed over earlier, and stay the same"
         if https:
@@ -166,7 +169,8 @@ class HostSetup:
 
     def _initialize(self) -> None:
         """Initializes the secrets if there are none, or if an interrupted run has lost their shares."""
-        chosen, file = self._chosen, Path(self._chosen.keys)
+        chosen = self._chosen
+        file = Path(self._chosen.keys)
         status = self._ask("read", "sys/seal-status")
         is_lost = status["initialized"] and chosen.is_initializing and not file.exists()
         if is_lost or not status["initialized"]:
@@ -226,7 +230,8 @@ class HostSetup:
     def _arrange_unsealing(self) -> list[str]:
         """Returns the mount options, like the other `_arrange` methods for the daemon."""
         file = self._running.of_features["unseal"] or str(self._key)
-        node, openers = self._node, self._ask("list", "sys/openers")["keys"]
+        node = self._node
+        openers = self._ask("list", "sys/openers")["keys"]
         own = {f"sys/openers/{name}" for name in openers if node_of(name) == node}
         if not self._chosen.unseals:
             for path in own:
@@ -264,7 +269,9 @@ class HostSetup:
     # --- the daemon ---
 
     def _arrange_https(self, shared: dict[str, Any], new_port: int | None) -> list[str]:
-        running, chosen, file = self._running, self._chosen, str(self._files / "https.pem")
+        running = self._running
+        chosen = self._chosen
+        file = str(self._files / "https.pem")
         if running.http and running.http_cert != file and not new_port:
             self._choose(certificate="")
             self.notes["HTTPS"] = f"your http={running.http} stays as it is; --https-port PORT replaces it"
@@ -288,7 +295,8 @@ class HostSetup:
 
     def _apply(self, words: Sequence[str]) -> None:
         """Has the node run with these remembered options, and under the unit."""
-        running, changes = self._running, [join_options(words)]
+        running = self._running
+        changes = [join_options(words)]
         if self._chosen.has_unit and not running.unit:
             self._spare_quorum()
             last = last_mount.find(self._directory) or last_mount.LastMount.of(running)
@@ -319,7 +327,8 @@ class HostSetup:
             self._change_role("demote")
 
     def _change_role(self, act: str) -> None:
-        end_s, cause = time.monotonic() + _ROLE_S, "it has not taken effect"
+        end_s = time.monotonic() + _ROLE_S
+        cause = "it has not taken effect"
         while (self._node in self._voters()) != (act == "promote"):
             if time.monotonic() > end_s:
                 raise Failure(f"cannot {act} this member: {cause}", advice="repeat this command")
@@ -332,7 +341,8 @@ class HostSetup:
 
 def _host_name() -> str:
     """Returns this host's name, with its domain if the resolver has one."""
-    short, full = socket.gethostname(), socket.getfqdn()
+    short = socket.gethostname()
+    full = socket.getfqdn()
     return full if full.startswith(f"{short}.") else short
 
 

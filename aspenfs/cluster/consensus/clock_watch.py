@@ -53,8 +53,11 @@ class ClockWatch:
         period_s: float = CLOCK_SAMPLE_S,
     ) -> None:
         """`incarnation`: greater with each start of this node."""
-        self._consensus, self._requests, self._incarnation = consensus, requests, incarnation
-        self._boot_ns, self._period_s = clocks.monotonic_ns, period_s
+        self._consensus = consensus
+        self._requests = requests
+        self._incarnation = incarnation
+        self._boot_ns = clocks.monotonic_ns
+        self._period_s = period_s
         self.rates = ClockRates(clocks.monotonic_ns, clocks.awake_ns)
         self._logged: Set[int] = frozenset()  # nodes whose clocks were last logged as doubted
         consensus.replica.reads.guard_lease(self.rates.leases_allowed)
@@ -91,7 +94,8 @@ class ClockWatch:
                 received_ns = self._boot_ns()
                 of_incarnation, peer_ns = _parse_answer(answer)
                 if of_incarnation != incarnation:
-                    readings, incarnation = [], of_incarnation
+                    readings = []
+                    incarnation = of_incarnation
                 readings.append(ClockReading(sent_ns, peer_ns, received_ns))
         except errors.AspenError as error:
             logger.debug("node=%d does not report its clock: %s", node, error)

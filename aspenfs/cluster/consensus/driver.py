@@ -77,7 +77,8 @@ class _Waiter:
     _is_resolved = False
 
     def resolve(self, result: object) -> None:
-        self._result, self._is_resolved = result, True
+        self._result = result
+        self._is_resolved = True
         if self._task is not None:
             trio.lowlevel.reschedule(self._task)
 
@@ -107,8 +108,12 @@ class Consensus:
         schema: RowSchema,
     ) -> None:
         """`terms`: (first index, term) pairs of the log. `failed` receives errors that stop the node."""
-        self._wal, self._engine, self._applier, self._syncer = wal, engine, applier, syncer
-        self._failed, self._schema = failed, schema
+        self._wal = wal
+        self._engine = engine
+        self._applier = applier
+        self._syncer = syncer
+        self._failed = failed
+        self._schema = schema
         self._terms: tuple[SinceIndex, ...] = tuple(terms) or ((0, 0),)
         self._configurations: tuple[SinceIndex, ...] = ((0, configuration),)
         self.ticket = 0  # of the last write; a sync covers the writes before its start
@@ -165,7 +170,8 @@ class Consensus:
                 nursery.start_soon(self._tick)
                 self._nursery = nursery
         finally:
-            self.run_inline, self._nursery = True, None
+            self.run_inline = True
+            self._nursery = None
 
     def wake(self) -> None:
         """Schedules a pump, which runs when all tasks that are ready have had their turn."""
@@ -271,7 +277,8 @@ class Consensus:
         patience: Callable[[], bool] | None = None,
     ) -> None:
         """As `propose`, but calls `done` with the result. Must not be called while an entry is applied."""
-        is_idle, began_ns = self.replica.is_idle, self._monotonic_ns()
+        is_idle = self.replica.is_idle
+        began_ns = self._monotonic_ns()
 
         def count(result: object) -> None:
             self.commits.note(self._monotonic_ns() - began_ns, isinstance(result, errors.ClusterError))
@@ -368,7 +375,8 @@ class Consensus:
     def apply(self, entry: Entry, context: object) -> object:
         if self._has_messages or self._sync_due:
             self._start_io()  # the disk and the other members work while this node evaluates
-        data, command = entry.data, self._pending.take(entry)
+        data = entry.data
+        command = self._pending.take(entry)
         if not data:
             self._accept(entry.index, nothing_changed(None))
             return None

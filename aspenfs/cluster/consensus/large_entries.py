@@ -30,10 +30,12 @@ class _ViewState:
     """A read view as a `Listable`."""
 
     def __init__(self, view: ReadView) -> None:
-        self._view, self.get = view, view.get
+        self._view = view
+        self.get = view.get
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
-        walk, view = longkeys.backward if reverse else longkeys.forward, self._view
+        walk = longkeys.backward if reverse else longkeys.forward
+        view = self._view
         return ((key, records.unpack(raw)) for key, raw in walk(view.txn, view.databases, start, end or None))
 
     heads = items

@@ -16,7 +16,8 @@ class MajorityProbe:
     """
 
     def __init__(self, store: Store, leader: Callable[[], int]) -> None:
-        self._store, self._leader = store, leader
+        self._store = store
+        self._leader = leader
         self._has_failed = False
 
     async def __call__(self) -> bool:

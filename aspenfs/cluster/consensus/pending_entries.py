@@ -26,7 +26,9 @@ class _Decoded(NamedTuple):
 class PendingEntries:
     def __init__(self, node_id: int, is_shown: Callable[[Command], bool], schema: RowSchema) -> None:
         """`is_shown(command)` returns whether it is a batch of this node that local reads already see."""
-        self._node_id, self._is_shown, self._scope_of = node_id, is_shown, schema.scope_of
+        self._node_id = node_id
+        self._is_shown = is_shown
+        self._scope_of = schema.scope_of
         self._decoded: dict[int, _Decoded] = {}  # by index
         # never decoded; one whose writer epoch ends meanwhile changes nothing
         self._shown: dict[int, Entry] = {}

@@ -68,4 +68,5 @@ class ReplicationLag:
                 continue
             match reported:
                 case tuple() if all(type(each) is tuple and len(each) == 2 for each in reported):
-                    self._reported, self._reported_at = dict(reported), trio.current_time()
+                    self._reported = dict(reported)
+                    self._reported_at = trio.current_time()

@@ -90,7 +90,10 @@ class MemberManager:
 
         `lacking(node)` returns how many chunks a node lacks, and whether that count is complete.
         """
-        self._store, self._consensus, self._requests, self._lacking = store, consensus, requests, lacking
+        self._store = store
+        self._consensus = consensus
+        self._requests = requests
+        self._lacking = lacking
         self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
         # Awaited on the leader with a node that is about to be removed, while it is still a member.
         self.before_removal: list[Callable[[int], Awaitable[None]]] = []
@@ -237,7 +240,8 @@ class MemberManager:
     async def demote(self, node: int) -> None:
         """Makes a voter, or a learner that awaits promotion, a learner that is not promoted automatically."""
         self._lead()
-        voters, member = self.configuration.voters, self.table().get(node)
+        voters = self.configuration.voters
+        member = self.table().get(node)
         if node in self.configuration.learners and member is not None and member.promote:
             await self._write(node, promote=False)
             return

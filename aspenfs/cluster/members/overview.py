@@ -351,7 +351,8 @@ def iroh_problems(rows: Sequence[Row]) -> list[ClusterProblem]:
 
 
 def _lost_learner(row: Row, label: str) -> conditions.Finding:
-    name, where = label, " ".join(row["addresses"])
+    name = label
+    where = " ".join(row["addresses"])
     return conditions.LEARNER_UNREACHABLE(
         f"the learner {name} is unreachable at {where}: it gets nothing, and is not promoted",
         "start it, or fix the network; if it is found elsewhere, mount it with -o advertise=HOST:PORT; if "

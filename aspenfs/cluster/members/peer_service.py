@@ -133,12 +133,19 @@ class PeerService:
         """With `settings` None the node has no network until `begin`. Raises Corrupt for a bad
         `contacts.json`.
         """
-        self._directory, self._store, self._members, self._lags = directory, store, members, lags
-        self._peers, self._incarnation, self._clock, self._entropy = peers, incarnation, clock, entropy
+        self._directory = directory
+        self._store = store
+        self._members = members
+        self._lags = lags
+        self._peers = peers
+        self._incarnation = incarnation
+        self._clock = clock
+        self._entropy = entropy
         self.settings: PeerSettings | None = None
         self.network: PeerNetwork | None = None
         self.certificates: CertificateManager | None = None
-        self._wanted, self._listeners = settings, listeners or Listeners()
+        self._wanted = settings
+        self._listeners = listeners or Listeners()
         self._known = contacts.read(directory)
         self._nursery: trio.Nursery | None = None
         self._beginning = trio.Lock()
@@ -205,7 +212,9 @@ class PeerService:
         self._peers.attach(network)
         consensus.connect(network)
         consensus.configuration_changed.append(lambda _: certificates.stir())
-        self.network, self.certificates, self.settings = network, certificates, settings
+        self.network = network
+        self.certificates = certificates
+        self.settings = settings
         logger.info("listening on=%s found at=%s", settings.listen, ",".join(settings.advertise))
         self._nursery.start_soon(certificates.run)
         self._nursery.start_soon(self._lags.run, network)
@@ -291,7 +300,8 @@ class PeerService:
 
     def addresses(self) -> dict[int, tuple[str, ...]]:
         """Returns the addresses of each member, by node id."""
-        members, own = self._members.configuration.members, self._store.node_id
+        members = self._members.configuration.members
+        own = self._store.node_id
         found = {int(node): tuple(row.addresses) for node, row in self._table().items() if node in members}
         return found | ({own: tuple(self.settings.advertise)} if self.settings is not None else {})
 

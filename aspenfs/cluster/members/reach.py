@@ -91,7 +91,8 @@ def describe_apart(
     """Returns what it costs that two members are apart, and whether that is a problem or only a warning."""
     one, other = sorted(pair, key=lambda node: (node != leader, node not in voters, name(node)))
     missed = [voter for voter in voters if _pair(voter, other) in all_pairs]
-    advice, is_problem = f"aspen member demote {name(one)}, or {_MEND}", True
+    advice = f"aspen member demote {name(one)}, or {_MEND}"
+    is_problem = True
     if one == leader:
         cost = f"{name(other)} gets no changes and serves nothing while {name(one)} leads"
         advice = f"aspen leader transfer to a voter that reaches both, or {_MEND}"
@@ -102,7 +103,8 @@ def describe_apart(
         cost = f"{name(other)} reaches no majority of the voters, so it cannot write files of 16 KiB or more"
     else:
         cost = "files and locks pass between them more slowly, through a third member"
-        advice, is_problem = f"all else works; to fix it, {_MEND}", False
+        advice = f"all else works; to fix it, {_MEND}"
+        is_problem = False
     kind = conditions.MEMBERS_APART if is_problem else conditions.MEMBERS_RELAYED
     return kind(
         f"{name(one)} and {name(other)} cannot reach each other: {cost}",

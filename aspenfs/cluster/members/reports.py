@@ -80,7 +80,9 @@ class MemberReports:
         """`own()` returns this node's problems; `release` is the version that it runs."""
         self._release = release
         self._conditions = conditions
-        self._requests, self._clock, self._own = requests, clock, own
+        self._requests = requests
+        self._clock = clock
+        self._own = own
         self._last: dict[int, tuple[float, MemberReport]] = {}  # and when it came
         self._failing: Callable[[], Sequence[str] | None] = lambda: None
         requests.handle(KIND, self._answer)
@@ -92,7 +94,8 @@ class MemberReports:
     @property
     def latest(self) -> Mapping[int, MemberReport]:
         """The recent report of each connected member, by node id."""
-        since, connected = trio.current_time() - _KEPT_S, self._requests.connected()
+        since = trio.current_time() - _KEPT_S
+        connected = self._requests.connected()
         return {
             node: report
             for node, (at, report) in sorted(self._last.items())

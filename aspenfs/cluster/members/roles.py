@@ -39,7 +39,9 @@ class Roles:
     """Keeps the members' roles fit for their connections. `own` is this node's id."""
 
     def __init__(self, members: MemberManager, reports: MemberReports, own: int) -> None:
-        self._members, self._reports, self._own = members, reports, own
+        self._members = members
+        self._reports = reports
+        self._own = own
         self._name = partial(name_of, members)
         self._logged: dict[int, str] = {}
 
@@ -92,7 +94,8 @@ class Roles:
 
     def describe(self) -> ReachStatus:
         """Returns the members that are apart, and the learners that are not promoted."""
-        voters, leader = self._members.configuration.voters, self._members.leader
+        voters = self._members.configuration.voters
+        leader = self._members.leader
         found = ReachStatus([], [], {}, "")
         for pair in (pairs := self._reports.reach(self._own).apart()):
             text, is_problem = describe_apart(pair, pairs, voters, leader, self._name)

@@ -36,7 +36,9 @@ class LevelUpgrader:
     def __init__(
         self, store: NodeStore, members: MemberManager, greeted: Callable[[int], int | None]
     ) -> None:
-        self._store, self._members, self._greeted = store, members, greeted
+        self._store = store
+        self._members = members
+        self._greeted = greeted
         store.level_checks.append(self.outdated)
 
     @property

@@ -25,11 +25,13 @@ def wall_clock_problems(
     `ahead_ns` has each member's offset from this node's clock, with 0 for this node, `own`. Causes have no
     figures, so they stay the same while the problem lasts.
     """
-    right_ns, agreeing = 0, 0
+    right_ns = 0
+    agreeing = 0
     for each in ahead_ns.values():
         alike = sum(abs(other - each) <= _APART_NS for other in ahead_ns.values())
         if alike > agreeing:
-            right_ns, agreeing = each, alike
+            right_ns = each
+            agreeing = alike
     if agreeing == len(ahead_ns):
         return []
     if 2 * agreeing <= len(ahead_ns):

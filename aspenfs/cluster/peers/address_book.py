@@ -83,7 +83,8 @@ class AddressBook:
         """Returns (incarnation since which they hold, addresses) of a member, from its greeting or
         newer row.
         """
-        member, greeted = self._members.get(peer), self._greeted.get(peer)
+        member = self._members.get(peer)
+        greeted = self._greeted.get(peer)
         if member is None:
             return 0, ()
         if (
@@ -103,11 +104,13 @@ class AddressBook:
 
     def seek(self, places: Sequence[PeerAddress]) -> None:
         """Tries these addresses first for every member, for the next `PEER_SEEK_S`."""
-        self._sought, self._sought_until = tuple(places), trio.current_time() + PEER_SEEK_S
+        self._sought = tuple(places)
+        self._sought_until = trio.current_time() + PEER_SEEK_S
 
     def add_greeting(self, hello: PeerHello, host: str) -> bool:
         """Records the greeting of a member that connected from `host`. True if its addresses have changed."""
-        advertised, peer = _parse_valid(hello.addresses), hello.node_id
+        advertised = _parse_valid(hello.addresses)
+        peer = hello.node_id
         known = advertised or _parse_valid(self._members[peer].addresses)
         source = tuple(each._replace(host=host) for each in known[:1] if not host.startswith(_LOCAL))
         self._greeted[peer] = _Greeting(hello.incarnation, advertised, source)
@@ -133,7 +136,8 @@ class AddressBook:
         return True
 
     def _merged(self, peer: int) -> tuple[PeerAddress, ...]:
-        member, greeted = self._members[peer], self._greeted.get(peer, _Greeting(0, (), ()))
+        member = self._members[peer]
+        greeted = self._greeted.get(peer, _Greeting(0, (), ()))
         advertised = greeted.advertised if greeted.incarnation >= member.topology else ()
         relayed = (self._relayed[peer],) if peer in self._relayed else ()
         return tuple(dict.fromkeys((*advertised, *_parse_valid(member.addresses), *greeted.source, *relayed)))

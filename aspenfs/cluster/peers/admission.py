@@ -142,8 +142,12 @@ class JoinServer:
         clock: Clock,
         entropy: Entropy,
     ) -> None:
-        self._network, self._certificates, self._store, self._cluster = network, certificates, store, cluster
-        self._clock, self._entropy = clock, entropy
+        self._network = network
+        self._certificates = certificates
+        self._store = store
+        self._cluster = cluster
+        self._clock = clock
+        self._entropy = entropy
         self._failures = JoinRateLimiter(clock)
         self._under_way = 0
         network.strangers = self.answer

@@ -232,7 +232,8 @@ def check_time(certificate: x509.Certificate, now_ns: int, where: str) -> None:
     if now_ns >= expires_ns(certificate):
         name = name_of(certificate)
         whose, node = (f"node {name.node_id}", name.node_id) if name is not None else ("the other end", 0)
-        end, now = certificate.not_valid_after_utc, _utc(now_ns)
+        end = certificate.not_valid_after_utc
+        now = _utc(now_ns)
         raise PeerRefused(
             f"the certificate of {whose}, good until {end:%Y-%m-%d}, has expired by the clock "
             f"of {where}, which says {now:%Y-%m-%d %H:%M} UTC",

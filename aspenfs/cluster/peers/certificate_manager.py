@@ -56,7 +56,9 @@ from aspenfs.state_machine.types import EQUAL, absent, compare_mod_revision, put
 log = logging.getLogger(__name__)
 
 ROW_KEY: Final = b"c/authority"
-RENEW, KEYS, STATE = "ca.renew", "ca.keys", "ca.state"
+RENEW = "ca.renew"
+KEYS = "ca.keys"
+STATE = "ca.state"
 
 T = TypeVar("T")
 
@@ -120,7 +122,10 @@ class CertificateManager:
     """Keeps this node's certificate and CA keys up to date, and signs for other nodes. Needs credentials."""
 
     def __init__(self, network: PeerNetwork, store: Store, cluster: CertificateHost, clock: Clock) -> None:
-        self._network, self._store, self._cluster, self._clock = network, store, cluster, clock
+        self._network = network
+        self._store = store
+        self._cluster = cluster
+        self._clock = clock
         self._directory = network.credentials.directory
         self._authorities = credentials.authorities(self._directory)
         self._stirred = trio.Event()
@@ -146,7 +151,8 @@ class CertificateManager:
 
     def endorsements(self) -> tuple[Endorsement, ...]:
         """Returns those of the rotations whose overlap has not ended."""
-        found, now_ns = read_row(self._store), self._clock.time_ns()
+        found = read_row(self._store)
+        now_ns = self._clock.time_ns()
         return tuple(one for one in found[0].endorsements if now_ns < one.ends_ns) if found else ()
 
     # --- signing ---
@@ -398,7 +404,8 @@ class CertificateManager:
         """
         row, revision = await self._begun(progress)
         new = row.certificates[-1]
-        fingerprint, endorsed = ca.fingerprint(new), self._endorse(row, overlap_s) if overlap_s else ()
+        fingerprint = ca.fingerprint(new)
+        endorsed = self._endorse(row, overlap_s) if overlap_s else ()
         if row.signing != fingerprint:
             await self._wait_for_all_members(
                 revision, _has_both(row.fingerprints), "to trust the new CA", progress

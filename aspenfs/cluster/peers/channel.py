@@ -62,7 +62,8 @@ class PeerChannel(ABC):
         self.queued_bytes = 0
         self._frames: deque[Parts] = deque()
         self._messages: deque[bytes] = deque()
-        self._filled, self._drained = trio.Event(), trio.Event()
+        self._filled = trio.Event()
+        self._drained = trio.Event()
         self._writing = False  # the writer task is sending
         self._scope = trio.CancelScope()
         self._farewell = b""
@@ -131,7 +132,8 @@ class PeerChannel(ABC):
         while True:
             if not self._frames and not self._messages and not self.stream.flushing:
                 self._emptied()
-                self._filled, self._writing = trio.Event(), False
+                self._filled = trio.Event()
+                self._writing = False
                 await self._filled.wait()
             self._writing = True
             parts, size = self._take()
@@ -224,7 +226,8 @@ class PeerChannel(ABC):
 
     async def _watch_silence(self) -> None:
         """Ends the connection if nothing arrives for PEER_IDLE_MS. Checks once per ping interval."""
-        interval, time_limit = PEER_PING_MS / 1000, PEER_IDLE_MS / 1000
+        interval = PEER_PING_MS / 1000
+        time_limit = PEER_IDLE_MS / 1000
         looked = trio.current_time()
         while True:
             await trio.sleep(interval)

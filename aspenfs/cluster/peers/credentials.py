@@ -133,7 +133,8 @@ def install(
     Raises InvalidArgument, without a change, if the certificate is not this node's or not signed by one of
     the CAs.
     """
-    key, name = node_key(directory), ca.name_of(certificate)
+    key = node_key(directory)
+    name = ca.name_of(certificate)
     if key is None or ca.key_fingerprint(key.public_key()) != ca.fingerprint(certificate) or name is None:
         raise InvalidArgument("the certificate is not for this node")
     if ca.issued_by(certificate, bundle) is None:

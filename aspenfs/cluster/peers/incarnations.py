@@ -80,7 +80,8 @@ class IncarnationTracker:
 
     def ended(self, peer: int) -> None:
         """Handles the end of a connection: forgets a provisional incarnation that has no connection left."""
-        recent, latest = self._recent.get(peer), self._latest.get(peer)
+        recent = self._recent.get(peer)
+        latest = self._latest.get(peer)
         if recent is None or latest is None:
             return
         if trio.current_time() - recent.at > _COUNTS_S:
@@ -125,7 +126,8 @@ class IncarnationTracker:
         return False
 
     def _record(self, peer: int, incarnation: Incarnation) -> bool:
-        known, number = self._latest.get(peer), incarnation.number
+        known = self._latest.get(peer)
+        number = incarnation.number
         if known is not None:
             starts_since = number - known.number
             if starts_since < 0:

@@ -107,7 +107,8 @@ class OutgoingChannel(PeerChannel):
     def __init__(self, stream: TlsStream, peer: int, incarnation: int, clock: Callable[[], int]) -> None:
         """`incarnation` is the peer's, from its greeting."""
         super().__init__(stream)
-        self.peer, self.incarnation = peer, incarnation
+        self.peer = peer
+        self.incarnation = incarnation
         self.due = trio.Event()  # the link should get another connection: this one is over, or old
         self.round_trip_ns = 0  # of the last ping; 0: none yet
         self.dial_back: Callable[[], None] | None = None  # answers DIAL_BACK; None if the peer made it
@@ -139,7 +140,8 @@ class OutgoingChannel(PeerChannel):
         """
         size = sum(map(len, frame))
         await self._await_turn(size)
-        answered, outcomes = trio.Event(), []
+        answered = trio.Event()
+        outcomes = []
 
         def done(outcome: Any) -> None:
             outcomes.append(outcome)
@@ -218,7 +220,8 @@ class OutgoingChannel(PeerChannel):
 
     def _on_ping_interval(self) -> None:
         self.push(frames.encode(PeerFrameType.PING, (self._clock(),)))
-        now, used = trio.current_time(), self.stream.bytes_sent + self.stream.bytes_received
+        now = trio.current_time()
+        used = self.stream.bytes_sent + self.stream.bytes_received
         if used > PEER_LINK_BYTES_MAX or now > self._renew_at:
             self.due.set()
         for number in [number for number, asked in self._asked.items() if asked.deadline <= now]:
@@ -257,10 +260,12 @@ class PeerLink:
     """Keeps a connection of one kind to one peer, as long as `run` runs."""
 
     def __init__(self, owner: LinkOwner, peer: int, kind: LinkKind, clock: Callable[[], int]) -> None:
-        self.peer, self.kind = peer, kind
+        self.peer = peer
+        self.kind = kind
         self.channel: OutgoingChannel | None = None  # the one that is used
         self.up = trio.Event()  # while there is one
-        self._owner, self._clock = owner, clock
+        self._owner = owner
+        self._clock = clock
         self._hurry = trio.Event()
         self.good: PeerAddress | None = None  # the address that worked last
         self.scope = trio.CancelScope()
@@ -334,7 +339,8 @@ class PeerLink:
     async def _run_channel(self, channel: OutgoingChannel) -> None:
         await channel.run()
         if self.channel is channel:
-            self.channel, self.up = None, trio.Event()
+            self.channel = None
+            self.up = trio.Event()
             self._owner.link_down(self.peer, self.kind, channel.failure(channel.cause))
             if self.is_reversed:
                 self.hurry()

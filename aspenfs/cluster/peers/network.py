@@ -118,7 +118,8 @@ class PeerNetwork:
         self.strangers: UnauthenticatedHandler | None = None
         self.clients: ClientHandler | None = None
         self.ports: list[int] = []  # listened on, while `run` runs
-        self._incarnation, self._clock = incarnation, clock
+        self._incarnation = incarnation
+        self._clock = clock
         self._unreachable = unreachable
         self._members: Mapping[int, MemberContact] = {}
         self.address_book = AddressBook()
@@ -361,7 +362,8 @@ class PeerNetwork:
                 nursery.start_soon(self._report_losses)
                 task_status.started()
         finally:
-            self._nursery, self.ports = None, []
+            self._nursery = None
+            self.ports = []
             for listener in listeners:
                 listener.socket.close()
 

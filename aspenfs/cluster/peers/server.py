@@ -111,7 +111,9 @@ class IncomingChannel(PeerChannel):
         self, stream: TlsStream, hello: PeerHello, owner: ServerOwner, name: NodeName, issuer: x509.Name
     ) -> None:
         super().__init__(stream)
-        self.hello, self.peer, self.log_id = hello, name.node_id, name.log_id
+        self.hello = hello
+        self.peer = name.node_id
+        self.log_id = name.log_id
         self.incarnation = hello.incarnation
         self.issuer = issuer  # the CA of its certificate
         self._owner = owner
@@ -216,7 +218,8 @@ class _UnauthenticatedClient:
     __slots__ = ("crowded_out", "host", "scope")
 
     def __init__(self, host: str) -> None:
-        self.host, self.crowded_out = host, False
+        self.host = host
+        self.crowded_out = False
         self.scope = trio.CancelScope(deadline=trio.current_time() + PEER_HANDSHAKE_S)
 
 
@@ -243,7 +246,8 @@ class PeerServer:
         self._make_room()
         stranger = _UnauthenticatedClient(host)
         self._strangers[stranger] = None
-        channel, cause = None, "no greeting in time"
+        channel = None
+        cause = "no greeting in time"
         try:
             with stranger.scope:
                 channel, cause = await self._meet(stream, stranger)

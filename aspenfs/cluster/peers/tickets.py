@@ -193,7 +193,8 @@ def create(store: TicketStore, ticket: JoinTicket, now_ns: int) -> Transaction:
 
     Raises InvalidArgument if too many tickets are open.
     """
-    outdated, open_tickets = [], 0
+    outdated = []
+    open_tickets = 0
     for ticket_hash, known in all_rows(store):
         if known.expires_ns + TICKET_KEPT_S * _NS_PER_S < now_ns:
             outdated.append(delete(key_of(ticket_hash)))

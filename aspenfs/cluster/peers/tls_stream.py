@@ -54,7 +54,8 @@ class TlsStream:
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, server: bool) -> None:
         sock.setblocking(False)
         self.socket = sock
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         self._received = memoryview(bytearray(_PIECE))
         self._plain = memoryview(bytearray(_BUFFER))
@@ -220,7 +221,8 @@ class TlsStream:
             if frames:
                 return frames
             if wanted > _BUFFER:
-                self._large, self._large_end = memoryview(bytearray(wanted)), self._end - self._start
+                self._large = memoryview(bytearray(wanted))
+                self._large_end = self._end - self._start
                 self._large[: self._large_end] = self._plain[self._start : self._end]
                 self._start = self._end = 0
                 return self._fill_large(self._large)
@@ -232,7 +234,9 @@ class TlsStream:
         one.
         """
         frames: list[memoryview] = []
-        plain, start, end = self._plain, self._start, self._end
+        plain = self._plain
+        start = self._start
+        end = self._end
         wanted = 0
         while end - start >= _HEADER:
             size = int.from_bytes(plain[start : start + _HEADER], "big")

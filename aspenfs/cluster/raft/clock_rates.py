@@ -76,7 +76,8 @@ class RateBounds(NamedTuple):
 
 def rate_between(first: ClockReading, second: ClockReading) -> RateBounds | None:
     """Returns bounds on the peer's clock rate between two readings, or None if the readings overlap."""
-    shortest, longest = second.sent_ns - first.received_ns, second.received_ns - first.sent_ns
+    shortest = second.sent_ns - first.received_ns
+    longest = second.received_ns - first.sent_ns
     if shortest <= 0:
         return None
     gone = max(0, second.peer_ns - first.peer_ns)  # a clock that went back stands still, to say the least
@@ -112,7 +113,8 @@ class _PeerClock:
         if bad is not None:
             # Start anew: only later readings can end the doubt.
             self.forget()
-            self.doubt, rate = bad, bad
+            self.doubt = bad
+            rate = bad
         elif any(one.is_good for one in found) or len(self.minutes) == CLOCK_MINUTES_MAX:
             # also if round trips are too long for certainty, after so long without a bad rate
             self.doubt = None
@@ -129,7 +131,8 @@ class ClockRates:
     def __init__(self, boot_ns: Callable[[], int], awake_ns: Callable[[], int]) -> None:
         """`boot_ns` counts suspend (CLOCK_BOOTTIME), as the lease does; `awake_ns` is the same without it
         (CLOCK_MONOTONIC)."""
-        self._boot_ns, self._awake_ns = boot_ns, awake_ns
+        self._boot_ns = boot_ns
+        self._awake_ns = awake_ns
         self._peers: dict[int, _PeerClock] = {}
         self._asleep_ns = self._asleep_at_most()
         self._leapt_ns: int | None = None  # when the local clock last leapt, if recently
@@ -161,7 +164,8 @@ class ClockRates:
         else:
             self._asleep_ns = min(self._asleep_ns, self._asleep_at_most())
             if self._leapt_ns is not None and now - self._leapt_ns >= _CLEAN_NS:
-                self._leapt_ns, self.leap_ns = None, 0
+                self._leapt_ns = None
+                self.leap_ns = 0
         self._judge()
 
     def _asleep_at_most(self) -> int:

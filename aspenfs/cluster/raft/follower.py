@@ -20,7 +20,9 @@ class Follower:
     """Handles the leader's messages. Lives as long as its `Raft`, because a state transfer outlasts terms."""
 
     def __init__(self, log: RaftLog, outbox: RaftOutbox, limits: RaftLimits) -> None:
-        self._log, self._outbox, self._limits = log, outbox, limits
+        self._log = log
+        self._outbox = outbox
+        self._limits = limits
         self.acknowledgement = 0  # the index to acknowledge at the end of this turn, or 0
         self._acknowledged = 0  # the highest index acknowledged to the current leader
         self.fetching: StatePosition | None = None
@@ -39,7 +41,9 @@ class Follower:
             self._on_state_offer(message)
 
     def _on_append(self, message: Message) -> None:
-        index, log, entries = message.index, self._log, message.entries
+        index = message.index
+        log = self._log
+        entries = message.entries
         if self.fetching is not None:
             return  # the log will be replaced, and entries acknowledged now would be lost with it
         if index < log.committed:
@@ -124,7 +128,8 @@ class Follower:
     # --- state transfers ---
 
     def _on_state_offer(self, message: Message) -> None:
-        position, log = message.position, self._log
+        position = message.position
+        log = self._log
         assert position is not None, "SNAP without a state transfer"
         if self.fetching is not None:
             return  # if that fetch fails, the leader offers again
@@ -135,7 +140,8 @@ class Follower:
             log.commit_to(position.index)
             self._acknowledge(position.index)
         else:
-            self.fetching, self.fetch_due = position, True
+            self.fetching = position
+            self.fetch_due = True
 
     def take_fetch(self) -> StatePosition | None:
         """Returns the position of the state that the owner must fetch, and marks it as handed out."""
@@ -157,4 +163,5 @@ class Follower:
             self._acknowledge(position.index)
 
     def end_fetch(self) -> None:
-        self.fetching, self.fetch_due = None, False
+        self.fetching = None
+        self.fetch_due = False

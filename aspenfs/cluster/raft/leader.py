@@ -60,15 +60,19 @@ class Leader:
         quietly: bool,
     ) -> None:
         """The callbacks return the state to offer a lagging member, and end this leadership (`step_down`)."""
-        self.term, self.log = term, log
+        self.term = term
+        self.log = log
         self.term_synced = term_synced  # false while the only voter's own vote is not on disk
         self.committed_in_term = False
         self.transferred_in_term = False  # a transfer was started, so no lease counts any more
         self.leases = ReadLeaseTable(members)
         self._node_id = outbox.sender
         self.pacer = Pacer(self._node_id, members, self.leases, limits.busy_commits)
-        self._members, self._outbox, self._limits = members, outbox, limits
-        self._position, self._step_down = position, step_down
+        self._members = members
+        self._outbox = outbox
+        self._limits = limits
+        self._position = position
+        self._step_down = step_down
         self._reads = ReadRounds()
         self._quorum_elapsed = self._heartbeat_elapsed = 0  # ticks
         self._term_start = log.last_index + 1
@@ -89,7 +93,8 @@ class Leader:
         """Handles a request or response of this term. Raises EntriesLost if this log lacks
         committed entries.
         """
-        kind, progress = message.type, self._members.progress.get(message.sender)
+        kind = message.type
+        progress = self._members.progress.get(message.sender)
         if kind is _APP_RESP and progress is not None:
             self._on_append_response(message, progress)
         elif kind is MessageType.HEARTBEAT_RESP and progress is not None:
@@ -147,7 +152,8 @@ class Leader:
         applied.
         """
         self._refuse_during_transfer()
-        log, limits = self.log, self._limits
+        log = self.log
+        limits = self._limits
         size = ENTRY_OVERHEAD_BYTES * len(entries)
         for _, data in entries:
             size += len(data)
@@ -172,7 +178,8 @@ class Leader:
         return entry
 
     def _append(self, entries: Sequence[tuple[int, bytes]]) -> int:
-        term, first = self.term, self.log.last_index + 1
+        term = self.term
+        first = self.log.last_index + 1
         self.log.append(
             [_new(Entry, (term, index, kind, data)) for index, (kind, data) in enumerate(entries, first)]
         )
@@ -203,7 +210,8 @@ class Leader:
 
     def _send_appends(self) -> None:
         """Sends each member as many entries as flow control allows, unless they can be deferred."""
-        log, pacer = self.log, self.pacer
+        log = self.log
+        pacer = self.pacer
         may_defer = pacer.is_busy and not (self._deferred_due or self.transferring or self.change_pending)
         self._append_due = self._has_deferred = self._deferred_due = False
         waiting = pacer.waiting()
@@ -276,7 +284,8 @@ class Leader:
         if message.reject:
             self._on_append_refused(message, progress)
             return
-        index, log = message.index, self.log
+        index = message.index
+        log = self.log
         if index > log.last_index:
             # This leader never sent that entry, so the member acknowledges its own commit index.
             raise errors.EntriesLost(
@@ -327,7 +336,8 @@ class Leader:
 
     def on_persisted(self) -> None:
         """Counts the leader's own disk towards the quorum."""
-        own, persisted = self._members.progress.get(self._node_id), self.log.persisted
+        own = self._members.progress.get(self._node_id)
+        persisted = self.log.persisted
         if own is not None and own.maybe_update(persisted):
             if persisted >= self._term_start:
                 self.term_synced = True
@@ -478,7 +488,8 @@ class Leader:
             return
         # Sticky voters may vote for the transferee, at any later time: no lease holds in this term any more.
         self.transferred_in_term = True
-        self._transferee, self._quorum_elapsed = to, 0
+        self._transferee = to
+        self._quorum_elapsed = 0
         progress = self._members.progress[to]
         if progress.match < self.log.last_index:
             progress.wanted = self._append_due = True

@@ -67,7 +67,8 @@ class RaftLog:
         self._start = 0
         self._ends: list[int] = []
         self._count(entries)
-        self.compacted, self.compacted_term = compacted, compacted_term
+        self.compacted = compacted
+        self.compacted_term = compacted_term
         self.last_index = self.written = self.persisted = last
         self.committed = self.applying = self.applied = applied
         self._truncated_to: int | None = None  # the owner must drop its entries above this index
@@ -111,7 +112,8 @@ class RaftLog:
 
     def bytes_between(self, after: int, last: int) -> int:
         """Returns the size of the entries above `after` and up to `last`, not counting compacted ones."""
-        ends, compacted = self._ends, self.compacted
+        ends = self._ends
+        compacted = self.compacted
         if last <= compacted:
             return 0
         end = ends[last - compacted - 1]
@@ -199,7 +201,8 @@ class RaftLog:
         In that log, `entries` follow (index, log_term). For compacted entries, the only test is that terms
         never fall along a log.
         """
-        ended, compacted = self.committed, self.compacted
+        ended = self.committed
+        compacted = self.compacted
         for position, term in ((index, log_term), *((entry.index, entry.term) for entry in entries)):
             if position > ended:
                 break
@@ -230,7 +233,8 @@ class RaftLog:
 
         Term 0 means unknown: the entry is compacted.
         """
-        entries, compacted = self._entries, self.compacted
+        entries = self._entries
+        compacted = self.compacted
         if index > self.last_index:
             return index, 0
         if index > compacted:
@@ -259,9 +263,11 @@ class RaftLog:
         Late reports of syncs do no harm: the dropped entries above `index` did not match that state, so none
         of them comes back.
         """
-        self._entries, self._ends = [], []
+        self._entries = []
+        self._ends = []
         self._start = 0
-        self.compacted, self.compacted_term = index, term
+        self.compacted = index
+        self.compacted_term = term
         self.last_index = self.written = self.persisted = index
         self.committed = self.applying = self.applied = index
         self._truncated_to = None

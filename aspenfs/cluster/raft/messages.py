@@ -139,7 +139,9 @@ class RaftOutbox:
     def take(self) -> tuple[list[Message], list[Message], list[ReadState]]:
         """Returns `messages`, `after_sync` and `reads`, and empties the outbox."""
         taken = self.messages, self.after_sync, self.reads
-        self.messages, self.after_sync, self.reads = [], [], []
+        self.messages = []
+        self.after_sync = []
+        self.reads = []
         return taken
 
 
@@ -195,7 +197,8 @@ def _read_entries(
     if len(values) > RAFT_APPEND_ENTRIES_MAX:
         raise errors.InvalidArgument(f"{len(values)} entries; the most is {RAFT_APPEND_ENTRIES_MAX}")
     appends = kind is MessageType.APP
-    expected, least = index, log_term
+    expected = index
+    least = log_term
     entries = []
     for value in values:
         if not isinstance(value, (tuple, list)) or len(value) != 4:

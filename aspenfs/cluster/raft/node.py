@@ -74,7 +74,8 @@ class Raft:
         self.log = log = RaftLog(base_index, base_term, entries, applied)
         assert log.last_term <= hard_state.term, "the log is of a later term than the node"
         self.leadership: Leader | None = None  # exists exactly while the role is LEADER
-        self._limits, self._random = limits or RaftLimits(), random
+        self._limits = limits or RaftLimits()
+        self._random = random
         self._members = ProgressTracker(configuration, log, self._limits)
         self._outbox = RaftOutbox(node_id)
         self._follower = Follower(log, self._outbox, self._limits)
@@ -171,7 +172,8 @@ class Raft:
 
     def _reconcile_term(self, message: Message) -> bool:
         """Adopts a higher term or answers a lower one. Returns False if the message is to be dropped."""
-        kind, term = message.type, message.term
+        kind = message.type
+        term = message.term
         if term > self.term:
             if kind is _PRE_VOTE:
                 return not self.is_sticky
@@ -206,10 +208,12 @@ class Raft:
 
     def _reset(self, term: int) -> None:
         if term != self.term:
-            self.term, self.vote = term, NOBODY
+            self.term = term
+            self.vote = NOBODY
         if self.leadership is not None and self.leadership.leases.holders:
             self._contact_elapsed = 0  # their leases rest on this node's vote too
-        self.leader, self.leadership = NOBODY, None
+        self.leader = NOBODY
+        self.leadership = None
         self._election_elapsed = 0  # ticks since a leader's message or a granted vote
         self._grace_ticks = 0
         self._election_timeout = ELECTION_TICKS + self._random(ELECTION_TICKS)
@@ -354,9 +358,11 @@ class Raft:
         longer campaigns, and if its log is longer it grants no vote: both would wait for ever.
         """
         if request.type is _VOTE:
-            kind, queue = MessageType.VOTE_RESP, self._outbox.after_sync
+            kind = MessageType.VOTE_RESP
+            queue = self._outbox.after_sync
         else:  # a pre-vote promises nothing, so it needs no sync
-            kind, queue = MessageType.PRE_VOTE_RESP, self._outbox.messages
+            kind = MessageType.PRE_VOTE_RESP
+            queue = self._outbox.messages
         if grant:
             queue.append(Message(kind, request.sender, self.node_id, request.term))
         else:
@@ -468,7 +474,8 @@ class Raft:
 
     def _offered_state(self) -> StatePosition:
         """Returns the position to offer: the owner's if the log reaches back to it, else the applied one."""
-        position, log = self._position, self.log
+        position = self._position
+        log = self.log
         if position is not None and position.index >= log.compacted:
             return position
         term = log.term_at(log.applied)
@@ -522,7 +529,8 @@ class Raft:
 
     @property
     def has_ready(self) -> bool:
-        log, outbox = self.log, self._outbox
+        log = self.log
+        outbox = self._outbox
         return self.stopped is None and bool(
             outbox.messages
             or self._follower.acknowledgement
@@ -537,12 +545,14 @@ class Raft:
 
     def ready(self) -> Ready:
         """Ends the turn and hands all pending work to the owner."""
-        log, follower = self.log, self._follower
+        log = self.log
+        follower = self._follower
         if self.leadership is not None:
             self.leadership.end_turn()  # may step down
         if follower.acknowledgement:
             follower.send_acknowledgement(self.leader, self.term)
-        truncate_after, entries = log.take_truncation(), log.take_unwritten()
+        truncate_after = log.take_truncation()
+        entries = log.take_unwritten()
         hard_state = None
         if (self.term, self.vote) != self._hard_state:
             hard_state = self._hard_state = HardState(self.term, self.vote)

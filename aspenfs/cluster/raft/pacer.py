@@ -35,7 +35,10 @@ class Pacer:
     def __init__(
         self, leader: int, members: ProgressTracker, leases: ReadLeaseTable, busy_commits: int
     ) -> None:
-        self._leader, self._members, self._leases, self._busy_commits = leader, members, leases, busy_commits
+        self._leader = leader
+        self._members = members
+        self._leases = leases
+        self._busy_commits = busy_commits
         self.is_busy = False
         self._commits = 0  # since the last tick
         self._requesters: set[int] = set()  # in this period
@@ -45,7 +48,8 @@ class Pacer:
         self._commits += 1
 
     def tick(self) -> None:
-        self.is_busy, self._commits = self._commits >= self._busy_commits, 0
+        self.is_busy = self._commits >= self._busy_commits
+        self._commits = 0
 
     def note_request(self, node: int) -> None:
         self._requesters.add(node)
@@ -61,7 +65,8 @@ class Pacer:
         """Returns the most advanced voters that form a majority with the leader, preferring
         `waiting` ones.
         """
-        progress, voters = self._members.progress, self._members.configuration.voters
+        progress = self._members.progress
+        voters = self._members.configuration.voters
         others = [node for node in voters if node != self._leader]
         others.sort(key=lambda node: (progress[node].match, node in waiting), reverse=True)
         return others[: len(voters) // 2]
@@ -74,7 +79,8 @@ class CommitTimer:
     """
 
     def __init__(self, log: RaftLog, monotonic_ns: Callable[[], int]) -> None:
-        self._log, self._now = log, monotonic_ns
+        self._log = log
+        self._now = monotonic_ns
         self._index = self._began_ns = 0  # of the entry that is being timed
         self._sync_ns: int | None = None
         self._syncs_ns = self._commits_ns = 0  # decaying sums

@@ -44,7 +44,8 @@ class Inflights:
     __slots__ = ("_appends", "_bytes", "_bytes_max", "_messages_max")
 
     def __init__(self, messages_max: int, bytes_max: int) -> None:
-        self._messages_max, self._bytes_max = messages_max, bytes_max
+        self._messages_max = messages_max
+        self._bytes_max = bytes_max
         self._appends: deque[tuple[int, int]] = deque()
         self._bytes = 0
 
@@ -190,11 +191,13 @@ class ProgressTracker:
     """The configuration in effect, the `Progress` of its members, and quorums over them."""
 
     def __init__(self, configuration: Configuration, log: RaftLog, limits: RaftLimits) -> None:
-        self._log, self._limits = log, limits
+        self._log = log
+        self._limits = limits
         self.restore(configuration)
 
     def replace(self, configuration: Configuration, progress: dict[int, Progress]) -> None:
-        self.configuration, self.progress = configuration, progress
+        self.configuration = configuration
+        self.progress = progress
 
     def restore(self, configuration: Configuration) -> None:
         """Adopts `configuration` and forgets all progress."""
@@ -222,7 +225,8 @@ class ProgressTracker:
 
     def quorum_of(self, figure: Callable[[Progress], int]) -> int:
         """Returns the highest value of `figure` that a quorum of voters has reached."""
-        progress, configuration = self.progress, self.configuration
+        progress = self.progress
+        configuration = self.configuration
         incoming = [figure(progress[node]) for node in configuration.voters]
         if configuration.outgoing:
             reached = joint_committed(incoming, [figure(progress[node]) for node in configuration.outgoing])

@@ -70,10 +70,14 @@ class TrackedProposal:
         repeatable: bool,
         patience: Callable[[], bool] | None = None,
     ) -> None:
-        self.command, self.context, self.done, self.deadline_ns = command, context, done, deadline_ns
+        self.command = command
+        self.context = context
+        self.done = done
+        self.deadline_ns = deadline_ns
         self.repeatable = repeatable  # it carries a (client, sequence), so applying it twice is harmless
         self.patience = patience  # while it returns True, the deadline ends no wait for a sent proposal
-        self.sent_tick, self.is_overdue = 0, False
+        self.sent_tick = 0
+        self.is_overdue = False
         self.abandoned = False  # `done` has received an error; the command may still be applied
 
 
@@ -81,7 +85,9 @@ class ProposalQueue:
     """The proposals of all nodes that this leader has accepted and not yet appended to its log."""
 
     def __init__(self, raft: Raft, send: Send, batch_bytes: int) -> None:
-        self._raft, self._send, self._batch_bytes = raft, send, batch_bytes
+        self._raft = raft
+        self._send = send
+        self._batch_bytes = batch_bytes
         self._accepted: dict[int, int] = {}  # node -> its last accepted number in `_accepted_term`
         self._accepted_term = 0
         self._term = 0  # of the queued proposals
@@ -105,7 +111,8 @@ class ProposalQueue:
 
         Their answer shares a frame with the next append. A refusal or a repetition is answered at once.
         """
-        raft, node = self._raft, message.sender
+        raft = self._raft
+        node = message.sender
         if raft.leadership is None or message.term != raft.term:
             self._answer(message, 0, redirect=raft.leader)
             return
@@ -161,13 +168,16 @@ class ProposalQueue:
 
         Proposals of a leadership that has ended are dropped; their proposers repeat them in the next term.
         """
-        raft, entries = self._raft, self._entries
+        raft = self._raft
+        entries = self._entries
         if raft.leadership is None or raft.term != self._term:
             self._clear()
             return 0
         if self.size_bytes < bytes_min:
             return 0
-        count, size, count_max = 0, 0, min(len(entries), RAFT_APPEND_ENTRIES_MAX)
+        count = 0
+        size = 0
+        count_max = min(len(entries), RAFT_APPEND_ENTRIES_MAX)
         while count < count_max and size < self._batch_bytes:
             size += len(entries[count][1])
             count += 1
@@ -205,8 +215,12 @@ class ProposalTracker:
         incarnation: int,
         batch_bytes: int,
     ) -> None:
-        self._raft, self._queue, self._send, self._completions = raft, queue, send, completions
-        self._incarnation, self._batch_bytes = incarnation << INCARNATION_SHIFT, batch_bytes
+        self._raft = raft
+        self._queue = queue
+        self._send = send
+        self._completions = completions
+        self._incarnation = incarnation << INCARNATION_SHIFT
+        self._batch_bytes = batch_bytes
         self.unsent: Final[deque[TrackedProposal]] = deque()
         self._sent: dict[tuple[int, int], TrackedProposal] = {}  # by (term, number), in order
         self.size_bytes = 0  # of all tracked commands
@@ -224,12 +238,16 @@ class ProposalTracker:
 
     def send_batch(self) -> None:
         """Numbers a batch of unsent proposals and passes it to the leader, if one accepts proposals."""
-        raft, unsent = self._raft, self.unsent
-        term, leadership = raft.term, raft.leadership
+        raft = self._raft
+        unsent = self.unsent
+        term = raft.term
+        leadership = raft.leadership
         if not raft.leader or (leadership is not None and (leadership.transferring or self._queue.is_full)):
             return
         if term != self._term:
-            self._term, self._count, self._acknowledged = term, 0, 0
+            self._term = term
+            self._count = 0
+            self._acknowledged = 0
         if (
             leadership is None
             and self._count
@@ -253,13 +271,15 @@ class ProposalTracker:
             self._queue.add([payload for _, payload in batch])
 
     def _forward(self, batch: Sequence[tuple[int, bytes]]) -> None:
-        leader, term = self._raft.leader, self._raft.term
+        leader = self._raft.leader
+        term = self._raft.term
         entries = tuple(Entry(term, number, _PROPOSAL, payload) for number, payload in batch)
         self._send(leader, Message(MessageType.PROP, leader, self._raft.node_id, term, entries=entries))
 
     def on_response(self, message: Message) -> None:
         """Handles a PROP_RESP: an acknowledgement, the report of a gap, or a refusal by a former leader."""
-        term, number = message.term, message.index
+        term = message.term
+        number = message.index
         if term != self._term or term != self._raft.term:
             return
         if number > self._acknowledged:
@@ -298,7 +318,8 @@ class ProposalTracker:
             size += len(payload)
             if size >= self._batch_bytes or len(batch) == RAFT_APPEND_ENTRIES_MAX:
                 self._forward(batch)
-                batch, size = [], 0
+                batch = []
+                size = 0
         if batch:
             self._forward(batch)
 

@@ -44,7 +44,8 @@ def majority_vote(votes: Iterable[bool | None]) -> VoteResult:
 
 
 def joint_vote(incoming: Iterable[bool | None], outgoing: Iterable[bool | None]) -> VoteResult:
-    first, second = majority_vote(incoming), majority_vote(outgoing)
+    first = majority_vote(incoming)
+    second = majority_vote(outgoing)
     if first is second:
         return first
     if VoteResult.LOST in (first, second):

@@ -128,7 +128,9 @@ class FollowerLease:
     """This node's read lease. While it runs, the log has all committed entries once `index` is applied."""
 
     def __init__(self, node_id: int, send: Send, monotonic_ns: Callable[[], int], incarnation: int) -> None:
-        self._node_id, self._send, self._now = node_id, send, monotonic_ns
+        self._node_id = node_id
+        self._send = send
+        self._now = monotonic_ns
         self._number = incarnation << INCARNATION_SHIFT  # of the last request
         self._requested_ns: int | None = None  # None: that request is answered or withdrawn
         self._term = self.until_ns = self.index = 0
@@ -140,7 +142,9 @@ class FollowerLease:
         """Requests a lease, unless half of one is left or a recent request may still be answered."""
         now_ns = self._now()
         if term != self._term:
-            self._term, self.until_ns, self._requested_ns = term, 0, None
+            self._term = term
+            self.until_ns = 0
+            self._requested_ns = None
         if self.until_ns - now_ns > READ_LEASE_MS * NS_PER_MS // 2:
             return
         if self._requested_ns is None or now_ns - self._requested_ns >= RESEND_TICKS * TICK_MS * NS_PER_MS:
@@ -163,7 +167,8 @@ class FollowerLease:
     def release(self, leader: int, term: int, *, recalled: bool = False) -> None:
         """Gives up the lease and any grant in flight, so that the leader need not wait for their end."""
         is_held = self.until_ns or self._requested_ns is not None
-        self.until_ns, self._requested_ns = 0, None
+        self.until_ns = 0
+        self._requested_ns = None
         if recalled or (is_held and leader and term == self._term):
             release = Message(MessageType.LEASE_RELEASE, leader, self._node_id, term, index=self._number)
             self._send(leader, release)

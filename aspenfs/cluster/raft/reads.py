@@ -23,7 +23,8 @@ LEASE_NS: Final = NS_PER_MS * (
 )
 _RENEW_TICKS: Final = 20  # after the last read; then the lease is left to lapse
 # So many reads within so many ticks are worth a read lease. Periodic maintenance makes fewer.
-_FREQUENT_READS, _FREQUENT_TICKS = 4, 10
+_FREQUENT_READS = 4
+_FREQUENT_TICKS = 10
 
 Scope = Collection[int] | None  # the part of the state that is read, in the owner's terms; None: all
 
@@ -66,8 +67,12 @@ class ReadTracker:
         incarnation: int,
     ) -> None:
         """`is_keeping_up()`: this node writes and applies the entries that it receives."""
-        self._raft, self._owner, self._completions, self._now = raft, owner, completions, monotonic_ns
-        self._is_keeping_up, self._is_retired = is_keeping_up, False
+        self._raft = raft
+        self._owner = owner
+        self._completions = completions
+        self._now = monotonic_ns
+        self._is_keeping_up = is_keeping_up
+        self._is_retired = False
         self._read_lease = FollowerLease(raft.node_id, owner.send, monotonic_ns, incarnation)
         self._lease_requests: dict[int, Message] = {}  # by sender; they wait for the leader's own lease
         self._read_ticks: deque[int] = deque(maxlen=_FREQUENT_READS)
@@ -120,7 +125,8 @@ class ReadTracker:
         """Returns the index that must be applied before `scope` is read; None without a leader or
         read lease.
         """
-        log, revision = self._raft.log, self._owner.revision
+        log = self._raft.log
+        revision = self._owner.revision
         if self.has_lease():
             last = log.committed
         elif self.has_read_lease():
@@ -191,7 +197,9 @@ class ReadTracker:
         return min(READ_LEASE_MS, left_ms) if self.has_lease() else 0
 
     def _grant(self, request: Message) -> None:
-        raft, leadership, node = self._raft, self._raft.leadership, request.sender
+        raft = self._raft
+        leadership = self._raft.leadership
+        node = request.sender
         if leadership is None or leadership.transferring or request.term != raft.term:
             return
         duration_ms = self._grantable_ms()
@@ -239,20 +247,23 @@ class ReadTracker:
             return  # of an abandoned round
         raft = self._raft
         if raft.leadership is not None and raft.term == self._round_term:
-            self._lease_term, self._lease_until_ns = raft.term, self._round_sent_ns + LEASE_NS
+            self._lease_term = raft.term
+            self._lease_until_ns = self._round_sent_ns + LEASE_NS
         while self._lease_requests:
             self._grant(self._lease_requests.popitem()[1])
         self._end_round(state.index)
 
     def _end_round(self, index: int) -> None:
         self._indexed += [(index, read) for read in self._in_round]
-        self._context, self._in_round = None, []
+        self._context = None
+        self._in_round = []
         self.complete_applied()
 
     def abandon_round(self) -> None:
         """Moves the reads of the round in flight, if any, to the next round."""
         self.queued[:0] = self._in_round
-        self._context, self._in_round = None, []
+        self._context = None
+        self._in_round = []
 
     def complete_applied(self) -> None:
         """Completes the reads whose index is applied."""
@@ -263,7 +274,8 @@ class ReadTracker:
 
     def _complete(self, reads: list[tuple[int, PendingRead]]) -> list[tuple[int, PendingRead]]:
         """Completes those of `reads` whose index is applied, and returns the rest."""
-        revision, waiting = self._owner.revision, []
+        revision = self._owner.revision
+        waiting = []
         for index, read in reads:
             if index <= revision:
                 self._completions.append((read.done, index))
@@ -301,7 +313,10 @@ class ReadTracker:
     def fail_all(self, error: errors.AspenError) -> None:
         self._completions.extend((read.done, error) for read in self._all())
         self._completions.extend((read.done, error) for _, read in self._leased)
-        self.queued, self._in_round, self._indexed, self._leased = [], [], [], []
+        self.queued = []
+        self._in_round = []
+        self._indexed = []
+        self._leased = []
 
     def _all(self) -> list[PendingRead]:
         return [*self.queued, *self._in_round, *(read for _, read in self._indexed)]

@@ -96,7 +96,9 @@ class Replica:
     ) -> None:
         """`monotonic_ns` counts suspend (CLOCK_BOOTTIME); `incarnation` is greater with each start.
         `batch_bytes` limits the proposals in one message or one write to the log."""
-        self.raft, self._owner, self._now = raft, owner, monotonic_ns
+        self.raft = raft
+        self._owner = owner
+        self._now = monotonic_ns
         self._timeout_ns = proposal_timeout_ms * NS_PER_MS
         self._completions: Completions = []
         self.queue = ProposalQueue(raft, owner.send, batch_bytes)
@@ -213,7 +215,8 @@ class Replica:
         return self._stalled is None and self.installing is None and not self.raft.suspended
 
     def _on_read_index(self, request: Message) -> None:
-        raft, node = self.raft, request.sender
+        raft = self.raft
+        node = request.sender
         self.reads.keep_lease()
         if self.reads.has_lease():
             self._owner.send(
@@ -286,14 +289,16 @@ class Replica:
             self.reads.expire(now_ns, self._no_quorum)
 
     def _no_quorum(self) -> errors.NoQuorum:
-        leader, voters = self.raft.leader, len(self.raft.configuration.voters)
+        leader = self.raft.leader
+        voters = len(self.raft.configuration.voters)
         cause = f"leader {leader} does not get it through" if leader else "there is no leader"
         return errors.NoQuorum(f"no quorum of {voters} voters has agreed in time: {cause}")
 
     def synced(self, ticket: int, index: int) -> None:
         """Records that the writes up to `ticket` are durable, and that they ended with entry `index`."""
         self._synced = max(self._synced, ticket)
-        raft, truncated = self.raft, self._truncated
+        raft = self.raft
+        truncated = self._truncated
         while truncated and truncated[0][0] <= ticket:
             truncated.popleft()
         # The sync does not cover entries that a later truncation has replaced.
@@ -411,7 +416,8 @@ class Replica:
         if ready.committed:
             self._apply(ready.committed)
             if self._pause_began_ns is not None:
-                pause_ms, self._pause_began_ns = (self._now() - self._pause_began_ns) // NS_PER_MS, None
+                pause_ms = (self._now() - self._pause_began_ns) // NS_PER_MS
+                self._pause_began_ns = None
                 most_ms = _FOLLOWER_GRACE_MS_MAX if self.raft.leadership is None else _LEADER_GRACE_MS_MAX
                 self.raft.tolerate_silence(min(_GRACE_FACTOR * pause_ms, most_ms) // TICK_MS)
         self.reads.complete_applied()
@@ -480,7 +486,8 @@ class Replica:
                 owner.committed(entry.index - 1)
                 self.raft.pause_apply(entry.index - 1)
                 return
-        last, self._batch_count = committed[-1].index, len(committed)
+        last = committed[-1].index
+        self._batch_count = len(committed)
         owner.committed(last)
         self.raft.applied_to(last)
 

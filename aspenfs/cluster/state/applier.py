@@ -63,7 +63,9 @@ class Applier:
         """
         self.state = state
         self._meta_at = meta_at or _no_meta
-        self._applied, self._stalled, self._failed = applied, stalled, failed
+        self._applied = applied
+        self._stalled = stalled
+        self._failed = failed
         # Called in the thread, when the state has everything up to a checkpoint and no later entry.
         self.at_checkpoint: list[Callable[[int], object]] = []
         self._backlog: deque[tuple[int, Effects]] = deque()
@@ -99,7 +101,8 @@ class Applier:
     def request(self, index: int) -> None:
         """Requests that the entries up to `index`, which are committed, be applied."""
         if index > self._requested:
-            self._requested, self._idle_calls = index, 0
+            self._requested = index
+            self._idle_calls = 0
             self._queue.put(_APPLY)
 
     def request_due(self, index: int) -> int:
@@ -227,7 +230,9 @@ class Applier:
 
     def _extended(self, items: Effects, steps: list[int], upto: int) -> tuple[Effects, list[int]]:
         """Returns the batch extended by all queued entries up to `upto`."""
-        backlog, newest, more = self._backlog, dict(items), []
+        backlog = self._backlog
+        newest = dict(items)
+        more = []
         while backlog and backlog[0][0] <= upto:
             index, effects = backlog.popleft()
             newest.update(effects)

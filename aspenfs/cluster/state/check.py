@@ -91,7 +91,8 @@ def is_unfinished(path: str) -> bool:
 
 class _Verifier:
     def __init__(self, path: str, known: StateFormat) -> None:
-        self._path, self._seals = path, Checksums(path, known.seals, known.complete)
+        self._path = path
+        self._seals = Checksums(path, known.seals, known.complete)
         self._keys = self._value_bytes = self._unsealed = 0
         self._damaged: list[bytes] = []
         self._above: dict[bytes, bytes] = {}  # the key prefix of each linked node of the trie
@@ -122,7 +123,8 @@ class _Verifier:
 
     def nodes(self, entries: Sequence[tuple[bytes, bytes]]) -> None:
         for key, stored in entries:
-            node, is_link = key[:NODE_ID_BYTES], len(key) == KEY_PART_BYTES + NODE_ID_BYTES
+            node = key[:NODE_ID_BYTES]
+            is_link = len(key) == KEY_PART_BYTES + NODE_ID_BYTES
             self._entered.add(node)
             if node not in self._above:  # ids ascend from a link to what is below it
                 raise self._corrupt(node, "a node without a link")

@@ -59,7 +59,9 @@ class Checksums:
         """With `used`, new values get checksums. With `complete`, a value without checksums counts as
         damaged.
         """
-        self._path, self.used, self.complete = path, used, complete
+        self._path = path
+        self.used = used
+        self.complete = complete
         self.found: Callable[[Corrupt], object] = _nobody  # gets each damaged row that was read
 
     def completed(self) -> "Checksums":

@@ -153,7 +153,8 @@ class StateDb:
         self._databases = Databases(root, nodes, meta, Checksums(file, *self._format[1:]))
         self._root = root
         self._environment = Environment(self._env, self._databases)
-        self._to_seal, self._all_sealed = _UpgradePosition(), self._format.complete
+        self._to_seal = _UpgradePosition()
+        self._all_sealed = self._format.complete
         self._generation = 0
         self._in_doubt = False
         self._is_halted = False  # see `resume`
@@ -344,7 +345,8 @@ class StateDb:
                 # The sync may have failed, and the previous meta page may be lost, so sync the next one
                 # explicitly. LMDB reports EIO both for a real fault and for a write cut short by a full disk;
                 # and a full thin volume fails a sync with ENOSPC.
-                self._in_doubt, self._released = True, 0
+                self._in_doubt = True
+                self._released = 0
                 self._is_halted = error.code in FULL_ERRNOS and _has_panicked(self._env)
                 self._check_room(need or MIB)  # a large transaction writes pages before its commit
             raise translated(error, self._path) from error
@@ -360,7 +362,8 @@ class StateDb:
         """Updates the format byte in `txn` if needed, so that older releases refuse a state they would
         misread.
         """
-        seals, level = self._databases.seals, self._format.level
+        seals = self._databases.seals
+        level = self._format.level
         stored = txn.get(keys.LEVEL)
         if stored is not None:
             level = records.unpack(seals.opened(keys.LEVEL, stored)).value[-1]
@@ -389,7 +392,8 @@ class StateDb:
         From the first call on, all new values get checksums too. A value that does not decode gets none, so
         it finally counts as damaged. Raises NoSpace, which changes nothing.
         """
-        databases, place = self._databases, self._to_seal
+        databases = self._databases
+        place = self._to_seal
         order = databases[:3]
 
         def write(txn: longkeys.Transaction) -> int:
@@ -444,7 +448,10 @@ class StateDb:
 
     def _write(self, txn: longkeys.Transaction, items: Items) -> int:
         """Writes `items` in the open transaction. Returns the size of their records in bytes."""
-        put, delete, pack, store = txn.put, txn.delete, records.pack, self._databases.seals.stored
+        put = txn.put
+        delete = txn.delete
+        pack = records.pack
+        store = self._databases.seals.stored
         size = 0
         for key, record in items:
             if 0 < len(key) < KEY_PART_BYTES:
@@ -493,7 +500,8 @@ class StateDb:
             if error.code in DISK_ERRORS:
                 self._check_room(2 * size + MIB)  # as in `apply`
             raise translated(error, self._path) from error
-        self._format, self._last_loaded = format_, last
+        self._format = format_
+        self._last_loaded = last
         return count
 
     def sync(self) -> int:
@@ -505,7 +513,8 @@ class StateDb:
             self._env.sync(True)
         except lmdb.Error as error:
             raise SyncFailed(f"{self._path}: {error}") from error
-        self.durable_index, self._in_doubt = written, False
+        self.durable_index = written
+        self._in_doubt = False
         return written
 
     def release_free_pages(self) -> bool:
@@ -614,12 +623,19 @@ class StateDb:
         self._end_reads()
         former = self._environment
         newer._databases.seals.found = self._databases.seals.found
-        self._env, self._databases, self._root = newer._env, newer._databases, newer._root
-        self._format, self._to_seal, self._all_sealed = newer._format, newer._to_seal, newer._all_sealed
-        self._environment, self._path = newer._environment, newer._path
+        self._env = newer._env
+        self._databases = newer._databases
+        self._root = newer._root
+        self._format = newer._format
+        self._to_seal = newer._to_seal
+        self._all_sealed = newer._all_sealed
+        self._environment = newer._environment
+        self._path = newer._path
         former.retire()  # only now, or a read view opened by another thread would find the state closed
-        self._written_index, self._in_doubt = newer._written_index, newer._in_doubt
-        self.durable_index, self._released = newer.durable_index, 0
+        self._written_index = newer._written_index
+        self._in_doubt = newer._in_doubt
+        self.durable_index = newer.durable_index
+        self._released = 0
         self._is_halted = False
         newer._end_reads()
         self._generation += 1

@@ -13,7 +13,9 @@ from aspenfs.errors import Corrupt, UpgradeNeeded
 from aspenfs.state_machine import levels
 
 KEY: Final = b"format"  # its value never has checksums
-_SOME, _ALL, _LEVEL = 0x80, 0x40, 0x3F
+_SOME = 0x80
+_ALL = 0x40
+_LEVEL = 0x3F
 
 
 class StateFormat(NamedTuple):

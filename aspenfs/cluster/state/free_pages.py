@@ -34,7 +34,8 @@ def punch(environment: lmdb.Environment, path: str, oldest: int) -> None:
     Nothing may write meanwhile, and the newest transaction must be durable, because the previous one loses
     pages.
     """
-    page_bytes, last_page = environment.stat()["psize"], environment.info()["last_pgno"]
+    page_bytes = environment.stat()["psize"]
+    last_page = environment.info()["last_pgno"]
     file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         runs = list(_runs(PageWalker(file).freed_up_to(oldest)))

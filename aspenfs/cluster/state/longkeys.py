@@ -48,33 +48,43 @@ class Databases(NamedTuple):
 
 def get(txn: Transaction, databases: Databases, key: bytes) -> bytes | None:
     """Returns the verified value of a key, following the links of a long key; None if it is absent."""
-    database, prefix, rest = databases.root, b"", key
+    database = databases.root
+    prefix = b""
+    rest = key
     while len(rest) >= KEY_PART_BYTES:
         link = txn.get(prefix + rest[:KEY_PART_BYTES], db=database)
         if link is None:
             return None
         link = databases.seals.opened(prefix + rest[:KEY_PART_BYTES], link, key)
-        database, prefix, rest = databases.nodes, link, rest[KEY_PART_BYTES:]
+        database = databases.nodes
+        prefix = link
+        rest = rest[KEY_PART_BYTES:]
     stored = txn.get(prefix + rest, db=database)
     return None if stored is None else databases.seals.opened(prefix + rest, stored, key)
 
 
 def put(txn: Transaction, databases: Databases, key: bytes, value: bytes) -> None:
     """Stores a key of KEY_PART_BYTES or more, and creates the missing nodes on its path."""
-    database, prefix, rest = databases.root, b"", key
+    database = databases.root
+    prefix = b""
+    rest = key
     while len(rest) >= KEY_PART_BYTES:
         at = prefix + rest[:KEY_PART_BYTES]
         stored = txn.get(at, db=database)
         link = _new_node(txn, databases) if stored is None else databases.seals.opened(at, stored, key)
         if stored is None:
             txn.put(at, databases.seals.stored(at, link), db=database)
-        database, prefix, rest = databases.nodes, link, rest[KEY_PART_BYTES:]
+        database = databases.nodes
+        prefix = link
+        rest = rest[KEY_PART_BYTES:]
     txn.put(prefix + rest, databases.seals.stored(prefix + rest, value), db=database)
 
 
 def delete(txn: Transaction, databases: Databases, key: bytes) -> None:
     """Deletes a key of KEY_PART_BYTES or more, and the nodes that become empty."""
-    database, prefix, rest = databases.root, b"", key
+    database = databases.root
+    prefix = b""
+    rest = key
     links: list[tuple[Database, bytes]] = []
     while len(rest) >= KEY_PART_BYTES:
         at = prefix + rest[:KEY_PART_BYTES]
@@ -83,7 +93,9 @@ def delete(txn: Transaction, databases: Databases, key: bytes) -> None:
             return
         link = databases.seals.opened(at, link, key)
         links.append((database, at))
-        database, prefix, rest = databases.nodes, link, rest[KEY_PART_BYTES:]
+        database = databases.nodes
+        prefix = link
+        rest = rest[KEY_PART_BYTES:]
     txn.delete(prefix + rest, db=database)
     while links and not _has_entries(txn, databases.nodes, prefix):
         database, at = links.pop()

@@ -35,7 +35,8 @@ _META: Final = Struct("<II16x")  # magic, version
 _LAST: Final = Struct("<QQ")  # last page, transaction
 _NUMBER: Final = Struct("<Q")
 _TREES_AT: Final = _PAGE.size + _META.size
-_MAGIC, _VERSION = 0xBEEFC0DE, 1
+_MAGIC = 0xBEEFC0DE
+_VERSION = 1
 # These four are the flags of a page.
 _BRANCH = 1
 _LEAF = 2
@@ -45,7 +46,8 @@ _BIG = 1  # flag of a node: its value has pages of its own
 _SUBTREE = 2  # flag of a node: it is a tree
 _NUMBERS: Final = 8  # flag of a tree: its keys are numbers
 _NO_ROOT: Final = (1 << 64) - 1
-_PAGE_BYTES_MIN, _PAGE_BYTES_MAX = 512, 65_536
+_PAGE_BYTES_MIN = 512
+_PAGE_BYTES_MAX = 65_536
 _FILE_BYTES_MAX: Final = 1 << 40  # no larger map is ever asked for
 
 _Entry = tuple[bytes, bytes]
@@ -121,7 +123,9 @@ class PageWalker:
         newest one, and then nothing may write. For a damaged file, `head` (0 or 1) forces a meta page, and
         with `gaps` a walk appends each damaged page to that list and continues.
         """
-        self._file, self._pause, self._gaps = file, pause, gaps
+        self._file = file
+        self._pause = pause
+        self._gaps = gaps
         self._page_bytes = 4096 if head is None else page_bytes_of(file)
         self._head = self._head_of(transaction) if head is None else self._unpack_head(head, self._read(head))
         self._page_bytes = self._head.free.pad
@@ -329,7 +333,8 @@ class PageWalker:
         """Parses a branch page. Returns (key, child page number) of each node, and the bytes that the nodes
         take.
         """
-        entries, taken = [], 0
+        entries = []
+        taken = 0
         for place in places:
             start = place + _NODE.size
             size = int.from_bytes(page[place + 6 : start], "little")
@@ -339,7 +344,10 @@ class PageWalker:
 
     def _leaf(self, walk: _Walk, page: bytes, places: tuple[int, ...]) -> tuple[list[_Entry], int]:
         """Parses a leaf page. Returns (key, value) of each node, and the bytes that the nodes take."""
-        entries, taken, unpack, size = [], 0, _NODE.unpack_from, self._page_bytes
+        entries = []
+        taken = 0
+        unpack = _NODE.unpack_from
+        size = self._page_bytes
         for place in places:
             length, more, flags, key_bytes = unpack(page, place)
             middle = place + 8 + key_bytes
@@ -377,7 +385,8 @@ class RawPages:
     """
 
     def __init__(self, file: int) -> None:
-        self._file, self.page_bytes = file, page_bytes_of(file)
+        self._file = file
+        self.page_bytes = page_bytes_of(file)
         self.count = os.fstat(file).st_size // self.page_bytes
 
     def leaf(self, number: int) -> tuple[list[_Entry], bool]:
@@ -421,7 +430,8 @@ class RawPages:
             return None
         value = page[middle:end]
         if flags == _BIG:
-            first, length = _NUMBER.unpack(value)[0], length | more << 16
+            first = _NUMBER.unpack(value)[0]
+            length = length | more << 16
             start = first * self.page_bytes + _PAGE.size
             is_there = start + length <= self.count * self.page_bytes
             value = _read_what_is_left(self._file, length, start) if is_there else b""

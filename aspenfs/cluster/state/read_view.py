@@ -41,7 +41,8 @@ class Environment:
     __slots__ = ("_lock", "_read_view_count", "_retired", "databases", "lmdb")
 
     def __init__(self, environment: lmdb.Environment, databases: Databases) -> None:
-        self.lmdb, self.databases = environment, databases
+        self.lmdb = environment
+        self.databases = databases
         self._lock = threading.Lock()
         self._read_view_count = 0
         self._retired = False
@@ -80,7 +81,8 @@ class ReadView:
     __slots__ = ("databases", "txn")
 
     def __init__(self, txn: longkeys.Transaction, databases: Databases) -> None:
-        self.txn, self.databases = txn, databases
+        self.txn = txn
+        self.databases = databases
 
     @property
     def applied_index(self) -> int:

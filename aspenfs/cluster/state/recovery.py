@@ -97,7 +97,8 @@ def applied_entries(wal: Wal, applied: int, term: int) -> tuple[int, int, list[E
 
     Without these, a restarted node that leads would send its whole state to a follower that lacks one.
     """
-    entries, size = deque[Entry](), 0
+    entries = deque[Entry]()
+    size = 0
     for frame in wal.replay(max(wal.first_index, applied - _RELOADED_ENTRIES_MAX)):
         if frame.index > applied:
             break

@@ -29,7 +29,9 @@ from aspenfs.cluster.state.read_view import CONFIGURATION, SEALS_FROM, TERM
 from aspenfs.errors import Corrupt
 from aspenfs.state_machine import keys, levels, records, snapshots
 
-_ROOT, _NODES, _META = "root", "nodes", "meta"
+_ROOT = "root"
+_NODES = "nodes"
+_META = "meta"
 _NEEDED: Final = frozenset((APPLIED_KEY, TERM.encode(), CONFIGURATION.encode()))
 _META_KEYS: Final = _NEEDED | {stateformat.KEY, LAST_NODE, SEALS_FROM.encode()}
 _IN_NODE: Final = b"\0\0"  # no key of the store begins so
@@ -99,8 +101,11 @@ class _Collector:
 
     def __init__(self, file: int, head: int | None) -> None:
         """Collects the rows that are reachable from the meta page `head`, if one is given."""
-        self._file, self._head, self._loose = file, head, RawPages(file)
-        self._seals, self._level = Checksums("", False, False), levels.FIRST
+        self._file = file
+        self._head = head
+        self._loose = RawPages(file)
+        self._seals = Checksums("", False, False)
+        self._level = levels.FIRST
         self._values: dict[bytes, bytes] = {}
         self._lost: set[bytes] = set()
         self._doubtful: set[bytes] = set()
@@ -248,7 +253,8 @@ class _Collector:
         def names(found: Iterable[bytes]) -> dict[bytes, bytes | None]:
             return {key: _name(key, links) for key in found if key not in _META_KEYS and not _is_link(key)}
 
-        named, lost = names(values), names(self._lost)
+        named = names(values)
+        lost = names(self._lost)
         rows = {name: values[key] for key, name in named.items() if name is not None}
         has_meta = values.keys() >= _NEEDED and not self._doubtful & _NEEDED
         index = _revision(APPLIED_KEY, values.get(APPLIED_KEY, b""))

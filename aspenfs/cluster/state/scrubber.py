@@ -58,7 +58,10 @@ class Scrubber:
         self, state: StateDb, damage: StateDamage, *, due: bool, period_s: float = SCRUB_PERIOD_S
     ) -> None:
         """With `due`, the first verification starts at once instead of after one period."""
-        self._state, self._damage, self._due, self._period_s = state, damage, due, period_s
+        self._state = state
+        self._damage = damage
+        self._due = due
+        self._period_s = period_s
 
     async def run(self) -> None:
         """Verifies the state periodically, until cancelled."""

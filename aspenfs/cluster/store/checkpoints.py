@@ -64,8 +64,11 @@ class Checkpoints:
         """A digest uses `percent` of one core. Its limits on time and disk space are checked every
         `poll_s`.
         """
-        self._state, self._applier, self._free_bytes = state, applier, free_bytes
-        self._percent, self._poll_s = percent, poll_s
+        self._state = state
+        self._applier = applier
+        self._free_bytes = free_bytes
+        self._percent = percent
+        self._poll_s = poll_s
         self.digested: list[Callable[[CheckpointDigest], object]] = []  # called with each new one
         self._digests: dict[int, CheckpointDigest] = {}
         self._missed: dict[int, str] = {}  # checkpoints without a digest, and why
@@ -141,7 +144,8 @@ class Checkpoints:
         self._drop_next("a later one came")
         if self._walked is not None:
             self._walked.give_up("a later one came")
-        self._next, pin.began_s = pin, trio.current_time()
+        self._next = pin
+        pin.began_s = trio.current_time()
         self._came.set()
 
     def _drop_next(self, why: str) -> None:
@@ -153,7 +157,8 @@ class Checkpoints:
     # --- walking ---
 
     async def _walk(self, pin: "_Pin") -> None:
-        self._walked, generation = pin, self._generation
+        self._walked = pin
+        generation = self._generation
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._enforce_bounds, pin)
@@ -211,7 +216,8 @@ class _Pin:
     """
 
     def __init__(self, state: StateDb, index: int, percent: float) -> None:
-        self.index, self._percent = index, percent
+        self.index = index
+        self._percent = percent
         self._stack = ExitStack()
         self._read_view = self._stack.enter_context(state.read_view())
         assert self._read_view.applied_index == index, "a batch that does not end at the checkpoint"

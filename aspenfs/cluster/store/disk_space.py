@@ -43,7 +43,8 @@ class DiskReserve:
         writers.
         """
         status = os.statvfs(self._path.parent)
-        total, free = status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
+        total = status.f_blocks * status.f_frsize
+        free = status.f_bavail * status.f_frsize
         target = min(self._bytes_max, total // _DISK_SHARE)
         least = target * _LEAST_SHARE[0] // _LEAST_SHARE[1]
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -59,12 +60,14 @@ class DiskReserve:
                 os.ftruncate(descriptor, held)
         finally:
             os.close(descriptor)
-        self.whole, self.held_bytes = held >= target, held
+        self.whole = held >= target
+        self.held_bytes = held
         return held >= least
 
     def give_up(self) -> int:
         """Releases the reserve. Returns the number of bytes freed."""
-        self.whole, self.held_bytes = False, 0
+        self.whole = False
+        self.held_bytes = 0
         try:
             held = os.stat(self._path).st_size
             os.truncate(self._path, 0)
@@ -82,7 +85,9 @@ class DiskSpace:
         """`essential` lists prefixes of keys that may be written on a full disk. `revision` is used for
         logging.
         """
-        self._wal, self._reserve, self._revision = wal, reserve, revision
+        self._wal = wal
+        self._reserve = reserve
+        self._revision = revision
         self._essential = OWN_ROWS, *essential
         self._is_collection_stalled = False
         self.stall: NoSpace | None = None  # why the applier cannot write to the state

@@ -41,7 +41,8 @@ from aspenfs.state_machine.types import Event, put
 logger = logging.getLogger(__name__)
 
 ROW_KEY: Final = b"c/digests"
-CHECKPOINT, COMPARE = "state.checkpoint", "state.compare"
+CHECKPOINT = "state.checkpoint"
+COMPARE = "state.compare"
 
 IN_QUARANTINE: Final = "in quarantine: it is fetching another state"  # why a member sent no digest
 
@@ -118,7 +119,8 @@ class _Round:
     """A comparison of states that the leader is running or has finished."""
 
     def __init__(self, index: int, *, hurry: bool) -> None:
-        self.index, self.hurry = index, hurry
+        self.index = index
+        self.hurry = hurry
         self.told: dict[int, CheckpointDigest] = {}
         self.silent: dict[int, str] = {}
         self.over = trio.Event()
@@ -152,8 +154,13 @@ class DivergenceDetector:
         again_s: float = DIGEST_AGAIN_S,
     ) -> None:
         """`hand_over` tries to transfer the leadership to another node."""
-        self._store, self._checkpoints, self._peers, self._clock = store, checkpoints, peers, clock
-        self._hand_over, self._period_s, self._again_s = hand_over, period_s, again_s
+        self._store = store
+        self._checkpoints = checkpoints
+        self._peers = peers
+        self._clock = clock
+        self._hand_over = hand_over
+        self._period_s = period_s
+        self._again_s = again_s
         self.latest: DigestComparison | None = None  # the last one in the log
         self._round: _Round | None = None  # the one under way, or the last one
         self._beginning = trio.Lock()
@@ -377,11 +384,14 @@ class DivergenceDetector:
         """
         if self._store.alone:
             raise errors.InvalidArgument("this node is alone: there is nothing to compare its state with")
-        own, failures, index = self._store.node_id, 0, 0
+        own = self._store.node_id
+        failures = 0
+        index = 0
         while True:
             if self._store.quarantine is not None:
                 raise self._store.quarantine.error()
-            leader, body = self._store.consensus.leader, {"index": index}
+            leader = self._store.consensus.leader
+            body = {"index": index}
             try:
                 if leader == own:
                     answer = await self._answer_compare(own, body)
@@ -390,7 +400,8 @@ class DivergenceDetector:
                 else:
                     raise errors.NoQuorum("there is no leader now: `aspen status` says why")
             except (errors.NoQuorum, errors.NotLeader, errors.PeerUnreachable):
-                failures, index = failures + 1, 0
+                failures = failures + 1
+                index = 0
                 if failures == _ATTEMPTS:
                     raise
                 await trio.sleep(_POLL_S)

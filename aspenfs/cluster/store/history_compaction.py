@@ -56,7 +56,10 @@ class HistoryCompaction:
     def __init__(
         self, engine: Engine, writer: CommandWriter, space: DiskSpace, free_bytes: Callable[[], int]
     ) -> None:
-        self._engine, self._writer, self._space, self._free_bytes = engine, writer, space, free_bytes
+        self._engine = engine
+        self._writer = writer
+        self._space = space
+        self._free_bytes = free_bytes
         self._excess_since_s: float | None = None
         self._looked_s = float("-inf")
         self._busy = BusyKeys()
@@ -66,7 +69,8 @@ class HistoryCompaction:
         """Compacts the history if it, or what was spared of it, exceeds its limits. A node alone raises its
         feature level for that.
         """
-        engine, bytes_max = self._engine, self._bytes_max()
+        engine = self._engine
+        bytes_max = self._bytes_max()
         revision = self._due(bytes_max)
         if revision is None and not self._spares_too_much(bytes_max):
             return
@@ -99,10 +103,12 @@ class HistoryCompaction:
         return self._engine.spares_too_much(bytes_max)
 
     def _due(self, bytes_max: int) -> int | None:
-        engine, now_s = self._engine, trio.current_time()
+        engine = self._engine
+        now_s = trio.current_time()
         if self._space.is_full:
             return engine.compaction_due(bytes_max, is_strict=True)
-        gentle, strict = engine.compaction_due(bytes_max), engine.compaction_due(bytes_max, is_strict=True)
+        gentle = engine.compaction_due(bytes_max)
+        strict = engine.compaction_due(bytes_max, is_strict=True)
         if gentle is not None or strict is None:
             self._excess_since_s = None
             return gentle

@@ -46,8 +46,13 @@ class StoreMaintenance:
         ahead: SpeculativeWrites,
         directory: Path,
     ) -> None:
-        self._engine, self._pipeline, self._writer, self._ahead = engine, pipeline, writer, ahead
-        self._consensus, self._health, self._space = pipeline.consensus, health, space
+        self._engine = engine
+        self._pipeline = pipeline
+        self._writer = writer
+        self._ahead = ahead
+        self._consensus = pipeline.consensus
+        self._health = health
+        self._space = space
         self.compaction = HistoryCompaction(engine, writer, space, pipeline.applier.state.free_bytes)
         self._outages = OutageDetector(engine, directory)
         self._is_writing = False
@@ -92,7 +97,8 @@ class StoreMaintenance:
         return bool(command and await self._writer.execute(command) and self._engine.expired_leases())
 
     def _look_for_outage(self) -> None:
-        raft, leads = self._consensus.replica.raft, self._consensus.leading
+        raft = self._consensus.replica.raft
+        leads = self._consensus.leading
         sight = LeadershipSample(
             int(trio.current_time() * 1e9), raft.term, bool(raft.leader), leads, bool(raft.vote)
         )

@@ -74,8 +74,11 @@ class NodeStore:
         essential: Sequence[bytes],
     ) -> None:
         """Recovers the store from `storage`. Blocks. `open` describes the options."""
-        self._storage, self._clock = storage, clock
-        self.identity, self.directory, self.state = storage.identity, storage.directory, storage.state
+        self._storage = storage
+        self._clock = clock
+        self.identity = storage.identity
+        self.directory = storage.directory
+        self.state = storage.state
         self.damage = StateDamage(self._on_unreadable_state)
         self.state.report_damage_to(self.damage.note)
         if storage.check_at_start is not None:
@@ -103,12 +106,16 @@ class NodeStore:
             pre_sync=pre_sync,
             pre_sync_due=pre_sync_due,
         )
-        self.consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
+        self.consensus = pipeline.consensus
+        self._replica = pipeline.consensus.replica
         self.replacement = StateReplacement(storage, engine, pipeline, health, self.damage)
-        self.suspended, self.replaced = self.replacement.suspended, self.replacement.replaced
+        self.suspended = self.replacement.suspended
+        self.replaced = self.replacement.replaced
         self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, schema)
         # Bound once: a wrapper would cost every write a second coroutine.
-        self.txn, self.start_txn, self.compact = writer.txn, writer.start_txn, writer.compact
+        self.txn = writer.txn
+        self.start_txn = writer.start_txn
+        self.compact = writer.compact
         self.await_before_proposals = writer.await_before_proposals
         self._link = NodeProposalPort(self.consensus, writer, schema)
         self.ahead = SpeculativeWrites(
@@ -510,8 +517,12 @@ def figures(storage: NodeStorage, engine: Engine, pipeline: Pipeline, condition:
     """Returns the store's metrics: indices, counts, sizes (`_bytes`) and durations in microseconds
     (`_us`).
     """
-    node, disk, wal, state = storage.identity, storage.disk, storage.wal, storage.state
-    syncer, applier = pipeline.syncer, pipeline.applier
+    node = storage.identity
+    disk = storage.disk
+    wal = storage.wal
+    state = storage.state
+    syncer = pipeline.syncer
+    applier = pipeline.applier
     segments = [_size_bytes(disk, f"{WAL_DIRECTORY}/{name}") for name in disk.list(WAL_DIRECTORY)]
     return {
         "cluster": node.name,

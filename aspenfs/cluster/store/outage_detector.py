@@ -50,7 +50,9 @@ class _SuspectedOutage(NamedTuple):
 
 class OutageDetector:
     def __init__(self, engine: Engine, directory: Path) -> None:
-        self._engine, self._outages, self._path = engine, engine.log_clock.outages, directory / FILE_NAME
+        self._engine = engine
+        self._outages = engine.log_clock.outages
+        self._path = directory / FILE_NAME
         self._last: _TimedSample | None = None
         self._doubt: _SuspectedOutage | None = None
         self._saved = self._load()
@@ -60,7 +62,8 @@ class OutageDetector:
         clock = self._engine.log_clock
         if not clock.has_begun:
             return  # reading log time would start it from this node's wall clock, which may be wrong
-        log_ns, boot_ns = clock.now_ns(), clock.boot_ns()
+        log_ns = clock.now_ns()
+        boot_ns = clock.boot_ns()
         last, self._last = self._last, _TimedSample(sight, log_ns, boot_ns)
         if last is None:
             self._outages.keep_between(0, log_ns)

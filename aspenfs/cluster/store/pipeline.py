@@ -70,9 +70,16 @@ class Pipeline:
         pre_sync_due: Callable[[], bool] | None,
     ) -> None:
         """Replays the log into `engine` and the replica. Blocks. `NodeStore.open` describes the options."""
-        self._storage, self._engine, self._health, self._space = storage, engine, health, space
-        self._wal, self._state, self._overlay = storage.wal, storage.state, engine.overlay
-        self._clock, self._entropy, self._pre_sync_due = clock, entropy, pre_sync_due
+        self._storage = storage
+        self._engine = engine
+        self._health = health
+        self._space = space
+        self._wal = storage.wal
+        self._state = storage.state
+        self._overlay = engine.overlay
+        self._clock = clock
+        self._entropy = entropy
+        self._pre_sync_due = pre_sync_due
         self._token: trio.lowlevel.TrioToken | None = None  # while `run` runs
         self._to_evict: deque[int] = deque()  # the overlay is evicted up to each of these indices in turn
         self._progress = trio.Event()  # see `wait_for_room`
@@ -82,7 +89,8 @@ class Pipeline:
             self._wal, pre_sync, self._synced, health.fail, clock.monotonic_ns, lambda: self.consensus.ticket
         )
         configuration = stored_configuration(self._state.meta(CONFIGURATION))
-        applied, term = self._state.applied_index, self._state.meta(TERM)
+        applied = self._state.applied_index
+        term = self._state.meta(TERM)
         terms = [(applied, int.from_bytes(term, "big") if term is not None else min(1, applied))]
         self.consensus: Consensus = Consensus(
             self._wal, engine, self.applier, self.syncer, health.fail, terms, configuration, schema
@@ -93,7 +101,8 @@ class Pipeline:
 
     def _replay(self, configuration: Configuration, verify_entry: VerifyEntry | None) -> list[Entry]:
         """Evaluates the entries that are known to be committed, and returns the rest of the log."""
-        node, marker = self._storage.identity.node_id, self._storage.quarantine_at_start
+        node = self._storage.identity.node_id
+        marker = self._storage.quarantine_at_start
         if marker is not None:
             quarantine.check_others(marker, configuration, node)
         alone = configuration == Configuration((node,))
@@ -114,13 +123,16 @@ class Pipeline:
         return tail
 
     def _start_replica(self, configuration: Configuration, tail: list[Entry], incarnation: int) -> None:
-        node, marker = self._storage.identity.node_id, self._storage.quarantine_at_start
+        node = self._storage.identity.node_id
+        marker = self._storage.quarantine_at_start
         revision = self._engine.revision
         written_term, vote = self._wal.hard_state or (0, b"")
         last_term = tail[-1].term if tail else self.consensus.term_at(revision)
         voted = int.from_bytes(vote, "little") if written_term >= last_term else 0
         hard_state = HardState(max(written_term, last_term), voted)
-        base_index, base_term, applied = revision, self.consensus.term_at(revision), list[Entry]()
+        base_index = revision
+        base_term = self.consensus.term_at(revision)
+        applied = list[Entry]()
         if configuration != Configuration((node,)) and marker is None:
             base_index, base_term, applied = recovery.applied_entries(self._wal, revision, base_term)
         raft = Raft(
@@ -182,7 +194,8 @@ class Pipeline:
         """Requests the background work that no caller waits for: syncing, applying, checksums, releasing
         pages.
         """
-        state, committed = self._state, self._engine.committed_revision
+        state = self._state
+        committed = self._engine.committed_revision
         if self._engine.revision > committed:
             self.syncer.request()
         due = self.applier.request_due(committed)

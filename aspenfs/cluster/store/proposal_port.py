@@ -18,8 +18,11 @@ class NodeProposalPort:
     def __init__(self, consensus: Consensus, writer: CommandWriter, schema: RowSchema) -> None:
         self._consensus = consensus
         self._nursery: trio.Nursery
-        self.check, self.prepare, self.propose = writer.check, writer.prepare, writer.submit
-        self.is_prepared, self.chunk_bytes = writer.is_prepared, schema.chunk_bytes
+        self.check = writer.check
+        self.prepare = writer.prepare
+        self.propose = writer.submit
+        self.is_prepared = writer.is_prepared
+        self.chunk_bytes = schema.chunk_bytes
 
     def start(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery

@@ -34,9 +34,13 @@ class StateReplacement:
         health: StoreHealth,
         damage: StateDamage,
     ) -> None:
-        self._storage, self._engine, self._pipeline = storage, engine, pipeline
-        self._health, self._damage = health, damage
-        self._consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
+        self._storage = storage
+        self._engine = engine
+        self._pipeline = pipeline
+        self._health = health
+        self._damage = damage
+        self._consensus = pipeline.consensus
+        self._replica = pipeline.consensus.replica
         self.suspended: list[Callable[[], object]] = []  # called when a quarantine begins
         self.replaced: list[Callable[[], object]] = []  # called after `replace`: every cached row is stale
         if storage.quarantine_at_start is not None:
@@ -71,7 +75,8 @@ class StateReplacement:
         """
         assert fetched.index >= self._engine.revision, "a state of the past"
         position = StatePosition(fetched.index, fetched.term, stored_configuration(fetched.configuration))
-        consensus, storage = self._consensus, self._storage
+        consensus = self._consensus
+        storage = self._storage
         await self._wait_for_log_space()
         keeps_log = consensus.prepare_restore(position)
         while keeps_log and consensus.persisted < fetched.index:

@@ -79,7 +79,8 @@ def rebuild(
     `complete` may change the new state first. Returns the path of the kept damaged file. Raises NoSpace or
     StorageError.
     """
-    disk, new = RealDisk(directory), STATE_DIRECTORY + state_swap.NEW
+    disk = RealDisk(directory)
+    new = STATE_DIRECTORY + state_swap.NEW
     state_swap.remove_tree(disk, new)
     try:
         _write(directory / new, found, index, meta, complete)

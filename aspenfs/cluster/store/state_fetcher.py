@@ -27,7 +27,8 @@ class StateFetcher:
     """A background task that fetches and installs another node's state whenever this node needs one."""
 
     def __init__(self, store: NodeStore, peers: PeerRequests, directory: Path) -> None:
-        self._store, self._peers = store, peers
+        self._store = store
+        self._peers = peers
         self._client = StateTransferClient(peers, directory, seals=lambda: store.state.seals)
         self._asked = trio.Event()
         self._asks = 0  # rotates through the sources during a quarantine

@@ -82,7 +82,8 @@ def open_storage(
         except Corrupt as error:
             if not salvages:
                 raise
-            marker, summary = salvage.quarantined(directory, node.node_id, error), None
+            marker = salvage.quarantined(directory, node.node_id, error)
+            summary = None
             logger.error("the state is damaged, and another one will be fetched: %s", error)
         # Release 0.1.0 may have to open the state of a joining node, until all members are upgraded.
         state = StateDb(

@@ -48,9 +48,15 @@ class CommandWriter:
         space: DiskSpace,
         schema: RowSchema,
     ) -> None:
-        self._wal, self._engine, self._overlay, self._pipeline = wal, engine, engine.overlay, pipeline
-        self._consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
-        self._health, self._space, self._schema = health, space, schema
+        self._wal = wal
+        self._engine = engine
+        self._overlay = engine.overlay
+        self._pipeline = pipeline
+        self._consensus = pipeline.consensus
+        self._replica = pipeline.consensus.replica
+        self._health = health
+        self._space = space
+        self._schema = schema
         self._before_propose: BeforePropose | None = None
         self.are_chunks_refused = False  # no majority had space for this node's latest chunks
         self._unsynced_bytes = 0  # appended since this writer last requested a sync

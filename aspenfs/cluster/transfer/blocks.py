@@ -32,7 +32,8 @@ class RowBlock(NamedTuple):
 def next_block(read_view: ReadView, after: bytes, bytes_max: int = TRANSFER_BLOCK_BYTES) -> RowBlock:
     """Returns the rows above the key `after`: at most `bytes_max` bytes, or a single row that is larger."""
     parts: list[bytes] = []
-    size, last = 0, after
+    size = 0
+    last = after
     for key, record in read_view.rows(after):
         size += len(key) + len(record) + rows.FRAMING_BYTES
         if size > bytes_max and parts:
@@ -53,11 +54,15 @@ class StateDigest(NamedTuple):
 def digest_of(read_view: ReadView, pause: Callable[[], object] | None = None) -> StateDigest:
     """Hashes all rows of a read view, in any thread. Calls `pause` every few hundred µs."""
     hasher = blake3()
-    after, count, end = b"", 0, False
+    after = b""
+    count = 0
+    end = False
     while not end:
         block = next_block(read_view, after, _HASHED_BYTES)
         hasher.update(block.rows)
-        after, count, end = block.last, count + block.row_count, block.end
+        after = block.last
+        count = count + block.row_count
+        end = block.end
         if pause is not None:
             pause()
     return StateDigest(read_view.applied_index, hasher.digest(), count)

@@ -100,9 +100,14 @@ class StateTransferClient:
         seals: Callable[[], bool] = lambda: True,
     ) -> None:
         """`seals()` returns whether the new state database stores checksums of its values."""
-        self._peers, self._directory, self._map_bytes = peers, directory, map_bytes
-        self._block_bytes, self._resume_s, self._pause_s = block_bytes, resume_s, pause_s
-        self._path, self._seals = directory / (state_swap.STATE_DIRECTORY + state_swap.NEW), seals
+        self._peers = peers
+        self._directory = directory
+        self._map_bytes = map_bytes
+        self._block_bytes = block_bytes
+        self._resume_s = resume_s
+        self._pause_s = pause_s
+        self._path = directory / (state_swap.STATE_DIRECTORY + state_swap.NEW)
+        self._seals = seals
 
     async def fetch(
         self,
@@ -189,11 +194,13 @@ class StateTransferClient:
         return StateDb(self._path, map_bytes=self._map_bytes, syncing=False, seals=self._seals())
 
     async def _read_all(self, source: _Source, leader: Callable[[], int], outbox: _Outbox) -> None:
-        after, end = b"", False
+        after = b""
+        end = False
         while not end:
             block = await self._read(source, after, leader)
             await outbox.send(block)
-            after, end = block.last, block.end
+            after = block.last
+            end = block.end
 
     async def _read(self, source: _Source, after: bytes, leader: Callable[[], int]) -> _Block:
         """Requests the block after the key `after`, with retries. Raises _Gone if the transfer cannot
@@ -258,7 +265,8 @@ class _Loader:
     """Verifies blocks and loads them into a state database. Only one thread at a time may call `add`."""
 
     def __init__(self, state: StateDb) -> None:
-        self._state, self._hasher = state, blake3()
+        self._state = state
+        self._hasher = blake3()
         self.rows = self.bytes = 0
 
     @property

@@ -89,7 +89,10 @@ class StateTransferServer:
         refusal: Callable[[], AspenError | None] = lambda: None,
     ) -> None:
         """`refusal()` returns the reason why this node's state must not be served, or None."""
-        self._state, self._entropy, self._free_bytes, self._refusal = state, entropy, free_bytes, refusal
+        self._state = state
+        self._entropy = entropy
+        self._free_bytes = free_bytes
+        self._refusal = refusal
         self._pins: dict[bytes, _Transfer] = {}
         self.sent: dict[int, int] = {}  # by node: the index of the last state that it read to the end
         self._digesting = trio.Lock()
@@ -112,7 +115,8 @@ class StateTransferServer:
 
     def expire(self) -> None:
         """Ends the transfers that are too old, idle or costly in disk space; all, if the state is refused."""
-        now, refusal = trio.current_time(), self._refusal()
+        now = trio.current_time()
+        refusal = self._refusal()
         for number, pin in list(self._pins.items()):
             why = ""
             if refusal is not None:
@@ -175,7 +179,8 @@ class StateTransferServer:
         """Answers `snapshot.read` with the rows after the key `after`: at most `max` bytes, or a
         single row.
         """
-        after, most = _bytes(body, "after"), _natural(body, "max")
+        after = _bytes(body, "after")
+        most = _natural(body, "max")
         pin = self._pin(node, body)
         if pin is None:
             return {"gone": "there is no such state transfer any more"}

@@ -139,7 +139,8 @@ class TunnelStream(trio.abc.AsyncResource):
     """An accepted connection. `host` is the IP address that it came from, or "?" through a relay."""
 
     def __init__(self, descriptor: int, host: str) -> None:
-        self.socket, self.host = trio.socket.socket(fileno=descriptor), host
+        self.socket = trio.socket.socket(fileno=descriptor)
+        self.host = host
 
     async def aclose(self) -> None:
         self.socket.close()
@@ -149,7 +150,8 @@ class TunnelListener(trio.abc.Listener[TunnelStream]):
     """Receives the connections that the tunnel accepts at one address. To close `socket` ends that."""
 
     def __init__(self, request: Mapping[str, Any], sock: socket.socket) -> None:
-        self._request, self.socket = request, sock
+        self._request = request
+        self.socket = sock
 
     async def accept(self) -> TunnelStream:
         """Returns the next connection. If the tunnel has ended, it first listens again with a new one."""

@@ -228,12 +228,14 @@ def walk_frames(file: DiskFile, tag: int, offset: int, previous: int, limit: int
             fresh = memoryview(file.pread(min(max(_READ_BYTES, need), limit - offset), offset))
             if len(fresh) <= len(window) - at:
                 return
-            window, base = fresh, offset
+            window = fresh
+            base = offset
             continue
         if frame.previous != previous or frame.end > limit:
             return
         yield frame
-        offset, previous = frame.end, frame.crc
+        offset = frame.end
+        previous = frame.crc
 
 
 def find_frames(file: DiskFile, tag: int, offset: int, limit: int) -> Iterator[RawFrame]:

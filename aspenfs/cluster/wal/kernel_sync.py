@@ -81,7 +81,8 @@ class KernelSync:
         operations = [linux_aio.Operation.fdsync(file.fileno()) for file in files]
         for operation in operations:
             operation.set_callback(self._ended)
-        self._error, self._done = None, done
+        self._error = None
+        self._done = done
         self._left = self._context.submit(*operations)
         if self._left < len(operations):
             self._error = OSError(errno.EAGAIN, "the kernel took only some of the files")

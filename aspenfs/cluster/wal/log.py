@@ -81,12 +81,15 @@ class Wal:
     """
 
     def __init__(self, disk: Disk, directory: str, pool: SegmentPool, found: RecoveredLog) -> None:
-        self._disk, self._directory, self._pool = disk, directory, pool
+        self._disk = disk
+        self._directory = directory
+        self._pool = pool
         self._lock = threading.Lock()
         self._sync_lock = threading.Lock()
         self._dead: StorageError | None = None
         self._segments = found.segments
-        self._first_index, self._last_index = found.first_index, found.last_index
+        self._first_index = found.first_index
+        self._last_index = found.last_index
         self._hard_state = found.hard_state
         self._truncations: list[Truncation] = found.truncations
         self._tail = WalTail(found.writer_id + 1 & 0xFFFF)
@@ -209,7 +212,9 @@ class Wal:
                 failure = tail.abandon(error, len(data))
                 tail.refusal = failure if isinstance(failure, NoSpace) else None
                 raise failure from error
-            tail.end, tail.crc, self._last_index = end, crc, index
+            tail.end = end
+            tail.crc = crc
+            self._last_index = index
             tail.refusal = None
 
     def append_many(self, frames: Sequence[tuple[int, int, int, bytes]]) -> None:
@@ -261,14 +266,16 @@ class Wal:
         assert segment is not None
         if begin is not None:
             self._segments.append(segment)
-        self._last_index, self._hard_state = last, hard_state
+        self._last_index = last
+        self._hard_state = hard_state
 
     def _checked(
         self, frames: Sequence[tuple[int, int, int, bytes]]
     ) -> tuple[int, int, tuple[int, bytes] | None]:
         """Validates frames. Returns their size on disk, and the last index and hard state after them."""
         size = BEGIN_BYTES_MAX if self._tail.end <= FIRST_FRAME else 0
-        last, hard_state = self._last_index, self._hard_state
+        last = self._last_index
+        hard_state = self._hard_state
         for kind, term, index, payload in frames:
             if len(payload) > WAL_FRAME_BYTES_MAX:
                 raise TxnTooLarge(f"a log entry of {len(payload)} bytes (at most {WAL_FRAME_BYTES_MAX})")
@@ -313,7 +320,8 @@ class Wal:
             raise TxnTooLarge(f"{size} bytes of frames do not fit into a log segment (room: {room} bytes)")
         segment = self._pool.take()
         if old is not None:
-            old.end, old.crc = tail.end, tail.crc
+            old.end = tail.end
+            old.crc = tail.crc
             old.last_index = self._last_index
             self._unsynced.append(old)
         self._previous = old
@@ -426,7 +434,8 @@ class Wal:
             if isinstance(self._pool.failure, SyncFailed):
                 self._dead = self._pool.failure
                 raise self._dead
-            current, target = self._tail.segment, self._tail.position
+            current = self._tail.segment
+            target = self._tail.position
             self._sync_floor = self._last_index
             if target == self._clean:
                 return None
@@ -437,7 +446,8 @@ class Wal:
         return PendingSync(files, full, target)
 
     def _sync_ended(self, pending: "PendingSync") -> int:
-        full, target = pending.full, pending.target
+        full = pending.full
+        target = pending.target
         with self._lock:
             del self._unsynced[: len(full)]
             self._synced = self._clean = target
@@ -476,7 +486,8 @@ class Wal:
             return self._dead
 
     def _update_synced_hint(self, synced: tuple[int, int]) -> None:
-        tail, previous = self._tail, self._previous
+        tail = self._tail
+        previous = self._previous
         if synced[0] == tail.position[0]:
             tail.synced_hint = synced[1]
         elif previous is not None and synced >= (previous.number, previous.end):

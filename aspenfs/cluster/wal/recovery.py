@@ -89,7 +89,10 @@ class WalSegment:
     )
 
     def __init__(self, number: int, size: int, tag: int, file: DiskFile) -> None:
-        self.number, self.size, self.tag, self.file = number, size, tag, file
+        self.number = number
+        self.size = size
+        self.tag = tag
+        self.file = file
         self.begin: SegmentBegin | None = None
         self.begin_end = FIRST_FRAME
         self.base = 0
@@ -176,12 +179,14 @@ class RecoveredLog:
         if begin.previous_synced:
             self.synced = max(self.synced, (begin.previous_segment, begin.previous_synced))
         segment.base = segment.last_index = begin.index
-        segment.begin, segment.begin_end = begin, frame.end
+        segment.begin = begin
+        segment.begin_end = frame.end
         self.segments.append(segment)
         self._note(segment, frame)
 
     def _note(self, segment: WalSegment, frame: RawFrame) -> None:
-        segment.end, segment.crc = frame.end, frame.crc
+        segment.end = frame.end
+        segment.crc = frame.crc
         segment.last_index = self.last_index
         segment.frames += 1
         self.writer_id = frame.writer_id

@@ -34,9 +34,13 @@ def collect_entries(disk: Disk, directory: str, cluster_id: bytes, applied: int)
     """
     applied = max(applied, _first_base(disk, directory, cluster_id))
     entries: list[RawFrame] = []
-    last_index, last_term, crc, is_broken = applied, 0, 0, False
+    last_index = applied
+    last_term = 0
+    crc = 0
+    is_broken = False
     for frame in _intact_frames(disk, directory, cluster_id):
-        last_index, last_term = max(last_index, frame.index), max(last_term, frame.term)
+        last_index = max(last_index, frame.index)
+        last_term = max(last_term, frame.term)
         is_broken = is_broken or (bool(entries) and frame.previous != crc)
         crc = frame.crc
         if is_broken:

@@ -48,7 +48,8 @@ class SegmentPool:
         has_spare: bool,
         background: bool,
     ) -> None:
-        self._disk, self._directory = disk, directory
+        self._disk = disk
+        self._directory = directory
         self._cluster_id = cluster_id
         self.segment_bytes = segment_bytes
         self._next_number = next_number

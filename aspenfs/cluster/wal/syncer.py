@@ -49,8 +49,12 @@ class Syncer:
         Two callbacks run in the loop's thread: `failed` with an error, and `synced` with the value of
         `ticket()` at the start of a sync and the index up to which the log is durable.
         """
-        self._wal, self._before, self._synced, self._failed = wal, before, synced, failed
-        self._clock, self._ticket = clock, ticket
+        self._wal = wal
+        self._before = before
+        self._synced = synced
+        self._failed = failed
+        self._clock = clock
+        self._ticket = ticket
         self._kernel: KernelSync | None = None
         self._hooks_due: Callable[[], bool] = lambda: bool(before)
         self._queue: SimpleQueue[bool] = SimpleQueue()
@@ -75,7 +79,8 @@ class Syncer:
             self._hooks_due = hooks_due
 
     def start(self, loop: LoopToken) -> None:
-        self._loop, self._accepts = loop, True
+        self._loop = loop
+        self._accepts = True
         self._thread = threading.Thread(target=self._run, args=(loop,), name="wal-sync", daemon=True)
         self._thread.start()
         if self._requested:
@@ -106,7 +111,8 @@ class Syncer:
         assert loop is not None
         # Callbacks run in a later turn of the loop, never inside `request`.
         try:
-            ticket, pending = self._ticket(), self._wal.begin_sync()
+            ticket = self._ticket()
+            pending = self._wal.begin_sync()
         except SyncFailed as error:
             loop.run_sync_soon(self._failed, error)
             return

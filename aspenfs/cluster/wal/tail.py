@@ -50,8 +50,11 @@ class WalTail:
 
     def start(self, segment: WalSegment) -> None:
         """Moves to the start of a fresh segment, and resets `synced_hint` to 0."""
-        self.segment, self.tag = segment, segment.tag
-        self.end, self.crc, self.synced_hint = FIRST_FRAME, 0, 0
+        self.segment = segment
+        self.tag = segment.tag
+        self.end = FIRST_FRAME
+        self.crc = 0
+        self.synced_hint = 0
         self.entry_limit = self.cached = 0
 
     def resume(self, segment: WalSegment) -> None:
@@ -85,7 +88,11 @@ class WalTail:
         """
         segment = self.segment
         assert segment is not None
-        at, crc, tag, synced_hint, writer_id = self.end, self.crc, self.tag, self.synced_hint, self.writer_id
+        at = self.end
+        crc = self.crc
+        tag = self.tag
+        synced_hint = self.synced_hint
+        writer_id = self.writer_id
         parts: list[bytes] = []
         begin_end = at
         if begin is not None:
@@ -113,9 +120,12 @@ class WalTail:
             segment.file.pwrite(data, self.end)
         except OSError as error:
             raise self.abandon(error, len(data)) from error
-        self.end, self.crc = at, crc
+        self.end = at
+        self.crc = crc
         if begin is not None:
-            segment.begin, segment.begin_end, segment.base = begin, begin_end, begin.index
+            segment.begin = begin
+            segment.begin_end = begin_end
+            segment.base = begin.index
             self.entry_limit = segment.size - CONTROL_BYTES
 
     def whole_pages(self, data: bytes, end: int) -> bytes:

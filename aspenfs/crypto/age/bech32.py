@@ -29,7 +29,8 @@ def decode(text: str) -> tuple[str, bytes]:
     found = _FORM.fullmatch(text.lower())
     if found is None:
         raise errors.InvalidArgument("there are characters that no key has")
-    prefix, values = found[1], [_CHARSET.index(char) for char in found[2]]
+    prefix = found[1]
+    values = [_CHARSET.index(char) for char in found[2]]
     if _polymod([*_expanded(prefix), *values]) != 1:
         raise errors.InvalidArgument("the checksum is wrong: a character was changed or is missing")
     del values[-_CHECKSUM_CHARS:]
@@ -42,9 +43,12 @@ def _regrouped(values: bytes | list[int], width: int, new_width: int) -> list[in
     """Repacks `width`-bit values into `new_width`-bit values. From 5 to 8 bits, a trailing partial byte is
     dropped.
     """
-    number, bits, regrouped = 0, 0, []
+    number = 0
+    bits = 0
+    regrouped = []
     for value in values:
-        number, bits = (number << width | value) & 0xFFF, bits + width
+        number = (number << width | value) & 0xFFF
+        bits = bits + width
         while bits >= new_width:
             bits -= new_width
             regrouped.append(number >> bits & (1 << new_width) - 1)

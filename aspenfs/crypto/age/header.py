@@ -90,7 +90,8 @@ def read(source: ByteStreamReader) -> AgeHeader:
         if source.peek(len(INTRO)) == INTRO:
             raise malformed("a version that this release does not know")
         raise malformed("this is none")
-    signed, stanzas = bytearray(source.read(len(_VERSION))), []
+    signed = bytearray(source.read(len(_VERSION)))
+    stanzas = []
     while source.peek(3) != b"---":
         stanza, lines = _read_stanza(source, HEADER_BYTES_MAX - len(signed))
         stanzas.append(stanza)

@@ -64,7 +64,8 @@ class HybridIdentity:
         derived = shake.finalize()
         mlkem = MLKEM768PrivateKey.from_seed_bytes(derived[:64])
         x25519 = X25519PrivateKey.from_private_bytes(derived[64:])
-        self._key, self._x25519 = MLKEM768X25519PrivateKey(mlkem, x25519), x25519
+        self._key = MLKEM768X25519PrivateKey(mlkem, x25519)
+        self._x25519 = x25519
         self._public = mlkem.public_key().public_bytes_raw() + x25519.public_key().public_bytes_raw()
 
     def __repr__(self) -> str:

@@ -26,7 +26,9 @@ def _nonce(number: int, last: bool) -> bytes:
 
 
 def encrypt(pieces: Iterable[bytes], file_key: bytes, nonce: bytes) -> Iterator[bytes]:
-    source, cipher, number = ByteStreamReader(pieces), _cipher(file_key, nonce), 0
+    source = ByteStreamReader(pieces)
+    cipher = _cipher(file_key, nonce)
+    number = 0
     yield nonce
     last = False
     while not last:
@@ -38,7 +40,9 @@ def encrypt(pieces: Iterable[bytes], file_key: bytes, nonce: bytes) -> Iterator[
 
 def decrypt(source: ByteStreamReader, file_key: bytes, nonce: bytes) -> Iterator[bytes]:
     """Yields the plaintext chunks, each after it is authenticated. Truncation is detected only at the end."""
-    cipher, number, last = _cipher(file_key, nonce), 0, False
+    cipher = _cipher(file_key, nonce)
+    number = 0
+    last = False
     while not last:
         sealed = source.read(CHUNK_BYTES + _TAG_BYTES)
         at_end = not source.peek(1)

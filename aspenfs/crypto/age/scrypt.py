@@ -31,7 +31,8 @@ class ScryptRecipient:
         if not passphrase:
             raise errors.InvalidArgument("an empty passphrase")
         assert 0 < work_factor <= WORK_FACTOR_MAX
-        self._passphrase, self._work_factor = passphrase, work_factor
+        self._passphrase = passphrase
+        self._work_factor = work_factor
 
     def wrap(self, file_key: bytes, entropy: Entropy) -> Stanza:
         salt = entropy.random_bytes(_SALT_BYTES)

@@ -7,7 +7,8 @@ class ByteStreamReader:
     """A buffered reader over byte strings. It buffers at most the requested size plus one piece."""
 
     def __init__(self, pieces: Iterable[bytes]) -> None:
-        self._rest, self._buffer = iter(pieces), bytearray()
+        self._rest = iter(pieces)
+        self._buffer = bytearray()
 
     def _fill(self, size: int) -> None:
         while len(self._buffer) < size and (piece := next(self._rest, None)) is not None:

@@ -118,7 +118,8 @@ class SopsDocument(ABC):
 
 def apply_text_edits(text: str, edits: Sequence[TextEdit]) -> str:
     """Applies non-overlapping edits to `text`. Edits at the same position are applied in the order given."""
-    parts, at = [], 0
+    parts = []
+    at = 0
     for edit in sorted(edits, key=lambda each: each.start):
         parts += [text[at : edit.start], edit.text]
         at = max(at, edit.end)

@@ -122,7 +122,8 @@ def _reuse_key(slot: Slot, value: Value) -> tuple[str, bool, bytes]:
 def _encrypted(
     sheet: SopsDocument, metadata: SopsMetadata, key: bytes, known: _Known, entropy: Entropy, clock: Clock
 ) -> bytes:
-    mac, values = _Mac(metadata.selection), []
+    mac = _Mac(metadata.selection)
+    values = []
     for slot in sheet.slots:
         value = slot.value
         if is_leaf(value):
@@ -140,7 +141,8 @@ def _encrypted(
 
 
 def _decrypted(sheet: SopsDocument, metadata: SopsMetadata, key: bytes) -> Sequence[Value]:
-    mac, values = _Mac(metadata.selection), []
+    mac = _Mac(metadata.selection)
+    values = []
     for at, slot in enumerate(sheet.slots):
         value = slot.value
         if is_leaf(value) and _is_selected(metadata.selection, slot):

@@ -86,17 +86,23 @@ def _read_value(text: str, at: int) -> _ParsedValue | None:
     quoted = _QUOTED.match(text, at)
     if quoted:
         kind = next(number for number in range(1, 5) if quoted[number] is not None)
-        value, end, quote = quoted[kind], quoted.end(), ('"""', "`", '"', "'")[kind - 1]
+        value = quoted[kind]
+        end = quoted.end()
+        quote = ('"""', "`", '"', "'")[kind - 1]
         is_cut = kind > 2 and _MARK.search(value)
     else:
-        value, end, quote = "", at, ""
+        value = ""
+        end = at
+        quote = ""
         while True:  # a line that ends with a backslash goes on
             found = _PLAIN.match(text, end)
             assert found is not None
-            value, end = value + found[0].strip(), found.end()
+            value = value + found[0].strip()
+            end = found.end()
             if not value.endswith("\\") or end + 1 >= len(text):
                 break
-            value, end = value[:-1], end + 1
+            value = value[:-1]
+            end = end + 1
         end = at + len(text[at:end].rstrip())
         is_cut = _MARK.search(value)
     behind = _BEHIND.match(text, end)
@@ -114,7 +120,8 @@ def read(text: str) -> IniDocument:
 
 class _Reader:
     def __init__(self, text: str) -> None:
-        self.text, self.sheet = text, IniDocument(text)
+        self.text = text
+        self.sheet = IniDocument(text)
         self.section = _DEFAULT
         self.keys: dict[str, set[str]] = {_DEFAULT: set()}
         self.comments: list[Slot] = []  # that wait for the key or section below them
@@ -171,7 +178,8 @@ class _Reader:
         name = _KEY.match(self.text, at)
         if name is None:
             raise self._refused(at, "neither a section, a key with a value, nor a comment")
-        key, start = name[1], name.end()
+        key = name[1]
+        start = name.end()
         found = _read_value(self.text, start)
         if found is None:
             raise self._refused(at, f"the value of {key[:80]!r}: something follows its quotes")

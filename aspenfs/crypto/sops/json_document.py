@@ -68,7 +68,9 @@ class _Reader:
     """
 
     def __init__(self, text: str) -> None:
-        self.text, self.sheet, self.at = text, JsonDocument(text), 0
+        self.text = text
+        self.sheet = JsonDocument(text)
+        self.at = 0
         self.stack: list[_Container] = []
         self.metadata: list[Slot] = []
         self.metadata_from = -1

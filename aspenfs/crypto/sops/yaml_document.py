@@ -135,7 +135,8 @@ def read(text: str) -> YamlDocument:
 
 class _Reader:
     def __init__(self, text: str) -> None:
-        self.text, self.sheet = text, YamlDocument(text)
+        self.text = text
+        self.sheet = YamlDocument(text)
         self.stack: list[_Container] = []
         self.around: Sequence[_Container] = ()  # the containers around the last key or value
         self.behind = (0, 0)  # the range of slots that a trailing comment applies to
@@ -224,7 +225,8 @@ class _Reader:
             if value is not None or end > start:
                 raise line_error(self.text, start, "a single value: SOPS needs a mapping")
             return
-        container, self.around = self.stack[-1], [*self.stack]
+        container = self.stack[-1]
+        self.around = [*self.stack]
         if not container.is_list and container.key is None:
             self._key(container, value, start)
             return
@@ -312,7 +314,8 @@ class _Reader:
         follows.
         """
         for depth in range(len(chain), 1, -1):
-            inner, outer = chain[depth - 1], chain[depth - 2]
+            inner = chain[depth - 1]
+            outer = chain[depth - 2]
             if inner.column < 0 and inner not in self.stack:
                 continue  # its closing brace stands before the comment
             if inner.column <= column and (goes_on or not inner.is_list or inner.column != outer.column):

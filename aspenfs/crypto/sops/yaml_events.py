@@ -96,7 +96,10 @@ class _Node:
     """A mapping or list that is being parsed, with the total size and depth of its content."""
 
     def __init__(self, anchor: str | None, column: int, is_list: bool) -> None:
-        self.anchor, self.column, self.size, self.depth = anchor, column, 1, 1
+        self.anchor = anchor
+        self.column = column
+        self.size = 1
+        self.depth = 1
         self.data: Any = [] if is_list else {}
         self.key: str | None = None
 
@@ -107,14 +110,17 @@ class _Node:
         elif self.key is None:
             self.key = str(value)
         else:
-            self.data[self.key], self.key = value, None
+            self.data[self.key] = value
+            self.key = None
 
 
 def _expansions(text: str, found: Sequence[Event]) -> Iterator[TextEdit]:
     if not any(isinstance(event, AliasEvent) for event in found):
         return
     anchors: dict[str, tuple[Any, int, int]] = {}
-    stack, total, chars = [_Node(None, 0, True)], 0, 0
+    stack = [_Node(None, 0, True)]
+    total = 0
+    chars = 0
     for event in found:
         match event:
             case MappingStartEvent() | SequenceStartEvent():
@@ -125,14 +131,21 @@ def _expansions(text: str, found: Sequence[Event]) -> Iterator[TextEdit]:
                 continue
             case MappingEndEvent() | SequenceEndEvent():
                 node = stack.pop()
-                value, size, depth, anchor = node.data, node.size, node.depth, node.anchor
+                value = node.data
+                size = node.size
+                depth = node.depth
+                anchor = node.anchor
             case ScalarEvent():
-                value, size, depth, anchor = value_of(event), 1, 0, event.anchor
+                value = value_of(event)
+                size = 1
+                depth = 0
+                anchor = event.anchor
             case AliasEvent():
                 at = event.start_mark.index
                 if event.anchor not in anchors:
                     raise line_error(text, at, "an alias to what is not above it")
-                (value, size, depth), anchor = anchors[event.anchor], None
+                value, size, depth = anchors[event.anchor]
+                anchor = None
                 total += size
                 if total > SLOTS_MAX or chars > TEXT_CHARS_MAX or len(stack) + depth > DEPTH_MAX:
                     raise line_error(text, at, "its aliases stand for too many values, levels or characters")

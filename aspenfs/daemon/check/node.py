@@ -203,7 +203,9 @@ class OnlineCheck:
     """
 
     def __init__(self, store: NodeStore, chunk_store: ChunkStore, replicas: Replicas | None = None) -> None:
-        self.store, self.chunk_store, self.replicas = store, chunk_store, replicas or NoReplicas()
+        self.store = store
+        self.chunk_store = chunk_store
+        self.replicas = replicas or NoReplicas()
         self._running = False
 
     async def handle(self, call: Call) -> dict[str, int]:
@@ -242,7 +244,8 @@ class OnlineCheck:
         if not seen.damaged:  # further findings might only be consequences of the damaged rows
             call.report("checking names and inodes")
             look = await trio.to_thread.run_sync(self._walk)
-            named, inodes = look.files.references, look.files.inodes
+            named = look.files.references
+            inodes = look.files.inodes
             for finding in look.findings():
                 await call.item([*finding])
         gone: set[bytes] = set()

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
 class ObjectsCheck:
     def __init__(self, store: NodeStore, objects: ObjectService, chunks: ChunksControl) -> None:
-        self._store, self._objects, self._chunks = store, objects, chunks
+        self._store = store
+        self._objects = objects
+        self._chunks = chunks
 
     async def handle(self, call: Call) -> dict[str, Any]:
         """Verifies all objects, sends findings in the format of `OnlineCheck`, and returns the totals.
@@ -39,7 +41,8 @@ class ObjectsCheck:
         def progress(done: int, total: int) -> None:
             call.report("checking objects", done, total)
 
-        probes, count = self._chunks.probes, 0
+        probes = self._chunks.probes
+        count = 0
         try:
             # At a wrong address every object would seem to be lost, and be uploaded again.
             for place in self._chunks.used():

@@ -62,7 +62,8 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
     Raises Corrupt, naming the next step, if log and state do not belong together or the node has other
     members. If NoSpace is raised, nothing has been discarded.
     """
-    file, node = salvage.file_of(directory), identity.read(directory)
+    file = salvage.file_of(directory)
+    node = identity.read(directory)
     if node is None or not file.exists():
         return
     if (broken := _find_log_damage(directory, node)) is not None:
@@ -71,7 +72,8 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
     try:
         seen = scrubber.before_start(file.parent, math.inf)
     except Corrupt as error:
-        damage, seen = error, None
+        damage = error
+        seen = None
     else:
         try:
             open_store().close()  # applies the log to the state while that is still possible
@@ -116,7 +118,8 @@ def _find_log_damage(directory: Path, node: NodeIdentity) -> Corrupt | None:
 
 
 def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterator[RepairNote]:
-    disk, found = RealDisk(directory), collect(salvage.file_of(directory))
+    disk = RealDisk(directory)
+    found = collect(salvage.file_of(directory))
     left = collect_entries(disk, state_swap.WAL_DIRECTORY, node.cluster_id, found.index)
     if found.is_whole and left.base > found.index:
         raise damage  # a sound state that does not belong to this log
@@ -151,7 +154,8 @@ def _write_log(directory: Path, node: NodeIdentity, found: SalvagedRows, left: S
     """Writes `wal.new` durably. Empty entries replace the lost ones, so that their revisions are
     not reused.
     """
-    disk, new = RealDisk(directory), state_swap.WAL_DIRECTORY + state_swap.NEW
+    disk = RealDisk(directory)
+    new = state_swap.WAL_DIRECTORY + state_swap.NEW
     term = max(left.last_term, int.from_bytes(found.meta.get(TERM, b""), "big"), 1)
     write_log(directory, node.cluster_id, term, left.base, WAL_SEGMENT_BYTES)
     with closing(Wal.open(disk, new, node.cluster_id, background=False)) as wal:

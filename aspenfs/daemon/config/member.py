@@ -25,14 +25,18 @@ class MemberSettings:
     def __init__(
         self, options: MountOptions, store: NodeStore, parts: ClusterParts, schedules: ClusterSchedules
     ) -> None:
-        self._options, self._store, self._parts, self._schedules = options, store, parts, schedules
+        self._options = options
+        self._store = store
+        self._parts = parts
+        self._schedules = schedules
         self._state = Path(options.state_dir)
         self.host = self._mount, self._backup, self._logins
         self.cluster = self._members, self._chunks, parts.mutes.settings
 
     async def _mount(self) -> list[Setting]:
         """Returns the options. One that is not given has the value that holds in its place."""
-        chunks, found = chunk_settings.read(self._store), []
+        chunks = chunk_settings.read(self._store)
+        found = []
         others: dict[str, tuple[Any, str]] = {
             "acl": (self._parts.acl.is_on, CLUSTER),
             "upload": (chunks.upload, CLUSTER),
@@ -49,7 +53,8 @@ class MemberSettings:
         return found
 
     async def _backup(self) -> list[Setting]:
-        command, file = "aspen backup schedule DIR [OPTIONS]", self._state / schedule.RECIPIENTS_FILE
+        command = "aspen backup schedule DIR [OPTIONS]"
+        file = self._state / schedule.RECIPIENTS_FILE
         found = [Setting("backup.directory", None, DEFAULT, command)]
         if (plan := schedule.read(self._state)) is not None:
             chosen = (name for name in plan._fields if not name.startswith(("last_", "failure", "disk")))
@@ -61,19 +66,23 @@ class MemberSettings:
         return found
 
     async def _logins(self) -> list[Setting]:
-        found, file = [], str(self._state / logins.FILE_NAME)
+        found = []
+        file = str(self._state / logins.FILE_NAME)
         for place in chunk_settings.read(self._store).places.values():
-            url, login = place.address.url, without_secrets(logins.find(self._state, place.address))
+            url = place.address.url
+            login = without_secrets(logins.find(self._state, place.address))
             command = f"aspen chunks login {shlex.quote(url)}"
             found += settings_of(f"chunks.login.{url}", login, command, source=file)
         return found
 
     async def _members(self) -> list[Setting]:
-        members, is_on = self._parts.members, self._parts.acl.is_recorded
+        members = self._parts.members
+        is_on = self._parts.acl.is_recorded
         found = [Setting("acl", is_on, CLUSTER if is_on else DEFAULT, "mount a member with -o acl")]
         for node, member in members.table().items():
             if self._parts.is_member(node):
-                name, role = member.name, members.role(node).replace("leader", "voter")
+                name = member.name
+                role = members.role(node).replace("leader", "voter")
                 change = f"aspen member {'demote' if role == 'voter' else 'promote'} {name}"
                 move = f"on {name}: aspen restart -o advertise=HOST:PORT"
                 found.append(Setting(f"member.{name}.role", role, CLUSTER, change))
@@ -85,7 +94,8 @@ class MemberSettings:
         return found
 
     async def _chunks(self) -> list[Setting]:
-        now, usual = chunk_settings.read(self._store), chunk_settings.ChunkSettings()
+        now = chunk_settings.read(self._store)
+        usual = chunk_settings.ChunkSettings()
         target: dict[str, Any] = {"target": "local"}
         if (place := now.places.get(now.target)) is not None:
             address = place.address

@@ -42,12 +42,14 @@ async def mount_settings(options: MountOptions) -> list[Setting]:
     found = settings_of("mount", place, anew, source="command line")
     flags = _kernel_flags(options.mountpoint)
     for option in options.described():
-        name, value = option.name, option.value
+        name = option.name
+        value = option.value
         lasts = FORGET not in words and is_remembered(name)
         source = DEFAULT if not option.is_given else "remembered option" if lasts else "mount option"
         # `mount -o remount` changes the kernel's flags without telling the daemon.
         if flags.get(name, value) != value:
-            value, source = flags[name], "remount"
+            value = flags[name]
+            source = "remount"
         elif name == "spin_us" and value is None:
             value = idle.SPIN_US
         change = option.opposite if option.opposite and value in (True, "relatime") else option.usage

@@ -25,7 +25,8 @@ def config_commands(
     """Returns the method. A source that fails does not hide the others. A client has no `barrier`."""
 
     async def list_(call: Call) -> Mapping[str, Any]:
-        wanted, missing = call.params.get("scope"), set[str]()
+        wanted = call.params.get("scope")
+        missing = set[str]()
         if wanted not in (None, "host", "cluster"):
             raise errors.InvalidArgument("scope is host or cluster")
         if wanted == "cluster" and barrier is None:

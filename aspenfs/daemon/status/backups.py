@@ -28,7 +28,9 @@ from aspenfs.state_machine.types import delete, prefix_end, put
 KIND: Final = "backup.last"
 OLD_DAYS: Final = 8  # a weekly backup is never that old
 _ROWS: Final = b"c/backup/"
-_SOON_S, _ASK_S, _ANSWER_S = 3.0, 30.0, 2.0
+_SOON_S = 3.0
+_ASK_S = 30.0
+_ANSWER_S = 2.0
 _SHOWN: Final = ("member", "directory", "every", "at", "keep")
 _LIST_S: Final = 20.0  # a disk may have to spin up
 _ADVICE: Final = "run `aspen backup schedule DIR` on a member, or `aspen backup schedule --off` to do without"
@@ -81,7 +83,10 @@ class ClusterSchedules:
         name: Callable[[], str],
         is_member: Callable[[int], bool],
     ) -> None:
-        self._state, self._store, self._name, self._is_member = state, store, name, is_member
+        self._state = state
+        self._store = store
+        self._name = name
+        self._is_member = is_member
         self._prefix = _ROWS + cluster_id
         self.files = BackupFiles()
         self._listing = trio.CapacityLimiter(1)  # a share that hangs keeps only one thread
@@ -200,9 +205,13 @@ class BackupStatus:
     def __init__(
         self, state: Path, peers: PeerRequests, clock: Clock, schedules: ClusterSchedules | None = None
     ) -> None:
-        self._state, self._file, self._peers, self._clock = state, state / "last-backup", peers, clock
+        self._state = state
+        self._file = state / "last-backup"
+        self._peers = peers
+        self._clock = clock
         self._schedules = schedules
-        self._last_ns, self._saving = 0, trio.Lock()
+        self._last_ns = 0
+        self._saving = trio.Lock()
         with suppress(OSError, ValueError):
             self._last_ns = int(self._file.read_bytes())
         peers.handle(KIND, self._answer)

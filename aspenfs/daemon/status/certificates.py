@@ -27,12 +27,10 @@ class CertificateExpiry:
         node_expiry_ns: Callable[[], int],
         clock: Clock,
     ) -> None:
-        self._files, self._http, self._node_expiry_ns, self._clock = (
-            options.tls_files,
-            http,
-            node_expiry_ns,
-            clock,
-        )
+        self._files = options.tls_files
+        self._http = http
+        self._node_expiry_ns = node_expiry_ns
+        self._clock = clock
         self._etcd: ReloadingCertificate | None = None
 
     async def run(self) -> None:

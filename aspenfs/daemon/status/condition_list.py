@@ -33,9 +33,11 @@ class ConditionStarts:
         self, findings: Iterable[tuple[str, str]], node: int, name: Callable[[int], str]
     ) -> list[Condition]:
         """Returns the conditions for all that `node` finds now."""
-        dated, now_ns = [], self._time_ns()
+        dated = []
+        now_ns = self._time_ns()
         for found in map(OTHER_PROBLEM.by_default, findings):
-            kind, subject = found.kind, found.subject
+            kind = found.kind
+            subject = found.subject
             reporter = 0 if kind.is_shared or found.members else node
             for member in found.members or ["" if kind.is_shared else name(node)]:
                 since_ns = self._since_ns.get((kind.name, member, subject), now_ns)
@@ -102,13 +104,15 @@ def status_fields(conditions: Sequence[Condition], own: int = 0) -> dict[str, li
     fields = {"conditions": [one.fields() for one in conditions], "problems": [], "warnings": []}
     known = set()
     for one in conditions:
-        cause, advice = one.cause, one.advice
+        cause = one.cause
+        advice = one.advice
         if cause in known:
             continue
         if one.node in (0, own):
             known.add(cause)
         else:
-            cause, advice = f"{one.member}: {cause}", f"on {one.member}: {advice}"
+            cause = f"{one.member}: {cause}"
+            advice = f"on {one.member}: {advice}"
         fields["problems" if one.severity == PROBLEM else "warnings"].append(
             {"cause": cause, "advice": advice}
         )

@@ -61,9 +61,16 @@ class NodeStatus:
         listeners: Callable[[], Sequence[Mapping[str, str]]] = tuple,
     ) -> None:
         self._listeners = listeners
-        self._options, self._store, self._chunk_store, self._chunks = options, store, chunk_store, chunks
-        self._cluster, self._volume, self._events, self._losses = cluster, volume, events, losses
-        self._notifier, self._filesystem = notifier, filesystem
+        self._options = options
+        self._store = store
+        self._chunk_store = chunk_store
+        self._chunks = chunks
+        self._cluster = cluster
+        self._volume = volume
+        self._events = events
+        self._losses = losses
+        self._notifier = notifier
+        self._filesystem = filesystem
         self.figures: list[Callable[[], Mapping[str, float]]] = []
         self.series: list[Callable[[], Mapping[str, float]]] = []  # metrics that only Prometheus gets
 
@@ -71,8 +78,11 @@ class NodeStatus:
         """Returns the status document, as plain values. `with_paths` adds the paths of lost changes and
         the details of all conditions, which cluster/ must not show.
         """
-        options, filesystem, figures = self._options, self._filesystem, dict(self._store.status())
-        chunks, notified = self._chunk_store.stats(), self._notifier.statistics()
+        options = self._options
+        filesystem = self._filesystem
+        figures = dict(self._store.status())
+        chunks = self._chunk_store.stats()
+        notified = self._notifier.statistics()
         others = self._cluster()
         found = [one if with_paths else one.public() for one in others.conditions]
         detailed = condition_list.status_fields(others.conditions, self._store.node_id)

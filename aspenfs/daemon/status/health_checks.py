@@ -85,9 +85,15 @@ class HealthChecks:
         damaged: DamagedRows,
         has_network: bool,
     ) -> None:
-        self._directory, self._store, self._chunks, self._members = directory, store, chunk_store, members
-        self._damaged, self._has_network = damaged, has_network
-        self._peering, self._clock, self._missing = peering, clock, missing
+        self._directory = directory
+        self._store = store
+        self._chunks = chunk_store
+        self._members = members
+        self._damaged = damaged
+        self._has_network = has_network
+        self._peering = peering
+        self._clock = clock
+        self._missing = missing
         self._checks: list[PacedCheck] = []
         self.add(self._space)
 
@@ -118,7 +124,8 @@ class HealthChecks:
         return [] if self._store.condition == "full" else disk.check_space(self._directory)
 
     def _of_node(self) -> list[ClusterProblem]:
-        found, certificates = self._condition(), self._peering.certificates
+        found = self._condition()
+        certificates = self._peering.certificates
         if (problem := self._damaged.problem()) is not None:
             found.append(problem)
         if damaged := self._chunks.stats().damaged:

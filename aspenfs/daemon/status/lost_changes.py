@@ -45,8 +45,11 @@ class LostChanges:
     def __init__(
         self, volume: Volume, tasks: Tasks, directory: Path, note_event: Callable[[str], None]
     ) -> None:
-        self._volume, self._tasks, self._note_event = volume, tasks, note_event
-        self._marker, self._nowsync = directory / _MARKER, volume.delegations.nowsync
+        self._volume = volume
+        self._tasks = tasks
+        self._note_event = note_event
+        self._marker = directory / _MARKER
+        self._nowsync = volume.delegations.nowsync
         self._record = volume.losses
         self._rows: list[dict[str, Any]] = list(self._record.get("rows", ()))
         volume.delegations.on_loss.append(self._on_loss)
@@ -96,7 +99,8 @@ class LostChanges:
 
     def raise_unreported(self) -> None:
         """For `aspen sync`: raises Lost once after a loss, as syncfs(2) reports a failed write-back."""
-        count, cause = self._record.pop("unreported", 0), self._record.pop("failed write", None)
+        count = self._record.pop("unreported", 0)
+        cause = self._record.pop("failed write", None)
         if count:
             raise errors.Lost(
                 f"{loss_text(count)} since the last `aspen sync`: `aspen status` lists the paths"

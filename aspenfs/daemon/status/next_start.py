@@ -37,7 +37,10 @@ class NextStart:
     def __init__(
         self, options: MountOptions, stores: Callable[[], Sequence[BucketAddress]], root: Path = Path("/")
     ) -> None:
-        self._options, self._state, self._stores, self._root = options, Path(options.state_dir), stores, root
+        self._options = options
+        self._state = Path(options.state_dir)
+        self._stores = stores
+        self._root = root
         self._last: list[_Finding] = []
         self._confirmed: list[_Finding] = []
 
@@ -106,7 +109,8 @@ class NextStart:
                 yield f"the login at the object store may fail: {cause}", "run `aspen chunks login`"
 
     def _of_boot(self) -> Iterator[_Finding]:
-        etc, unit = self._root / "etc", self._options.unit
+        etc = self._root / "etc"
+        unit = self._options.unit
         if not systemd.is_running(self._root):
             return
         if unit is not None:

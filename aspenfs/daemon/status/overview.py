@@ -45,7 +45,8 @@ class LastHour:
         """Returns the figures of each minute, the unfinished one first."""
         found: list[dict[str, float]] = []
         for end, start in pairwise([self._sample(), *reversed(self._samples)]):
-            requests, commits = end[0] - start[0], end[1] - start[1]
+            requests = end[0] - start[0]
+            commits = end[1] - start[1]
             mean_ns = commits.count and commits.sum_ns / commits.count
             bound_ns = commits.count and (commits.bound_ns(0.99) or max(BOUNDS_NS[-1], mean_ns))
             found.append({"requests": requests.count, "failed": requests.errors})
@@ -55,7 +56,9 @@ class LastHour:
 
 class MemberFigures:
     def __init__(self, node: int, peers: PeerRequests, status: Callable[[], Mapping[str, Any]]) -> None:
-        self._node, self._peers, self._status = node, peers, status
+        self._node = node
+        self._peers = peers
+        self._status = status
         peers.handle(KIND, self._answer)
 
     async def _answer(self, sender: int, body: Any) -> dict[str, int]:

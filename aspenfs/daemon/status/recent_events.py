@@ -46,7 +46,9 @@ class RecentEvents:
         time_ns: Callable[[], int],
     ) -> None:
         """`status` returns the fields leader, members, problems and feature_level of the status document."""
-        self._view, self._status, self._time_ns = view, status, time_ns
+        self._view = view
+        self._status = status
+        self._time_ns = time_ns
         self._last: StatusSummary | None = None
         self.kept: list[RecentEvent] = []
 

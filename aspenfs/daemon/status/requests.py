@@ -110,7 +110,8 @@ class RequestMonitor:
 
     def __init__(self, inodes: MountInodes) -> None:
         self.entrances = Entrances(time.monotonic_ns)
-        self.timings, self._inodes = self.entrances.timings, inodes
+        self.timings = self.entrances.timings
+        self._inodes = inodes
         self._counts: RequestCounts | None = None
         self._observers: list[Callable[[_Answered], None]] = []
         self._begun: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None]] = {}
@@ -137,7 +138,8 @@ class RequestMonitor:
     # --- observing ---
 
     def note_http(self, peer: HttpPeer, method: str, path: str, status: int, duration_ns: int) -> None:
-        api, has_failed = _api_of(path), status >= 500
+        api = _api_of(path)
+        has_failed = status >= 500
         self.timings["http", api, str(status)].note(duration_ns, has_failed)
         if self._observers:
             program = _program(peer.pid or 0, peer.uid)._replace(address=peer.remote)
@@ -145,7 +147,8 @@ class RequestMonitor:
             self._publish(_Answered(key, program, str(status), has_failed, duration_ns, time.time_ns()))
 
     def _on_answer(self, request: EntranceRequest, result: str, has_failed: bool, duration_ns: int) -> None:
-        program, ended_ns = self._program_of(request.requester), time.time_ns()
+        program = self._program_of(request.requester)
+        ended_ns = time.time_ns()
         names = tuple((parent, name) for parent, name in request.places if name and isinstance(parent, int))
         self._publish(
             _Answered(
@@ -166,7 +169,8 @@ class RequestMonitor:
         if requester.address:
             return _Program(None, command=requester.name, address=requester.address)
         if (now_ns := time.monotonic_ns()) > self._programs_end_ns:
-            self._programs, self._programs_end_ns = {}, now_ns + _CALLER_NS
+            self._programs = {}
+            self._programs_end_ns = now_ns + _CALLER_NS
         if (program := self._programs.get(caller := (requester.pid, requester.uid))) is None:
             program = self._programs[caller] = _program(*caller)
         return program
@@ -189,8 +193,10 @@ class RequestMonitor:
 
     def _on_request(self, request: bytes) -> None:
         """Identifies the caller at once, since a short process may end right after the reply."""
-        header, arguments = tap.FuseInHeader._make(tap.HEADER.unpack_from(request)), request[tap.ARGUMENTS :]
-        program, operation = self._program_of(Requester(header.uid, header.pid)), OPERATIONS[header.opcode]
+        header = tap.FuseInHeader._make(tap.HEADER.unpack_from(request))
+        arguments = request[tap.ARGUMENTS :]
+        program = self._program_of(Requester(header.uid, header.pid))
+        operation = OPERATIONS[header.opcode]
         size = _WRITE_SIZE.unpack_from(arguments)[0] if operation == "write" else None
         self._begun[header.unique] = header, program, tuple(names_in(header, arguments)), size
 
@@ -257,14 +263,19 @@ class RequestMonitor:
             load.sum_ns += request.duration_ns
 
         with self._observing(add):
-            before, began_s = self.all_timings(), trio.current_time()
+            before = self.all_timings()
+            began_s = trio.current_time()
             while True:
                 await call.item(None)  # so that the client knows from when on it observes
                 await trio.sleep(interval_s)
-                now, now_s, past = self.all_timings(), trio.current_time(), loads
-                loads, seconds = {}, now_s - began_s
+                now = self.all_timings()
+                now_s = trio.current_time()
+                past = loads
+                loads = {}
+                seconds = now_s - began_s
                 changes = {key: one - before.get(key, Histogram()) for key, one in now.items()}
-                before, began_s = now, now_s
+                before = now
+                began_s = now_s
                 await call.item(
                     {
                         "seconds": seconds,
@@ -276,7 +287,9 @@ class RequestMonitor:
 
     async def _log(self, call: Call) -> None:
         slower_ns = _milliseconds(call, "slower_ms") * 1_000_000
-        backlog, paths, dropped = deque[_Answered](), _Paths(self._inodes), 0
+        backlog = deque[_Answered]()
+        paths = _Paths(self._inodes)
+        dropped = 0
 
         def add(request: _Answered) -> None:
             nonlocal dropped
@@ -293,7 +306,8 @@ class RequestMonitor:
                 await trio.sleep(0 if len(backlog) >= _PAGE else _FLUSH_S)
                 if backlog:
                     page = [_log_row(backlog.popleft(), paths) for _ in range(min(_PAGE, len(backlog)))]
-                    item, dropped = {"requests": page, "dropped": dropped}, 0
+                    item = {"requests": page, "dropped": dropped}
+                    dropped = 0
                     await call.item(item)
 
 
@@ -328,7 +342,8 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
     for number, (program, load) in enumerate(loads.items(), 1):
         if not number % _PAGE:
             await trio.lowlevel.checkpoint()
-        own, process = program, CALLERS.process(program.pid)
+        own = program
+        process = CALLERS.process(program.pid)
         if process is not None and not process.is_exiting:
             own = _program(program.pid, program.uid)  # it may have run another program since
         elif (parent := _program(program.parent, program.uid)).command:
@@ -351,7 +366,8 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
 
 
 def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
-    kind, (group, operation) = request.key[0], _labels(request.key)
+    kind = request.key[0]
+    group, operation = _labels(request.key)
     return {
         "time_ns": request.ended_ns,
         **request.program.fields(),
@@ -377,8 +393,10 @@ class _Paths:
         is_rename = len(request.names) == 2 and request.result == "ok"
         if inode := self._named.pop(request.names[0], 0) if is_rename else request.entry:
             if len(self._named) + len(self._names) >= 2 * _REMEMBERED_MAX:
-                self._names, self._named = {}, {}
-            self._names[inode], self._named[request.names[-1]] = request.names[-1], inode
+                self._names = {}
+                self._named = {}
+            self._names[inode] = request.names[-1]
+            self._named[request.names[-1]] = inode
 
     def with_present_names(self, request: _Answered) -> _Answered:
         """Completes `places`. Its row is made later, when a file may already have been renamed."""

@@ -20,11 +20,14 @@ class ServingState:
         free_bytes: Callable[[], int],
     ) -> None:
         self._free_bytes = free_bytes
-        self._store, self._reports, self._is_sealed = store, reports, is_sealed
+        self._store = store
+        self._reports = reports
+        self._is_sealed = is_sealed
         reports.report_failing(self.failing)
 
     def figures(self) -> dict[str, int]:
-        store, is_sealed = self._store, self._is_sealed()
+        store = self._store
+        is_sealed = self._is_sealed()
         is_full = store.space.is_full or self._free_bytes() < _FREE_BYTES_MIN
         voters = store.consensus.configuration.voters
         full = {node: "space" in (report.failing or ()) for node, report in self._reports.latest.items()}

@@ -135,7 +135,8 @@ def from_envelope(
     kind, subject, source, time, revision = (
         _attribute(envelope, name, str) for name in ("type", "subject", "source", "time", "revision")
     )
-    data, ordinal = _attribute(envelope, "data", dict), _attribute(envelope, "ordinal", int)
+    data = _attribute(envelope, "data", dict)
+    ordinal = _attribute(envelope, "ordinal", int)
     try:
         time_ns = (datetime.fromisoformat(time) - _EPOCH) // timedelta(microseconds=1) * 1000
         return StreamEvent(kind, subject, data, int(revision), ordinal, time_ns, source, is_last=kind == GAP)

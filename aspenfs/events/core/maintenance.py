@@ -25,7 +25,9 @@ _STEP_BYTES: Final = MIB
 
 class JournalMaintenance:
     def __init__(self, stream: EventStream, bytes_max: int = BYTES_MAX) -> None:
-        self._stream, self._store, self._clock = stream, stream.store, stream.clock
+        self._stream = stream
+        self._store = stream.store
+        self._clock = stream.clock
         self._bytes_max = bytes_max
         self._conditions = ConditionLog(stream.store)
         self._guests = 0, 0  # the mod revision of GUESTS, and since when this node has seen it
@@ -47,7 +49,8 @@ class JournalMaintenance:
         return has_deleted
 
     async def _stop_if_unused(self) -> None:
-        store, now_ns = self._store, self._clock.monotonic_ns()
+        store = self._store
+        now_ns = self._clock.monotonic_ns()
         row = store.get(GUESTS)
         renewed = row.mod_revision if row else 0
         if renewed != self._guests[0]:
@@ -91,10 +94,8 @@ class JournalMaintenance:
         """Returns the oldest journal rows that exceed the size or age limit, as many as one transaction
         deletes.
         """
-        excess, old_ns = (
-            journal_reader.size_bytes(self._store) - self._bytes_max,
-            self._clock.time_ns() - AGE_MAX_NS,
-        )
+        excess = journal_reader.size_bytes(self._store) - self._bytes_max
+        old_ns = self._clock.time_ns() - AGE_MAX_NS
         rows: list[tuple[bytes, kv.Record]] = []
         size = count = 0
         for key, row in self._store.scan(ROWS, prefix_end(ROWS)):

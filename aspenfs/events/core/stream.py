@@ -66,10 +66,13 @@ class EventStream:
         conditions: Callable[[], Sequence[Condition]] = tuple,
     ) -> None:
         self.conditions = conditions
-        self.store, self.clock, self.view = store, clock, view
+        self.store = store
+        self.clock = clock
+        self.view = view
         self.source = f"/aspenfs/{quote(cluster)}"
         self.guest_count = 0
-        self._decoders, self._yield_to_loop = decoders, yield_to_loop
+        self._decoders = decoders
+        self._yield_to_loop = yield_to_loop
         self._renewed_ns: int | None = None
         self._read_ns = clock.monotonic_ns()
         # By revision: followers share the work.
@@ -106,7 +109,8 @@ class EventStream:
         rows = tuple(prefix for decoder in self._needed(selection) for prefix in decoder.rows)
         found: list[StreamEvent] = []
         end_ns = self.clock.monotonic_ns() + _PAGE_NS
-        committed, leap = await self._committed(), journal_reader.next_leap(self.store, position.revision)
+        committed = await self._committed()
+        leap = journal_reader.next_leap(self.store, position.revision)
         page = journal_reader.page(self.store, position.revision, leap.start - 1 if leap else committed)
         if leap and not page:
             return EventPage(found, StreamPosition(leap.start))

@@ -41,7 +41,8 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
     idle = IdleWatchers(stream)
 
     async def watch(call: Call) -> ItemSubscription:
-        selection, start = _selection(call.params), _position(call.params.get("position"))
+        selection = _selection(call.params)
+        start = _position(call.params.get("position"))
         await stream.store.require_level(selection.level)
         now = await stream.join()
         try:
@@ -72,7 +73,8 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
 
 
 def _selection(params: Mapping[str, Any]) -> EventSelection:
-    types, prefix = params.get("types", []), params.get("prefix", "")
+    types = params.get("types", [])
+    prefix = params.get("prefix", "")
     if not isinstance(types, list) or not all(isinstance(text, str) for text in (prefix, *types)):
         raise errors.InvalidArgument("types must be a list of texts, and prefix a text")
     return EventSelection(types, prefix)

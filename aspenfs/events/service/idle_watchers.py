@@ -36,7 +36,8 @@ class IdleWatchers:
     """
 
     def __init__(self, stream: EventStream) -> None:
-        self._stream, self._reading = stream, trio.Lock()
+        self._stream = stream
+        self._reading = trio.Lock()
         self._position = StreamPosition(0)
         self._by_prefix: dict[str, set[_Watcher]] = {}
         self._sizes: Counter[int] = Counter()  # of the prefixes
@@ -74,7 +75,8 @@ class IdleWatchers:
             self._report_s = math.inf
             self._wake(self._all())
             return
-        areas, committed = frozenset(self._areas), await self._stream.store.committed(0)
+        areas = frozenset(self._areas)
+        committed = await self._stream.store.committed(0)
         page = await self._stream.read(self._position, _all_of(areas), gaps=True)
         if not areas.issuperset(self._areas):
             return  # a watcher of other events came meanwhile: read again

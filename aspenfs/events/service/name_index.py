@@ -106,7 +106,10 @@ class NameIndex:
         lock: AbstractAsyncContextManager[object],
         directory: Path | None = None,
     ) -> None:
-        self._store, self._prefix, self._yield_to_loop, self._lock = store, prefix, yield_to_loop, lock
+        self._store = store
+        self._prefix = prefix
+        self._yield_to_loop = yield_to_loop
+        self._lock = lock
         self._directory = directory
         self.forget()
 
@@ -168,7 +171,9 @@ class NameIndex:
         corrects that.
         """
         self._reset(self._directory_in_use)
-        links, began, start = NameTable(self._directory_in_use), self._store.revision, self._prefix
+        links = NameTable(self._directory_in_use)
+        began = self._store.revision
+        start = self._prefix
         end = prefix_end(self._prefix)
         # Naming the revision leaves out the work that is accepted ahead of the log.
         while rows := self._store.range(start, end, limit=_STEP, revision=self._store.revision):

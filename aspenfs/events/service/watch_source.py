@@ -37,7 +37,10 @@ class EventSource:
     def __init__(
         self, stream: EventStream, idle: IdleWatchers, wanted: EventSelection, committed: int
     ) -> None:
-        self._stream, self._idle, self._wanted, self._committed = stream, idle, wanted, committed
+        self._stream = stream
+        self._idle = idle
+        self._wanted = wanted
+        self._committed = committed
         self.selection = "events", wanted.prefix, wanted.types
 
     async def wait(self, position: Cursor) -> Cursor:
@@ -78,8 +81,11 @@ class UserEventSource:
     """
 
     def __init__(self, source: EventSource, stream: EventStream, wanted: EventSelection, call: Call) -> None:
-        self._source, self._stream, self._wanted = source, stream, wanted
-        self._user, self._wait_turn = call.user, call.wait_room
+        self._source = source
+        self._stream = stream
+        self._wanted = wanted
+        self._user = call.user
+        self._wait_turn = call.wait_room
         self.selection = call.user, source.selection
 
     async def wait(self, position: Cursor) -> Cursor:

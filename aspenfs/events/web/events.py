@@ -39,7 +39,8 @@ def route(stream: EventStream, secrets: AccessCore) -> BaseRoute:
 
 async def _answer(stream: EventStream, idle: IdleWatchers, exchange: ApiExchange) -> None:
     check_fields(exchange.fields, ("prefix", "type", "after", "from_revision"), "the query")
-    prefix, start = _single(exchange, "prefix") or "", _start(exchange)
+    prefix = _single(exchange, "prefix") or ""
+    start = _start(exchange)
     path = f"events/{prefix}"
     permit = await exchange.permit(_READ, path, lambda caller: caller.may_reach(path.rpartition("/")[0]))
     selection = EventSelection(_types(exchange), prefix)
@@ -73,7 +74,8 @@ def _types(exchange: ApiExchange) -> list[str]:
 
 def _start(exchange: ApiExchange) -> StreamPosition | None:
     """Returns where the stream begins, or None for now. The header wins, as clients reconnect to one URL."""
-    after, revision = _single(exchange, "after"), _single(exchange, "from_revision")
+    after = _single(exchange, "after")
+    revision = _single(exchange, "from_revision")
     if after is not None and revision is not None:
         raise errors.InvalidArgument("give either after or from_revision")
     if (after := exchange.headers.get("last-event-id") or after) is not None:

@@ -40,7 +40,8 @@ def _routes(resources: Resources, tree: ClusterTree) -> Sequence[BaseRoute]:
     from aspenfs.features.cluster_status.tree.tree import metrics as render
     from aspenfs.features.cluster_status.web import metrics
 
-    core, collect = resources.part(AccessCore), resources.metrics or dict
+    core = resources.part(AccessCore)
+    collect = resources.metrics or dict
     return [metrics.route(lambda: render({"metrics": collect()}), core)]
 
 

@@ -40,7 +40,8 @@ def _backup(state: BackupState) -> Entry:
 
 
 def _snapshots(resources: Resources) -> TreeSupport:
-    tree, volume = resources.part(FilesTree), resources.volume
+    tree = resources.part(FilesTree)
+    volume = resources.volume
 
     def part(snapshot: Snapshot) -> OldFiles:
         return OldFiles(snapshot.reader(resources.store), volume)
@@ -119,7 +120,9 @@ async def settle_file(file: OpenFile) -> tuple[int, int]:
     keeps out those that have not landed. Returns its ctime and size after that.
     """
     assert isinstance(file, OpenInode)
-    volume, key, retry = file.files.volume, layout.inode_key(file.ino), Retry()
+    volume = file.files.volume
+    key = layout.inode_key(file.ino)
+    retry = Retry()
     await file.gate.enter(file.ino)
     while retry.attempt():
         volume.opened(file.ino)

@@ -45,7 +45,8 @@ def _make(resources: Resources) -> ForgeTree:
         return resources.node_names().get(store.node_id, "")
 
     host = GitHost(resources.directory / "forge", resources.succession)
-    chunks, merger = resources.chunks, GitMerger(host, resources.clock)
+    chunks = resources.chunks
+    merger = GitMerger(host, resources.clock)
     names = NameRights(resources.part(AccessCore))
     resources.part(AccessCore).present_path = names.present_path
     subjects = resources.part(AccessCore).local.subject

@@ -48,7 +48,10 @@ class HistoryCall:
     def __init__(
         self, process: int, name: str, arguments: tuple[Any, ...], called: float, position: int
     ) -> None:
-        self.process, self.name, self.arguments, self.called = process, name, arguments, called
+        self.process = process
+        self.name = name
+        self.arguments = arguments
+        self.called = called
         self.position = position
         self.result: Any = None
         self.returned = NEVER
@@ -82,7 +85,8 @@ class CallHistory:
     def returns(self, call: HistoryCall, result: Any = None) -> None:
         assert not call.taken_back, "a call that was refused returned"
         assert call.returned == NEVER, "a call returned twice"
-        call.returned, call.result = self._now(), result
+        call.returned = self._now()
+        call.result = result
 
     def refused(self, call: HistoryCall) -> None:
         """Records that `call` had no effect and never will, which removes it from `operations`."""
@@ -105,7 +109,8 @@ class UniqueValues:
     """Generates unique values for writes, so that a read's result identifies the write that it saw."""
 
     def __init__(self, prefix: bytes = b"v") -> None:
-        self._prefix, self._made = prefix, 0
+        self._prefix = prefix
+        self._made = 0
 
     def __call__(self) -> bytes:
         self._made += 1

@@ -123,13 +123,16 @@ class _Timeline:
 
     def lift(self, place: int) -> None:
         """Unlinks the call at `place` and its return from the list."""
-        following, previous = self.next, self.previous
+        following = self.next
+        previous = self.previous
         for one in (place, self.return_of[self.operation[place]]):
             before, after = previous[one], following[one]
-            following[before], previous[after] = after, before
+            following[before] = after
+            previous[after] = before
 
     def unlift(self, place: int) -> None:
-        following, previous = self.next, self.previous
+        following = self.next
+        previous = self.previous
         for one in (self.return_of[self.operation[place]], place):
             following[previous[one]] = previous[following[one]] = one
 
@@ -182,8 +185,12 @@ class _Search:
         self.longest_state: Any = self.state
 
     def run(self, steps_max: int) -> LinearizabilityVerdict:
-        line, known, model = self.line, self.known, self.model
-        following, is_call, operation_at = line.next, line.is_call, line.operation
+        line = self.line
+        known = self.known
+        model = self.model
+        following = line.next
+        is_call = line.is_call
+        operation_at = line.operation
         place = following[0]
         while following[0]:
             if self.steps > steps_max:
@@ -194,7 +201,8 @@ class _Search:
                 fits, after = model.step(self.state, one, one.result)
                 if fits and self._visit(placed := self.placed | 1 << number, after, self.used):
                     self._push(place)
-                    self.state, self.placed = after, placed
+                    self.state = after
+                    self.placed = placed
                     place = following[0]
                 else:
                     place = following[place]
@@ -215,7 +223,8 @@ class _Search:
 
     def _push(self, place: int) -> None:
         self.stack.append(_Frame(place, self.state, self.placed, self.used, self.chain, self.waiting))
-        self.chain, self.waiting = (), deque()
+        self.chain = ()
+        self.waiting = deque()
         self.line.lift(place)
 
     def _pop(self) -> int:

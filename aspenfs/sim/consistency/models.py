@@ -55,7 +55,8 @@ class RegisterModel:
         return operation.name != "read"
 
     def step(self, state: Any, operation: HistoryOperation, result: Any) -> tuple[bool, Any]:
-        name, arguments = operation.name, operation.arguments
+        name = operation.name
+        arguments = operation.arguments
         if name == "read":
             return result is UNKNOWN or result == state, state
         if name == "write":
@@ -96,7 +97,9 @@ class AppendListModel:
 
     def step(self, state: Any, operation: HistoryOperation, result: Any) -> tuple[bool, Any]:
         if operation.name == "append":
-            item, longest, size = operation.arguments[1], self._longest, len(state)
+            item = operation.arguments[1]
+            longest = self._longest
+            size = len(state)
             if longest is not None and size < len(longest) and longest[size] != item:
                 return _IMPOSSIBLE
             return True, (*state, item)
@@ -126,7 +129,8 @@ class DirectoryModel:
         return self
 
     def step(self, state: Any, operation: HistoryOperation, result: Any) -> tuple[bool, Any]:
-        name, arguments = operation.name, operation.arguments
+        name = operation.name
+        arguments = operation.arguments
         entries = dict(state)
         if name == "lookup":
             return result is UNKNOWN or result == entries.get(arguments[0]), state
@@ -181,7 +185,8 @@ class FileModel:
         return self
 
     def step(self, state: Any, operation: HistoryOperation, result: Any) -> tuple[bool, Any]:
-        name, arguments = operation.name, operation.arguments
+        name = operation.name
+        arguments = operation.arguments
         if name == "append":
             return result is UNKNOWN or result is None or result == len(state), state + arguments[1]
         if name == "write":

@@ -88,7 +88,8 @@ class DelegationChecker:
     def _on_applied(self, entry: Entry, events: Sequence[Event]) -> None:
         events = [event for event in events if event.key.startswith(b"f/")]
         if events and entry.kind == EntryKind.PROPOSAL:
-            node, command = HEADER.unpack_from(entry.data)[0], commands.decode(entry.data[HEADER.size :])
+            node = HEADER.unpack_from(entry.data)[0]
+            command = commands.decode(entry.data[HEADER.size :])
             self._cluster.trace(f"entry {entry.index} of node {node} changes inodes {_inodes(events)}")
             if command.kind == commands.GROUP:
                 self._check_effect(entry.index, self._take_next(*command.body[:4]), events)
@@ -105,7 +106,8 @@ class DelegationChecker:
         """Marks a batch as committed and returns it. It must be the oldest uncommitted work of the current
         writer epoch.
         """
-        answers, writer = self._epochs[epoch], writers.find(self._rows, node)
+        answers = self._epochs[epoch]
+        writer = writers.find(self._rows, node)
         group = answers[after:last]
         skips = any(one.epoch == epoch and not one.is_committed for one in answers[:after][-1:])
         repeats = any(one.is_committed or one.is_reported_lost for one in group)

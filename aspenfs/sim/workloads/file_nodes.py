@@ -151,8 +151,12 @@ class SimFilesMount(Mount):
         *,
         nowsync: bool,
     ) -> None:
-        self._cluster, self._hosts, self._rng = cluster, hosts, rng
-        self.process, self.node, self.nowsync = process, process.node, nowsync
+        self._cluster = cluster
+        self._hosts = hosts
+        self._rng = rng
+        self.process = process
+        self.node = process.node
+        self.nowsync = nowsync
         self.handlers: dict[str, Callable[[Any, Any], Awaitable[Any]]] = {}
         self.store = SimMemberStore(process)
         self.volume = Volume(

@@ -72,8 +72,12 @@ class FileWorkload:
     """
 
     def __init__(self, cluster: SimCluster, streams: RandomStreams, mix: FileMix) -> None:
-        self.cluster, self.mix, self.rng = cluster, mix, streams.stream("files")
-        self.checker, self.history, self.unique = DelegationChecker(cluster), CallHistory(), UniqueValues()
+        self.cluster = cluster
+        self.mix = mix
+        self.rng = streams.stream("files")
+        self.checker = DelegationChecker(cluster)
+        self.history = CallHistory()
+        self.unique = UniqueValues()
         self.returned: list[ReturnedCall] = []
         self.stopped = False
         self.mounted: list[Callable[[SimFilesMount], object]] = []  # called with each new mount
@@ -139,8 +143,12 @@ class SimProgram:
     """A program that calls the tree sequentially, as the kernel and `vfs/` would."""
 
     def __init__(self, workload: FileWorkload, host: SimFilesMount) -> None:
-        self._workload, self._rng, self._mix = workload, workload.rng, workload.mix
-        self.host, self._tree, self._ahead = host, host.tree, host.store.ahead
+        self._workload = workload
+        self._rng = workload.rng
+        self._mix = workload.mix
+        self.host = host
+        self._tree = host.tree
+        self._ahead = host.store.ahead
         self._caller: Any = RootCaller()
         self._homes: list[tuple[int, int]] = []  # the inodes of the directory and of its log
         self._descriptor = ErrorReportingFile(host.tree.gate, layout.ROOT)
@@ -192,7 +200,9 @@ class SimProgram:
         return self._home(roaming)[0], b"%d-%d" % (epoch, self._rng.randrange(2))
 
     async def _step(self) -> None:
-        changes, reads, draw = self._mix.roaming_changes, self._mix.roaming_reads, self._rng.random()
+        changes = self._mix.roaming_changes
+        reads = self._mix.roaming_reads
+        draw = self._rng.random()
         if self.host.node > HOMES and self._rng.random() > 5 * changes:
             draw *= 0.4  # it has no home of its own, and mostly reads
         if self.host.process.configuration.members - self.host.connected():
@@ -214,7 +224,9 @@ class SimProgram:
             await self._record("append", self._append, log, self._workload.unique())
 
     async def _record(self, name: str, act: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
-        workload, host, after = self._workload, self.host, self._ahead.settled
+        workload = self._workload
+        host = self.host
+        after = self._ahead.settled
         call = workload.history.call(host.node, name, *arguments)
         workload.cluster.trace(f"[{call.called}] node {host.node} calls {name}{arguments}")
         try:

@@ -40,7 +40,8 @@ _OF_KEYS: Final = EventSelection(["kv.write", "kv.delete", "kv.expired"])
 class _Node(ProcessStore):
     def __init__(self, cluster: SimCluster, process: SimProcess) -> None:
         super().__init__(process)
-        self._cluster, clock = cluster, process.machine.clock
+        self._cluster = cluster
+        clock = process.machine.clock
         self.stream = EventStream(
             cast("Store", self), clock, "sim", [kv_events.DECODER], self._sleep, self._view
         )
@@ -81,7 +82,9 @@ class JournalWorkload:
     """
 
     def __init__(self, clients: SimClientTasks) -> None:
-        self._clients, self._cluster, self._rng = clients, clients.cluster, clients.rng
+        self._clients = clients
+        self._cluster = clients.cluster
+        self._rng = clients.rng
         self._nodes: dict[SimProcess, _Node] = {}
         self._start: StreamPosition | None = None
         self._last_revision = 0  # of the writer, once it has ended

@@ -71,7 +71,8 @@ class KvWorkload:
     """
 
     def __init__(self, cluster: SimCluster, streams: RandomStreams, mix: KvMix) -> None:
-        self.cluster, self.mix = cluster, mix
+        self.cluster = cluster
+        self.mix = mix
         self.histories: list[tuple[CallHistory, SequentialModel]] = [
             (CallHistory(), RegisterModel()),
             (CallHistory(), AppendListModel()),
@@ -141,7 +142,9 @@ class SimClient:
     """A simulated client, which makes one random call at a time."""
 
     def __init__(self, workload: KvWorkload, number: int, streams: RandomStreams) -> None:
-        self.workload, self.cluster, self.number = workload, workload.cluster, number
+        self.workload = workload
+        self.cluster = workload.cluster
+        self.number = number
         self.rng = streams.stream(f"client {number}")
         self.identity = b"client%010d" % number
         self.sequence = 0
@@ -530,7 +533,9 @@ class SimWatcher:
     """
 
     def __init__(self, workload: KvWorkload, number: int, streams: RandomStreams) -> None:
-        self.workload, self.cluster, self.number = workload, workload.cluster, number
+        self.workload = workload
+        self.cluster = workload.cluster
+        self.number = number
         self.rng = streams.stream(f"reader {number}")
         # Each item is a run of watches without a gap; a new one begins where history had been compacted.
         self.runs: list[list[WatchRecord]] = [[]]

@@ -66,7 +66,10 @@ class LockWorkload:
     def __init__(
         self, cluster: SimCluster, streams: RandomStreams, files: FileWorkload, mix: LockMix
     ) -> None:
-        self.cluster, self.files, self.mix, self.rng = cluster, files, mix, streams.stream("locks")
+        self.cluster = cluster
+        self.files = files
+        self.mix = mix
+        self.rng = streams.stream("locks")
         self.counts: dict[int, int] = {}  # by file: the last number whose writer has unlocked it
         self.figures = Counter[str]()
         self._claims: list[Claim] = []
@@ -85,7 +88,8 @@ class LockWorkload:
     def all_figures(self) -> Counter[str]:
         """Returns the counts of the programs and of all hosts, without those that are 0."""
         hosts = [one.host.tree.locks.delegations for one in self._programs[::_PROGRAMS]]
-        taken, grants = sum(one.taken for one in hosts), sum(one.grants for one in hosts)
+        taken = sum(one.taken for one in hosts)
+        grants = sum(one.grants for one in hosts)
         return self.figures + Counter(lock_delegations=taken, locks_without_commit=grants)
 
     def _on_applied(self, entry: Entry, events: Sequence[Event]) -> None:
@@ -158,10 +162,12 @@ class LockWorkload:
         """Checks a lock that has been granted. `had_ended` is whether the session that its node had at the
         request was over by then.
         """
-        host, session = claim.host, claim.host.tree.orphans.session.created
+        host = claim.host
+        session = claim.host.tree.orphans.session.created
         if had_ended and session == claim.session:
             raise Violation("locks-session", f"node {host.node} grants {claim.lock} after its session's end")
-        claim.session, claim.is_held = session, True
+        claim.session = session
+        claim.is_held = True
         for other in claim.rivals:
             if other.is_held and self.is_live(other.host, other.session) and self.is_live(host, session):
                 raise Violation("locks-exclusion", f"inode {claim.ino}: {claim.lock} beside {other.lock}")
@@ -171,14 +177,21 @@ class LockProgram:
     """A process that locks files as the kernel and `vfs/` would ask for it."""
 
     def __init__(self, workload: LockWorkload, host: SimFilesMount, owner: int) -> None:
-        self._workload, self._rng, self._mix = workload, workload.rng, workload.mix
-        self.host, self._tree, self._owner = host, host.tree, owner
+        self._workload = workload
+        self._rng = workload.rng
+        self._mix = workload.mix
+        self.host = host
+        self._tree = host.tree
+        self._owner = owner
         self._files: list[int] = []
         self._errors = 0  # of the mount, before the last write
         self.is_done = False
 
     async def run(self) -> None:
-        workload, rng, mix, store = self._workload, self._rng, self._mix, self.host.store
+        workload = self._workload
+        rng = self._rng
+        mix = self._mix
+        store = self.host.store
         while len(self._files) < _FILES:
             with suppress(*FAILURES, errors.NotFound, errors.AlreadyExists):
                 self._files.append(await self._ensure(b"locked-%d" % len(self._files)))
@@ -209,14 +222,16 @@ class LockProgram:
         return ino
 
     def _lock(self, at: int, is_exclusive: bool) -> Lock:
-        owner, (start, end) = self._owner, self._rng.choice(_RANGES) if at == _FILES - 1 else _RANGES[0]
+        owner = self._owner
+        start, end = self._rng.choice(_RANGES) if at == _FILES - 1 else _RANGES[0]
         return Lock(self.host.node, owner, at == 0, is_exclusive, start, end, owner, owner, 0)
 
     async def _step(self, at: int, *, is_exclusive: bool) -> None:
         """Locks a file, reads or raises its number, and unlocks it. Now and then it only tests the lock, or
         locks a second file meanwhile, which may deadlock.
         """
-        draw, wanted = self._rng.random(), self._lock(at, is_exclusive)
+        draw = self._rng.random()
+        wanted = self._lock(at, is_exclusive)
         if draw < 0.03:
             await self._test(self._files[at], wanted)
         elif claim := await self._take(self._files[at], wanted):
@@ -239,9 +254,13 @@ class LockProgram:
         workload.end(claim)
 
     async def _take(self, ino: int, wanted: Lock) -> Claim | None:
-        workload, host, tree = self._workload, self.host, self._tree
-        claim, waits = workload.claim(host, ino, wanted), self._rng.random() < self._mix.waiting
-        had_ended, earlier = not workload.exists(host, claim.session), self._waiting(ino, wanted)
+        workload = self._workload
+        host = self.host
+        tree = self._tree
+        claim = workload.claim(host, ino, wanted)
+        waits = self._rng.random() < self._mix.waiting
+        had_ended = not workload.exists(host, claim.session)
+        earlier = self._waiting(ino, wanted)
         workload.cluster.trace(f"node {host.node} locks inode {ino}, waits={waits}: {wanted}")
         try:
             if not tree.lock_now(ino, wanted, waits=waits):
@@ -277,13 +296,16 @@ class LockProgram:
         """Reads the file's number without a barrier, and raises it under an exclusive lock. Returns the
         number that it wrote, or 0.
         """
-        workload, tree, ino = self._workload, self._tree, claim.ino
+        workload = self._workload
+        tree = self._tree
+        ino = claim.ino
         caller: Any = RootCaller()
         self._errors = tree.gate.error_count
         with suppress(*_FAILURES):
             file = await tree.open(ino, os.O_RDWR, caller)
             try:
-                number, least = int(bytes(await file.read(0, 8)) or b"0"), workload.counts.get(ino, 0)
+                number = int(bytes(await file.read(0, 8)) or b"0")
+                least = workload.counts.get(ino, 0)
                 if number < least and workload.is_live(self.host, claim.session):
                     raise Violation("locks-stale", f"node {self.host.node} reads {number}, not {least}")
                 if self._rng.random() < 0.3:
@@ -297,7 +319,9 @@ class LockProgram:
 
     async def _release(self, claim: Claim, number: int) -> None:
         """Unlocks a file. If that has succeeded without a loss, each later holder must read `number`."""
-        workload, tree, ino = self._workload, self._tree, claim.ino
+        workload = self._workload
+        tree = self._tree
+        ino = claim.ino
         claim.is_held, ahead = False, self.host.store.ahead
         position = ahead.position
         if not tree.unlock_now(ino, claim.lock):

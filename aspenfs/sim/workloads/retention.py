@@ -31,7 +31,8 @@ class RetentionWorkload:
     """
 
     def __init__(self, clients: SimClientTasks, call: Callable[[Act], Awaitable[Any]]) -> None:
-        self._clients, self._call = clients, call
+        self._clients = clients
+        self._call = call
         self.published: dict[str, int] = {}  # the number of messages, once the topic's producer has ended
 
     def start(self) -> None:
@@ -67,7 +68,8 @@ class RetentionWorkload:
 
         with suppress(errors.AlreadyExists):
             await call(Topics.create_group, timeout_ms=1_500, max_deliveries=0)
-        handled, acknowledged = set[int](), set[int]()
+        handled = set[int]()
+        acknowledged = set[int]()
         while not (topic in self.published and await self._call(is_done)):
             found = await call(Topics.receive, limit=3)
             offsets = _offsets(topic, (one.message for one in found))

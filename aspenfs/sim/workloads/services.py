@@ -24,7 +24,8 @@ async def first_outcome(begin: Callable[[Done], object]) -> Any:
     """Calls `begin` with a callback, and returns the callback's first argument, or raises it if it is an
     exception.
     """
-    signal, outcomes = SimSignal(), list[object]()
+    signal = SimSignal()
+    outcomes = list[object]()
 
     def done(outcome: object) -> None:
         outcomes.append(outcome)
@@ -46,11 +47,17 @@ class ProcessTasks:
     """Gives a service local reads of a process's state, and runs its tasks until the process ends."""
 
     def __init__(self, process: SimProcess) -> None:
-        self.process, self.node_id, engine = process, process.node, process.engine
-        self.get, self.range, self.scan = engine.get, engine.range, engine.scan
-        self.heads, self.page = engine.heads, engine.page
+        self.process = process
+        self.node_id = process.node
+        engine = process.engine
+        self.get = engine.get
+        self.range = engine.range
+        self.scan = engine.scan
+        self.heads = engine.heads
         self.page = engine.page
-        self.observe, self.watch = engine.observe, engine.watch
+        self.page = engine.page
+        self.observe = engine.observe
+        self.watch = engine.watch
 
     @property
     def revision(self) -> int:
@@ -123,9 +130,11 @@ class SimClientTasks:
     """Runs client tasks outside the simulated processes. `busy` counts them; `stop` asks them to finish."""
 
     def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
-        self.cluster, self.rng = cluster, rng
+        self.cluster = cluster
+        self.rng = rng
         self._tasks: list[SimTask] = []
-        self.stopped, self.busy = False, 0
+        self.stopped = False
+        self.busy = 0
 
     def stop(self) -> None:
         self.stopped = True

@@ -29,7 +29,8 @@ class FullCopies:
     """
 
     def __init__(self, cluster: SimCluster, figures: Counter[str]) -> None:
-        self._cluster, self._figures = cluster, figures
+        self._cluster = cluster
+        self._figures = figures
         self._rows: dict[bytes, Record] = {}
         self._copies: dict[int, Rows] = {}
         self._deleted_at: dict[int, int] = {}
@@ -83,7 +84,8 @@ class FullCopies:
 
     def check_rows(self, process: SimProcess, revision: int, rows: Rows) -> None:
         if rows != (expected := self._copies[revision]):
-            found, copy = dict(rows), dict(expected)
+            found = dict(rows)
+            copy = dict(expected)
             wrong = sorted(key for key in {*found, *copy} if found.get(key) != copy.get(key))
             raise Violation(
                 "snapshots-copy",

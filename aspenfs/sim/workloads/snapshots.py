@@ -39,7 +39,9 @@ class SnapshotWorkload:
     """
 
     def __init__(self, cluster: SimCluster, streams: RandomStreams, files: FileWorkload) -> None:
-        self.cluster, self.files, self.rng = cluster, files, streams.stream("snapshots")
+        self.cluster = cluster
+        self.files = files
+        self.rng = streams.stream("snapshots")
         self.figures = Counter[str]()
         self.copies = FullCopies(cluster, self.figures)
         self.stopped = self.deletes_all = False
@@ -85,8 +87,12 @@ class SimSnapshotUser:
     """The tasks of one process. They end with it."""
 
     def __init__(self, workload: SnapshotWorkload, host: SimFilesMount) -> None:
-        self._workload, self._rng, self._figures = workload, workload.rng, workload.figures
-        self._host, self._store, self.process = host, host.store, host.process
+        self._workload = workload
+        self._rng = workload.rng
+        self._figures = workload.figures
+        self._host = host
+        self._store = host.store
+        self.process = host.process
         self._catalog = Catalog(cast(Store, host.store), host.process.machine.clock, self._settle)
         self._caller: Any = RootCaller()
         self.process.deaths.append(lambda: self._count("crashes"))
@@ -154,7 +160,8 @@ class SimSnapshotUser:
 
     async def _change_file(self) -> None:
         """Overwrites a part of a file in this node's home, mostly under its delegation, or removes it."""
-        tree, rng = self._host.tree, self._rng
+        tree = self._host.tree
+        rng = self._rng
         if not self._host.volume.formatted:
             return
         with suppress(errors.NotFound, errors.AlreadyExists, errors.Stale):
@@ -194,7 +201,9 @@ class SimSnapshotUser:
         """Reads a snapshot page by page, while entries are applied that may change or delete it."""
         if not (snapshots := self._listed()):
             return
-        snapshot, reverse, rows = self._rng.choice(snapshots), self._rng.random() < 0.5, Rows()
+        snapshot = self._rng.choice(snapshots)
+        reverse = self._rng.random() < 0.5
+        rows = Rows()
         reader = snapshot.reader(self._catalog.store)
         try:
             for span in SPANS[::-1] if reverse else SPANS:

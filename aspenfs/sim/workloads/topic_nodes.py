@@ -28,7 +28,8 @@ _FAULT_PROBABILITY: Final = 0.02  # that a request or reply is lost, and also th
 
 class SimTopicNodes:
     def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
-        self.cluster, self.rng = cluster, rng
+        self.cluster = cluster
+        self.rng = rng
         self._made: dict[SimProcess, SimTopicNode] = {}
 
     def call(self, process: SimProcess, act: Act, done: Done) -> None:

@@ -112,7 +112,8 @@ class TopicWorkload(SimClientTasks):
                 member = 0
 
     async def _handle(self, group: str, found: list[MessageDelivery]) -> None:
-        ids, chance = [one.id for one in found], 1 if self.stopped else self.rng.random()
+        ids = [one.id for one in found]
+        chance = 1 if self.stopped else self.rng.random()
         if chance < 0.05:
             return
         if chance < 0.15:

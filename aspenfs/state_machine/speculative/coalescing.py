@@ -46,16 +46,20 @@ def coalesce(operations: Iterable[Operation]) -> list[Operation]:
         if code == MERGE:
             pending.edits += operation[2] or _CREATE
         elif code == PUT:
-            pending.put, pending.edits = operation, ()
+            pending.put = operation
+            pending.edits = ()
         else:
-            pending.deletion, pending.put, pending.edits = operation, None, ()
+            pending.deletion = operation
+            pending.put = None
+            pending.edits = ()
     folded += _operations(by_key)
     return folded
 
 
 def _operations(by_key: dict[bytes, _KeyOperations]) -> Iterator[Operation]:
     for key, pending in by_key.items():
-        put, edits = pending.put, pending.edits
+        put = pending.put
+        edits = pending.edits
         if pending.deletion is not None:
             yield pending.deletion
         if put is not None:

@@ -50,7 +50,10 @@ class Watches:
     def __init__(
         self, inodes: MountInodes, tree: Tree, source: ChangeSource, step: Callable[[], Awaitable[None]]
     ) -> None:
-        self.tree, self.source, self._inodes, self._step = tree, source, inodes, step
+        self.tree = tree
+        self.source = source
+        self._inodes = inodes
+        self._step = step
         self.pending = deque[InotifyEvent]()
         self.unclosed: dict[Place, float] = inodes.table(f"{tree.name} unclosed")
         # This is the ledger's copy of `_shown`, by place. `record` updates it for the `_unrecorded` places.
@@ -94,7 +97,8 @@ class Watches:
         of each revision, which a client fetches from its member. Last it compares the inodes whose changes
         no event describes: all after a gap, and those that are derived from changed rows.
         """
-        inos, new = set(map(self.ino, watched)), watched - self._shown.keys()
+        inos = set(map(self.ino, watched))
+        new = watched - self._shown.keys()
         fetched = await self.source.fetch(inos, set(map(self.ino, new)), since_s)
         for inode in watched ^ self._watched:
             self.source.count_watch(self.ino(inode), 1 if inode in watched else -1)
@@ -147,7 +151,8 @@ class Watches:
             del self.unclosed[place]
         has_removals, self._has_removals = self._has_removals, False
         for count, inode in enumerate(self._watched - self._doubted if has_removals else (), 1):
-            ino, entry = self.ino(inode), self._shown.get(inode, {}).get(ITSELF)
+            ino = self.ino(inode)
+            entry = self._shown.get(inode, {}).get(ITSELF)
             with suppress(errors.AccessDenied):
                 if entry and not self.source.may_return(ino) and await self.source.entry(ino, ITSELF) is None:
                     # DELETE_SELF ends the watch, so names whose removals are in later batches go first.
@@ -184,7 +189,8 @@ class Watches:
         self, inode: int, batches: Sequence[Batch], later: Sequence[Batch], *, has_gap: bool
     ) -> None:
         """Sets the state of a newly found watch, which may be older than the batches."""
-        ino, entries = self.ino(inode), await self._read(inode)
+        ino = self.ino(inode)
+        entries = await self._read(inode)
         if not entries:
             self._doubted.add(inode)
             entries = {ITSELF: Entry(0, stat.S_IFDIR if self.source.is_directory(ino) else stat.S_IFREG)}
@@ -256,7 +262,9 @@ class Watches:
             self._replace(place, old, new)
 
     def _move(self, source: Change, target: Change, *, is_own: bool) -> None:
-        old, new, entry = self._place(*source[:2]), self._place(*target[:2]), target.new
+        old = self._place(*source[:2])
+        new = self._place(*target[:2])
+        entry = target.new
         assert entry is not None
         assert source.old is not None
         inode = self._inodes.inode_of(self.tree, entry.number) if self.source.has_links else 0
@@ -285,7 +293,8 @@ class Watches:
 
     def _keep(self, place: Place, entry: Entry | None) -> None:
         inode, name = place
-        shown, is_link = self._shown.setdefault(inode, {}), self.source.has_links and name != ITSELF
+        shown = self._shown.setdefault(inode, {})
+        is_link = self.source.has_links and name != ITSELF
         if (old := shown.pop(name, None)) and is_link:
             self._links[old.number].discard(place)
             if not self._links[old.number]:

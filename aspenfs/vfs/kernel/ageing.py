@@ -36,7 +36,8 @@ class Ageing:
         if (ends := self.now + ticks) != record.ends:
             if record.ends:
                 del self._due[record.ends][record]
-            record.ends, self._due[ends][record] = ends, end
+            record.ends = ends
+            self._due[ends][record] = end
 
     def drop(self, record: Record) -> None:
         if record.ends:

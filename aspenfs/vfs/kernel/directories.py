@@ -32,8 +32,11 @@ class Directories:
         yield_to_loop: Callable[[], Awaitable[None]] | None,
         page_bytes: int,
     ) -> None:
-        self.inodes, self.coherence, self._paths = inodes, coherence, paths
-        self.listings, self._yield_to_loop = Listings(yield_to_loop, page_bytes=page_bytes), yield_to_loop
+        self.inodes = inodes
+        self.coherence = coherence
+        self._paths = paths
+        self.listings = Listings(yield_to_loop, page_bytes=page_bytes)
+        self._yield_to_loop = yield_to_loop
         # Maps the handle of an open directory to its `Tree.open_directory`, from OPENDIR until its release.
         # An inherited handle gets its entry in `opened`.
         self._handles: dict[int, OpenFile | None] = {}
@@ -114,7 +117,8 @@ class Directories:
             timeouts = self.coherence.timeouts
             return [(self.inodes.inode_of(tree, attr.ino), timeouts(tree), attr) for tree, attr in below]
         await self.coherence.before_entries(tree, ino, names)
-        base, attributes = self.inodes.numbers[id(tree)], await tree.lookup_all(ino, names)
+        base = self.inodes.numbers[id(tree)]
+        attributes = await tree.lookup_all(ino, names)
         if not tree.shows_store or (tree.is_remote and not tree.checks_paths):
             return [
                 attr and (base | attr[0], self.inodes.timeouts(tree, attr[0]), attr) for attr in attributes
@@ -142,7 +146,8 @@ class Directories:
             above: Tree = tree
             up = tree.parent_of(ino)
             if ino == tree.root:
-                above, up = self.inodes.root_tree, ROOT_INODE
+                above = self.inodes.root_tree
+                up = ROOT_INODE
             return [
                 (inode, timeouts(tree), b".", here),
                 (self.inodes.inode_of(above, up), timeouts(above), b"..", await above.getattr(up)),

@@ -24,7 +24,8 @@ _UNKNOWN_BYTES: Final = 1 << 30
 
 class GeneratedFiles:
     def __init__(self, inodes: MountInodes) -> None:
-        self._inodes, self._coherence = inodes, inodes.coherence
+        self._inodes = inodes
+        self._coherence = inodes.coherence
         # Maps an inode to its first opener's size, or to 0 if that is unknown, until its last release.
         self.sizes: dict[int, int] = inodes.table("generated")
         # Maps an inode to the content that its pages may have, from its first open until an open or a stat(2)
@@ -34,7 +35,8 @@ class GeneratedFiles:
 
     async def opened(self, inode: int, file: OpenFile, *, truncates: bool) -> None:
         """Registers an open file that `is_generated`, before the kernel gets its handle."""
-        content, is_open = file.generated_content(), self._inodes.open_counts[inode] > 1
+        content = file.generated_content()
+        is_open = self._inodes.open_counts[inode] > 1
         self._raised.discard(inode)
         if inode not in self.sizes:
             self.sizes[inode] = len(content or b"")

@@ -69,7 +69,8 @@ class _Presence:
 
     def needs_reply(self, caller: Caller, bits: int, now_ns: int) -> bool:
         """Whether the kernel must keep the reply to a caller. Root may lack its capabilities."""
-        own, kept = self.users.get(caller.uid), self.kept
+        own = self.users.get(caller.uid)
+        kept = self.kept
         if kept is None or (own and own.new_until_ns):
             return True
         granted = kept.mode >> (6 if kept.uid == caller.uid else 3 if kept.gid == caller.gid else 0)
@@ -99,7 +100,9 @@ class Guests:
     refresh: Callable[[int, int], Awaitable[bool]] | None = None
 
     def __init__(self, inodes: MountInodes, values: WholeValues) -> None:
-        self._inodes, self._values, self._host = inodes, values, values.host
+        self._inodes = inodes
+        self._values = values
+        self._host = values.host
         # Maps an inode to its users, from a guest's GETATTR on. Each new entry removes those that have ended.
         self._present: dict[int, _Presence] = {}
         # Maps the handle of a directory to the guest who has opened it, until its release.
@@ -118,13 +121,15 @@ class Guests:
         is_newcomer = False
         if users.is_guest(attr.ino, caller):
             own = await self._attributes_of(users, inode, attr, caller)
-            user, attr = self._note(inode, attr, caller, own), own or attr
+            user = self._note(inode, attr, caller, own)
+            attr = own or attr
             if user is not None and user.is_arriving:
                 is_newcomer = True
                 await self._admit(inode, attr.mode, user)
         if (presence := self._presence(inode)) is None:
             return None
-        values, now_ns = self._values, self._host.clock.monotonic_ns()
+        values = self._values
+        now_ns = self._host.clock.monotonic_ns()
         shared = presence.for_all(attr, now_ns)
         has_size = stat.S_ISDIR(attr.mode) or values.shared.sizes.is_certain(inode, attr.size, now_ns)
         bits = _owner_bits(attr) if attr.uid == caller.uid else 0
@@ -144,7 +149,9 @@ class Guests:
         if user.arrival is not None:  # another thread of this user is being admitted
             await user.arrival.wait()
             return
-        tasks, presence, is_certain = self._host.tasks, self._present[inode], False
+        tasks = self._host.tasks
+        presence = self._present[inode]
+        is_certain = False
         user.arrival = tasks.event()
         try:
             if not (is_certain := self.refresh is not None and await self.refresh(inode, mode)):
@@ -177,10 +184,12 @@ class Guests:
         presence.ends_ns = now_ns + _PRESENT_NS
         if caller.uid in (0, attr.uid):
             return None
-        user, bits = presence.users.get(caller.uid), 0 if own is None else _owner_bits(own)
+        user = presence.users.get(caller.uid)
+        bits = 0 if own is None else _owner_bits(own)
         if not (user and user.is_present(now_ns) and user.bits == bits):
             user = presence.users[caller.uid] = _User(caller.gid, bits, 0, _FOREVER)
-        user.gid, user.present_until_ns = caller.gid, presence.ends_ns
+        user.gid = caller.gid
+        user.present_until_ns = presence.ends_ns
         return user
 
     def for_kernel(self, inode: int, timeouts: CacheTimeouts, attr: Attr) -> tuple[CacheTimeouts, Attr]:

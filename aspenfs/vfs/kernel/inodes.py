@@ -16,7 +16,9 @@ from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tasks import Tasks
 
 # The holders besides threads. Holds of the first kind and of threads end by themselves.
-SETTLING, VALUE, READ = "settling", "value", "read"
+SETTLING = "settling"
+VALUE = "value"
+READ = "read"
 PAUSES_MAX: Final = 100  # this bounds a wait for the kernel, which the caller's own system call may hold up
 _STEP_S: Final = 0.01  # holds are counted in steps, which stand still while the daemon stalls
 _BRIEF_STEPS: Final = 2  # a request that is on its way gets this long to arrive
@@ -84,12 +86,15 @@ class KernelInodes:
     def __init__(
         self, kernel: KernelCache, ageing: Ageing, pause: Callable[[], Awaitable[None]] | None, table: Tables
     ) -> None:
-        self._kernel, self._ageing, self._pause = kernel, ageing, pause
+        self._kernel = kernel
+        self._ageing = ageing
+        self._pause = pause
         # Maps an inode to its record, from a change or a hold until `_tidy` finds nothing left of either.
         self._records: dict[int, _Inode] = {}
         # `all_changed` has changed these inodes. Each gets its record if that is needed within SHORT_TICKS.
         self._unrecorded: set[int] = set()
-        self._all, self.permissions_until = Record(), 0
+        self._all = Record()
+        self.permissions_until = 0
         # These inodes were written past their pages since their last open. A page that was read meanwhile
         # lacks those bytes.
         self.bypassed: set[int] = set()
@@ -100,12 +105,14 @@ class KernelInodes:
         self._timed: set[_Inode] = set()  # `_count_steps` ends the holds of these records
         # Maps an inode to the steps at which its GETATTRs began, while any is under way.
         self._getattrs: dict[int, list[int]] = {}
-        self._step, self._is_stepping = 0, False
+        self._step = 0
+        self._is_stepping = False
         self._tasks: Tasks | None = None
         self._has_requests: Callable[[], bool] = lambda: False
 
     def use(self, tasks: Tasks, has_requests: Callable[[], bool]) -> None:
-        self._tasks, self._has_requests = tasks, has_requests
+        self._tasks = tasks
+        self._has_requests = has_requests
 
     # --- questions ---
 
@@ -151,7 +158,8 @@ class KernelInodes:
 
     def _mark(self, inode: int) -> _Inode:
         record = self._record(inode)
-        record.is_dropped, record.walkers = False, ()
+        record.is_dropped = False
+        record.walkers = ()
         self._ageing.keep(record, SHORT_TICKS, self._tidy)
         return record
 
@@ -172,7 +180,8 @@ class KernelInodes:
         """Call it before `changed`. The hold is for a call that the former permissions have just denied."""
         self.permissions_until = self._ageing.now + SHORT_TICKS
         record = self._mark(inode)
-        record.permissions, record.is_unasked = (self._ageing.next_change(), self.permissions_until), True
+        record.permissions = (self._ageing.next_change(), self.permissions_until)
+        record.is_unasked = True
         self.unsure_modes[inode] = True
         self.hold(inode, SETTLING, _BRIEF_STEPS)
 
@@ -209,7 +218,8 @@ class KernelInodes:
             self._drop_attributes(record)
 
     def _drop_attributes(self, record: _Inode) -> None:
-        record.is_dropped, record.walkers = True, ()
+        record.is_dropped = True
+        record.walkers = ()
         self._kernel.drop_attributes(record.inode)
 
     def forgotten(self, inode: int) -> None:
@@ -245,7 +255,9 @@ class KernelInodes:
             self._tidy(record)
 
     def _send_due(self, record: _Inode) -> None:
-        due, record.due, record.limit = record.due, None, math.inf
+        due = record.due
+        record.due = None
+        record.limit = math.inf
         if due is not None:
             self._mark(record.inode)
             if due or not self._kernel.drop_attributes(record.inode):  # a thread's would meet later replies

@@ -107,7 +107,8 @@ class _Directory:
         self.closed = True
 
     def begin(self, generation: int, version: int | None) -> None:
-        self.generation, self.version = generation & _GENERATION, version
+        self.generation = generation & _GENERATION
+        self.version = version
         self.mixed = self.closed = False  # closed: the kernel has all of it
 
 
@@ -127,7 +128,9 @@ class Listings:
     ) -> None:
         assert step <= stretch_max < names_max
         self._yield_to_loop = yield_to_loop
-        self._names_max, self._stretch_max, self._step = names_max, stretch_max, step
+        self._names_max = names_max
+        self._stretch_max = stretch_max
+        self._step = step
         # Maps a tree and a directory in it to its stretches, from its first READDIR until `_trim` evicts it.
         # The one that has been unused for longest comes first.
         self._directories: dict[tuple[TreeListings, int], _Directory] = {}
@@ -181,7 +184,8 @@ class Listings:
         If not, the kernel must drop its listing before the reader gets the end, and later readers get
         positions of a new generation.
         """
-        known, version = self._directories.get((tree, ino)), tree.listing_version(ino)
+        known = self._directories.get((tree, ino))
+        version = tree.listing_version(ino)
         if known is None:
             return False
         keep = False
@@ -274,8 +278,11 @@ class Listings:
 
     def _take(self, stretch: _Stretch, found: list[tuple[int, bytes]]) -> None:
         """Sorts names and appends them to a stretch. They must all come after its present names."""
-        low, places, names = stretch.low, stretch.places, stretch.names
-        last, had = 0, len(names)
+        low = stretch.low
+        places = stretch.places
+        names = stretch.names
+        last = 0
+        had = len(names)
         for place, name in sorted(found):
             last = place if place > last else last + 1
             if last > low:

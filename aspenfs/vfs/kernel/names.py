@@ -56,15 +56,20 @@ class KernelNames:
     """
 
     def __init__(self, coherence: Coherence, knows: Callable[[int], bool], table: Tables) -> None:
-        self._coherence, self._ageing, self._knows = coherence, coherence.ageing, knows
+        self._coherence = coherence
+        self._ageing = coherence.ageing
+        self._knows = knows
         # Maps a name to its newest entry, from `given` until that has aged. A directory's entry stays for as
         # long as it is in `directories`.
         self._by_name: dict[Name, Entry] = {}
         # Maps an inode to its entries, also the replaced ones, until the last of them is removed.
         self._by_inode: dict[int, list[Entry]] = {}
-        self.get, self._ended = self._by_name.get, self._end
+        self.get = self._by_name.get
+        self._ended = self._end
         self.outdated: set[Entry] = set()
-        self.is_full, self._absent_count, self._any_absent_until = False, 0, 0
+        self.is_full = False
+        self._absent_count = 0
+        self._any_absent_until = 0
         self.directories: dict[int, Name] = table("paths.directories")
         # Maps a directory to the number of its children in `directories`, while it has any.
         self.subdirectory_counts = Counter(parent for parent, _ in self.directories.values())
@@ -119,7 +124,8 @@ class KernelNames:
         """Returns the names through which a recent walk may have reached these inodes, the lowest first. If
         it is known to have `walked` one name of an inode, the others are left out.
         """
-        found, seen = list[Entry](), set(inodes)
+        found = list[Entry]()
+        seen = set(inodes)
         queue = list(seen)
         for inode in queue:
             entries = self._by_inode.get(inode, ())
@@ -165,7 +171,8 @@ class KernelNames:
 
     def absent(self, name: Name) -> None:
         """Records a negative entry that the kernel is about to get."""
-        entry, coherence = self.get(name), self._coherence
+        entry = self.get(name)
+        coherence = self._coherence
         is_new = entry is None or entry.state != ABSENT
         self.is_full = is_new and self._absent_count >= ABSENT_NAMES_MAX
         if self.is_full:
@@ -197,7 +204,9 @@ class KernelNames:
             if source is not None and source.inode:
                 state, is_directory = before[source]
                 target = self.given(name, source.inode, is_directory=is_directory)
-                target.expires_ns, source.wanted_until, source.moves = source.expires_ns, 0, source.moves + 1
+                target.expires_ns = source.expires_ns
+                source.wanted_until = 0
+                source.moves = source.moves + 1
                 if state in (CACHED, OUTDATED):
                     self.cache(target)
 
@@ -243,7 +252,8 @@ class KernelNames:
 
     def outdate(self, entry: Entry, change: int) -> None:
         self._enter(entry, OUTDATED, SHORT_TICKS)
-        entry.change, entry.bypassers = change, frozenset()
+        entry.change = change
+        entry.bypassers = frozenset()
         self.outdated.add(entry)
 
     # --- ageing ---
@@ -291,7 +301,8 @@ class KernelNames:
         """Invalidates a changed name and its directory. `child_known` is whether the kernel knows the inode
         that the name led to: False also if there was none, None if that is not known.
         """
-        coherence, entry = self._coherence, self.get(name)
+        coherence = self._coherence
+        entry = self.get(name)
         may_be_absent = self._any_absent_until > self._ageing.now or (entry and entry.state == ABSENT)
         if child_known is not False or may_be_absent:
             coherence.kernel.invalidate_entry(*name)

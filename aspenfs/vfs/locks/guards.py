@@ -31,7 +31,8 @@ class LockGuards:
     """Has a record for each open file through which an exclusive lock was requested."""
 
     def __init__(self, inodes: MountInodes) -> None:
-        self._inodes, self._names = inodes, inodes.names
+        self._inodes = inodes
+        self._names = inodes.names
         # The ledger gets a copy of `_opened_as` only at a handover.
         self._handed_over: dict[int, Name] = inodes.table("guards.names")
         # Maps a handle to the name of its file, if that was recorded at its open or lock, until its release.
@@ -119,7 +120,8 @@ class LockGuards:
 
     def _path(self, guard: GuardRecord) -> str:
         """Returns the path of a file below the mountpoint, in quotes."""
-        at, parts = guard.directory, [guard.name]
+        at = guard.directory
+        parts = [guard.name]
         while at in self._names.directories and len(parts) < _DEPTH_MAX:
             at, name = self._names.directories[at]
             parts.append(name)

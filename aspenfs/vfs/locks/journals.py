@@ -28,7 +28,8 @@ class Journals:
     def __init__(
         self, locate: Callable[[int], tuple[Tree, int]], table: Tables, coherence: Coherence
     ) -> None:
-        self._locate, self._coherence = locate, coherence
+        self._locate = locate
+        self._coherence = coherence
         self.names: dict[int, Name] = table("journals.names")
 
     def given(self, directory: int, name: bytes, inode: int) -> None:

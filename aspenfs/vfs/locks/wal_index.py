@@ -22,7 +22,8 @@ REFUSAL: Final = "another host has this SQLite database open in WAL mode"
 class WalIndexes:
     def __init__(self, names: dict[int, Name]) -> None:
         # `_names` is `Journals.names`. `_refused` has the inodes and owners of the latest refusals.
-        self._names, self._refused = names, deque[tuple[int, int]](maxlen=100 * _TRIES)
+        self._names = names
+        self._refused = deque[tuple[int, int]](maxlen=100 * _TRIES)
         self.unchecked: set[tuple[int, int]] = set()  # the inodes and owners of requests under way
 
     def concerns(self, inode: int, lock: Lock) -> bool:

@@ -220,7 +220,9 @@ class Refusals:
         """Returns the error for a request. A hidden caller's repetition cannot be recognised, so it waits
         here until the cause has aged, and so have the names that become outdated meanwhile.
         """
-        tasks, ageing, outdated = self._host.tasks, self._ageing, self._names.outdated
+        tasks = self._host.tasks
+        ageing = self._ageing
+        outdated = self._names.outdated
         end = ageing.now + SHORT_TICKS
         if not caller.pid:
             self._coherence.note_hidden_caller()

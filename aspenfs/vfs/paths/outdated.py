@@ -58,7 +58,8 @@ class OutdatedNames:
         and applying it marks the name as outdated. So this collects the names, passes one barrier in each of
         their trees, and reads their states again. The result may list a name twice.
         """
-        tree, locate = self._inodes.locate(reached[0])[0], self._inodes.locate
+        tree = self._inodes.locate(reached[0])[0]
+        locate = self._inodes.locate
         if not symlinks and tree.is_current():  # the names need no barrier
             if read is not None:
                 await self._coherence.before_read(tree, locate(read)[1])  # it keeps the read lease
@@ -95,7 +96,8 @@ class OutdatedNames:
         names that the member has found changed, and raises PathChanged then. See also `CHECKED_NOTICES`.
         """
         cached = _cached_steps((*self._names.above(reached), *more))
-        token, checked = CACHED_PATH.set(cached), CHECKED_NOTICES.set(notices)
+        token = CACHED_PATH.set(cached)
+        checked = CHECKED_NOTICES.set(notices)
         try:
             return await operation()
         except PathChanged as found:

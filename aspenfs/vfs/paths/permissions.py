@@ -82,11 +82,13 @@ class PermissionChecks:
         caller counts as having no capabilities, so only a certain change of an open file denies it.
         `or_owner` means that the file's owner needs no permission for this call.
         """
-        unsure, is_open = self._changed.unsure_modes, inode in self._inodes.open_counts
+        unsure = self._changed.unsure_modes
+        is_open = inode in self._inodes.open_counts
         if inode not in unsure or not caller.uid:
             return
         tree, ino = self._inodes.locate(inode)
-        is_certain, view = is_open and unsure[inode], self._inodes.view
+        is_certain = is_open and unsure[inode]
+        view = self._inodes.view
         if self._coherence.checks_paths(tree) and await seems_denied(tree, ino, access, caller, view):
             _, uid, gid = shown_by(view, await tree.getattr(ino))
             if or_owner and caller.uid == uid:

@@ -36,8 +36,10 @@ class KernelRenames:
         moved directory with all mounts in it. So a directory's entry must not be expired while it moves, and
         the threads that have found it expired must have asked by then.
         """
-        names, locate = self._names, self._inodes.locate
-        tree, moved = locate(next(iter(targets))[0])[0], {new: names.get(old) for old, new in targets.items()}
+        names = self._names
+        locate = self._inodes.locate
+        tree = locate(next(iter(targets))[0])[0]
+        moved = {new: names.get(old) for old, new in targets.items()}
         if directories := [entry for entry in map(names.directory_at, targets) if entry is not None]:
             self._want_timeouts(tree, directories, caller)
             await self._wait_for_revalidations(directories)
@@ -60,14 +62,16 @@ class KernelRenames:
 
     async def _wait_for_revalidations(self, directories: Sequence[Entry]) -> None:
         """Waits until the entries have been valid for a while. Only subdirectories are worth that."""
-        tasks, parents = self._host.tasks, self._names.subdirectory_counts
+        tasks = self._host.tasks
+        parents = self._names.subdirectory_counts
         ends_ns = max(one.expired_until_ns if one.inode in parents else 0 for one in directories) + _RENAME_NS
         if 0 < (left_ns := ends_ns - self._host.clock.time_ns()) <= _RENAME_NS:
             await tasks.wait(tasks.event(), left_ns / 1e9)
 
     def _want_timeouts(self, tree: Tree, directories: Sequence[Entry], caller: Caller | None) -> None:
         """Raises Stale, once, if an entry is about to expire. The repeated walk gives it a timeout."""
-        now, soon_ns = self._ageing.now, self._host.clock.time_ns() + _RENAME_NS
+        now = self._ageing.now
+        soon_ns = self._host.clock.time_ns() + _RENAME_NS
         expires = any(one.wanted_until <= now and 0 < one.expires_ns < soon_ns for one in directories)
         for entry in directories:
             entry.wanted_until = now + SHORT_TICKS

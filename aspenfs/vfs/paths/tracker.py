@@ -277,7 +277,8 @@ class PathTracker:
         """Prepares a LOOKUP's reply or a refusal. Returns True if the kernel must ask for the attributes
         again before an OPEN. A call that `is_last` cannot be refused for them, and so gets a hold.
         """
-        changed, tree = self._changed, self._inodes.locate(inode)[0]
+        changed = self._changed
+        tree = self._inodes.locate(inode)[0]
         is_resized = not (tree.has_values or inode in self._names.directories) and changed.is_size_in_doubt(
             inode
         )
@@ -294,7 +295,8 @@ class PathTracker:
         """Checks an OPEN for reading, after its barrier. Raises Stale if the kernel may have a former size,
         at which sendfile(2) would end without asking.
         """
-        changed, thread = self._changed, caller.pid
+        changed = self._changed
+        thread = caller.pid
         is_walked = is_repeated if thread else self._coherence.is_uncached or changed.is_held(inode, 0)
         if not is_walked and changed.is_size_in_doubt(inode, thread):
             error = await self.refusals.error(caller, f"the size of inode {inode}")
@@ -334,14 +336,17 @@ class PathTracker:
         """Tracks the names that the previous daemon has left, and finds those that have changed since.
         A crash leaves none, so each path counts as outdated.
         """
-        names, left, locate = self._names, self._inodes.table("paths"), self._inodes.locate
+        names = self._names
+        left = self._inodes.table("paths")
+        locate = self._inodes.locate
         self._ageing.changes, numbers, calls = left.pop("calls", (0, {}, {}))
         if (left.pop("follows crash", False) or "names" not in left) and not self._coherence.is_uncached:
             names.outdate(self.outdated.unknown, 0)
         self.refusals.take_over(calls if "names" in left else None, left.pop("requests", {}))
         self._inodes.table("paths.left").clear()  # release 0.4.0 has filled this table
         self.permissions.all_permissions_changed()
-        kept, directories = left.pop("names", {}), dict(names.directories)
+        kept = left.pop("names", {})
+        directories = dict(names.directories)
         replaced = [
             (step[:2], (step[2], False)) for step in numbers if kept.get(step[:2], (0,))[0] != step[2]
         ]

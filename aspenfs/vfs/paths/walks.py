@@ -49,7 +49,9 @@ class WalkChecks:
         that (docs/dev/design/coherence.md, "Names"). This records the name, decides on its timeout, adds it
         to the thread's repeated walk, and notes for `KernelRenames` when a directory's entry expires.
         """
-        names, is_directory, call = self._names, stat.S_ISDIR(mode), self._refusals.calls.get(thread)
+        names = self._names
+        is_directory = stat.S_ISDIR(mode)
+        call = self._refusals.calls.get(thread)
         if self._coherence.alone and not is_directory:  # no other host can change a file's name
             names.dropped(name)
             return timeouts
@@ -67,7 +69,8 @@ class WalkChecks:
                     former.bypassers |= {thread}
         if call is not None and call.is_refused:
             if call.renew(name, inode):  # it must not become outdated before the repeated request
-                is_cached, call.renewed_at[inode] = False, self._ageing.changes
+                is_cached = False
+                call.renewed_at[inode] = self._ageing.changes
             elif is_cached:
                 # The thread has looked this name up before, or is in another call by now. The name may get a
                 # timeout and become outdated, and then the earlier LOOKUP must not excuse its use.

@@ -155,7 +155,8 @@ class AttributeRequests:
             await self.paths.permissions.check_touch(inode, wanted, caller)
         change = partial(tree.setattr, ino, wanted, caller)
         if inode in self.values.views:
-            file, size = None if fh is None else self.handles.file(fh), wanted.size
+            file = None if fh is None else self.handles.file(fh)
+            size = wanted.size
             if size is not None and isinstance(file, WriterHandle) and await file.truncate(size, caller):
                 attr = await self._attr_of_open(inode, caller)
                 return self.guests.for_kernel(inode, UNCACHED, attr._replace(size=size))

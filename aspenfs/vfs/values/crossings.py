@@ -17,7 +17,8 @@ TreeEntry = tuple[Tree, int, bytes]  # an entry has its tree, its parent and its
 
 async def check_crossing(source: TreeEntry, target: TreeEntry, caller: Caller | None) -> None:
     """Raises NotSupported, after which mv(1) copies nothing."""
-    (tree, parent, name), (new_tree, new_parent, new_name) = source, target
+    tree, parent, name = source
+    new_tree, new_parent, new_name = target
     if (new := await new_tree.key_position(new_parent, new_name)) is None:
         return
     if (old := await tree.key_position(parent, name)) is not None and new.prefix.startswith(old.prefix):
@@ -30,7 +31,8 @@ async def _is_public(tree: Tree, top: Attr) -> bool:
     """Whether the modes let everybody read a file, or all of a directory."""
     found = [top]
     for attr in found:
-        has_more, behind = stat.S_ISDIR(attr.mode), None
+        has_more = stat.S_ISDIR(attr.mode)
+        behind = None
         if ~attr.mode & (0o055 if has_more else 0o044):
             return False
         if has_more:

@@ -35,10 +35,14 @@ class DraftBuffer(Buffer):
 
     def _write(self, offset: int, data: bytes) -> None:
         super().write(offset, data)
-        written, start, end = self._written, offset, offset + len(data)
+        written = self._written
+        start = offset
+        end = offset + len(data)
         first = last = bisect_left(written, (start, 0))
         while last < len(written) and written[last][1] <= end:
-            start, end, last = min(start, written[last][1]), max(end, written[last][0]), last + 1
+            start = min(start, written[last][1])
+            end = max(end, written[last][0])
+            last = last + 1
         written[first:last] = [(end, start)]
 
     def resize(self, size: int) -> None:

@@ -27,7 +27,8 @@ class Failures:
 
     def __init__(self, table: Tables, clock: Clock) -> None:
         # `_facts` has the count of failures and a description of the last one, which `publish` replaces.
-        self._clock, self._facts = clock, table("values.failures")
+        self._clock = clock
+        self._facts = table("values.failures")
         # Maps an inode whose draft was not stored to whether that stops a rename. An entry goes when fsync(2)
         # reports it, when a later draft is stored, or as the oldest beyond LOST_INODES_MAX.
         self.inodes: dict[int, bool] = table("values.failed")
@@ -41,7 +42,8 @@ class Failures:
         """Shows a failure in the log and the status. Every user can read the status, so it gets no name.
         The text of the error might quote a secret.
         """
-        is_empty, is_cut = str(error) == EMPTY, str(error) == CUT_LINE
+        is_empty = str(error) == EMPTY
+        is_cut = str(error) == CUT_LINE
         self._facts["is cut"] = is_cut
         cause = str(error) if is_empty or is_cut else f"{type(error).__name__}: {os.strerror(error.errno)}"
         log.warning("a written value may not be stored: %s/%s uid=%d: %s", tree, label, uid, cause)

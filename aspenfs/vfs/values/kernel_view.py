@@ -57,7 +57,10 @@ class KernelView(Generic[H]):
     _signal: Signal | None = None
 
     def __init__(self, inode: int, shared: Shared, now_ns: int) -> None:
-        self.inode, self._shared, self._host, self._since_ns = inode, shared, shared.host, now_ns
+        self.inode = inode
+        self._shared = shared
+        self._host = shared.host
+        self._since_ns = now_ns
         self.handles: list[H] = []
         self.queue: list[object] = []  # each call that has or awaits its `turn` has a token here
         # Maps a thread to the time of its LOOKUP, until `end_walk`. The oldest go beyond _WALKERS_MAX.
@@ -67,7 +70,8 @@ class KernelView(Generic[H]):
 
     def claimant(self) -> H | None:
         """Returns the open file whose value the kernel shows, or None if it shows the stored value."""
-        now_ns, found = self._host.clock.monotonic_ns(), None
+        now_ns = self._host.clock.monotonic_ns()
+        found = None
         for handle in self.handles:
             if handle.claim_ends_ns > now_ns and (found is None or not handle.writes or found.writes):
                 found = handle  # a writer may still be waiting for the readers
@@ -103,7 +107,8 @@ class KernelView(Generic[H]):
 
     async def wait_for(self, counts: Callable[[H], object], end_ns: int = 0) -> bool:
         """Waits for the claims that count, until `end_ns` at the latest. Returns whether it has waited."""
-        clock, has_waited = self._host.clock, False
+        clock = self._host.clock
+        has_waited = False
         end_ns = end_ns or clock.monotonic_ns() + WAIT_NS_MAX
         while (left_ns := min(self.claimed_ns(counts), end_ns - clock.monotonic_ns())) > 0:
             await self.wait_changed(max(left_ns, _WAIT_NS_MIN))
@@ -220,11 +225,15 @@ class KernelView(Generic[H]):
         A size that is too large shrinks at the first short page, unless an invalidation overtakes that READ:
         sendfile(2) would then add zeros. So invalidations wait for this reader's claim.
         """
-        sizes, coherence, clock = self._shared.sizes, self._shared.inodes.coherence, self._host.clock
+        sizes = self._shared.sizes
+        coherence = self._shared.inodes.coherence
+        clock = self._host.clock
         if sizes.is_certain(self.inode, len(content), clock.monotonic_ns()):
             return
         sizes.doubt(self.inode, len(content))
-        begins, self._is_deferring, self._is_showing = not self._is_deferring, True, True
+        begins = not self._is_deferring
+        self._is_deferring = True
+        self._is_showing = True
         try:
             coherence.inodes.hold(self.inode, VALUE)
             await coherence.inodes.wait_invalidated(self.inode)

@@ -148,7 +148,8 @@ def _continuation(prefix: bytes, name: bytes) -> ChildTarget | None:
 
 def levels(prefix: bytes) -> Iterator[PathLevel]:
     """Yields the steps from the root down to the directory `prefix`, inclusive."""
-    start, parent = 0, b""
+    start = 0
+    parent = b""
     while start < len(prefix):
         slash = prefix.find(b"/", start)
         component = prefix[start:] if slash < 0 else prefix[start:slash]

@@ -28,12 +28,16 @@ class Reader:
     `origin` is that of its `Value`. `position` is where the last read has ended, or -1 after a takeover.
     """
 
-    start, position, request = -1, 0, 0
+    start = -1
+    position = 0
+    request = 0
     is_finished = has_met_end = is_loose = uses_pages = False
     _checksum: int | None = None
 
     def __init__(self, content: bytes | None, size: int, origin: int = 0) -> None:
-        self.content, self.size, self.origin = content, size, origin
+        self.content = content
+        self.size = size
+        self.origin = origin
 
     def begins_again(self, offset: int, request: int) -> bool:
         """Whether a read begins a new pass. A successor may get the first read of a pass a second time."""
@@ -59,9 +63,12 @@ class Reader:
 
     def advance(self, offset: int, count: int, request: int) -> bool:
         """Records a read of `count` bytes. Returns whether it has begun or finished the pass."""
-        self.position, is_news = offset + count, False
+        self.position = offset + count
+        is_news = False
         if self.start < 0:
-            self.start, self.request, is_news = offset, request, True
+            self.start = offset
+            self.request = request
+            is_news = True
         if not count:
             self.has_met_end = True
         if self.position >= self.size and not self.is_finished:
@@ -81,6 +88,10 @@ class Reader:
     def adopt(cls, description: tuple[Any, ...]) -> "Reader":
         left = decode(ReaderRecord, description)
         reader = cls(left.content, left.size, left.origin)
-        reader.start, reader.position, reader.request = left.start, -1, left.request
-        reader._checksum, reader.is_finished, reader.is_loose = left.checksum, left.is_finished, left.is_loose
+        reader.start = left.start
+        reader.position = -1
+        reader.request = left.request
+        reader._checksum = left.checksum
+        reader.is_finished = left.is_finished
+        reader.is_loose = left.is_loose
         return reader

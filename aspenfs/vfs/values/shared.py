@@ -86,8 +86,10 @@ class KernelSizes:
 
 class Shared:
     def __init__(self, inodes: MountInodes, host: ValueHost) -> None:
-        self.inodes, self.host = inodes, host
-        self.failures, self.sizes = Failures(inodes.table, host.clock), KernelSizes(host.clock)
+        self.inodes = inodes
+        self.host = host
+        self.failures = Failures(inodes.table, host.clock)
+        self.sizes = KernelSizes(host.clock)
         self.links = Links(inodes)
         # Maps the handle of each open value to its state for a successor, until its release.
         self.records: dict[int, ValueRecord] = inodes.table("values.handles")

@@ -64,12 +64,14 @@ class ActRecorder:
     place: Final = ""
 
     def __init__(self, clock: Clock, owner: int) -> None:
-        self._clock, self._owner = clock, owner
+        self._clock = clock
+        self._owner = owner
         self.trails: dict[str, ActTrail] = {}
         self._recent: Lru[AuditRecord, int] = Lru(_REPEATS_KEPT)
 
     def record(self, decision: Decision, revision: int) -> None:
-        known, act = decision.subject.identity, decision.act or Act(ACTIVITY, "")
+        known = decision.subject.identity
+        act = decision.act or Act(ACTIVITY, "")
         result = OK if decision.is_allowed else act.error or errors.AccessDenied.__name__
         ids = known.uid, known.gid, known.pid
         path = TOKEN.sub(HIDDEN, decision.path[:_PATH_CHARS_MAX])
@@ -90,7 +92,8 @@ class ActRecorder:
     def offer(self, trail: str, access: AuditRecord) -> None:
         is_change = access.result == OK and access.details and access.operation != SecretsOperation.READ
         if trail == ACTIVITY and not is_change:
-            same, now_ns = access._replace(revision=0, pid=None), self._clock.monotonic_ns()
+            same = access._replace(revision=0, pid=None)
+            now_ns = self._clock.monotonic_ns()
             if now_ns < (self._recent.get(same) or 0):
                 return
             self._recent.keep(same, now_ns + REPEAT_NS, 1 + len(access.details) // _PATH_CHARS_MAX)
@@ -107,7 +110,8 @@ class Overflow:
     place: Final = ""
 
     def __init__(self, acts: ActRecorder, *, is_own: bool) -> None:
-        self._acts, self._is_own = acts, is_own
+        self._acts = acts
+        self._is_own = is_own
 
     def check_room(self) -> None:
         pass
@@ -157,7 +161,8 @@ def administering(subject: Subject, method: str, params: Mapping[str, Any]) -> I
     path = f"{_FOLDERS[family]}/{name}" if family in _FOLDERS and isinstance(name, str) else "cluster"
     if verb == "policy":  # other texts, such as a hook's, can hold a password
         params = {"policy": params["text"]}
-    path, act = path.removesuffix(".git"), Act(ADMIN, method, params)
+    path = path.removesuffix(".git")
+    act = Act(ADMIN, method, params)
     # The daemon may be killed after the commit, and before the record of the outcome.
     Decision(False, subject, SecretsOperation.UPDATE, path, act=act._replace(error=BEGUN)).record()
     with recorded(subject, path, act):

@@ -74,13 +74,16 @@ class ChainVerifier:
             yield from (ChainFinding(number, text) for text in self._line(line, is_first=number == 1))
 
     def _line(self, line: bytes, *, is_first: bool) -> Iterator[str]:
-        found, before = _LINE.fullmatch(line), self.last
+        found = _LINE.fullmatch(line)
+        before = self.last
         if found is None:
             yield "this is no record: the line was changed or cut"
             self.last = ChainLink(before.record + 1, b"") if before is not None else None
             return
-        link, begins_after = ChainLink(int(found[2]), bytes.fromhex(found[4].decode())), found[3]
-        self.records, self.last = self.records + 1, link
+        link = ChainLink(int(found[2]), bytes.fromhex(found[4].decode()))
+        begins_after = found[3]
+        self.records = self.records + 1
+        self.last = link
         if is_first and begins_after is None:
             yield "the beginning of the file is missing"
         if before is not None and link.record != before.record + 1:

@@ -120,7 +120,9 @@ class AuditScope:
     """
 
     def __init__(self, audit: Audit, revision: Callable[[], int], access: AuditRecord) -> None:
-        self._audit, self._revision, self.access = audit, revision, access
+        self._audit = audit
+        self._revision = revision
+        self.access = access
 
     def __enter__(self) -> Self:
         self._audit.check_room()
@@ -165,7 +167,8 @@ class PathHashes:
     """Hashes paths for the audit trail with a cluster-wide HMAC key, which is stored like any secret."""
 
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
-        self._storage, self._entropy = storage, entropy
+        self._storage = storage
+        self._entropy = entropy
         self._made: Callable[[str], HashedPath] | None = None
         self._content_key = self._paths_key = b""
 
@@ -238,7 +241,9 @@ class TrailHeads:
     """
 
     def __init__(self, store: Store, name: str = "", is_kept: Callable[[], bool] = lambda: True) -> None:
-        self._store, self._name, self.is_kept = store, name, is_kept
+        self._store = store
+        self._name = name
+        self.is_kept = is_kept
 
     def of_condensed(self) -> "TrailHeads":
         """Returns the heads of this trail's condensed files."""

@@ -26,8 +26,11 @@ class LoginOwners:
     """The `LoginEvents` of all auth methods."""
 
     def __init__(self, store: Store, people: People, mounts: MountTable) -> None:
-        self._store, self._rows, self._index = store, people.rows, people.rows.index
-        self._people, self._mounts = people, mounts
+        self._store = store
+        self._rows = people.rows
+        self._index = people.rows.index
+        self._people = people
+        self._mounts = mounts
         self._due: dict[str, tuple[int, int]] = {}  # by accessor: groups_ttl, and the next expiry, in ns
 
     async def log_in(self, mount: EngineMount, login: Login) -> Person:

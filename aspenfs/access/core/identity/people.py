@@ -52,7 +52,10 @@ class People:
     """Resolves callers. While no identity exists, that costs one read of the store."""
 
     def __init__(self, rows: IdentityRows, users: UnixUsers, accounts: Accounts) -> None:
-        self._rows, self._index, self._users, self._accounts = rows, rows.index, users, accounts
+        self._rows = rows
+        self._index = rows.index
+        self._users = users
+        self._accounts = accounts
         self._known: Lru[Hashable, tuple[int, int, Person]] = Lru(PEOPLE_KEPT)
 
     @property
@@ -105,7 +108,8 @@ class People:
         name = person.name_for(own)
         if name in ("", "root") or (person.is_linked and name == person.name):
             return person
-        revision, known = self._index.revision, self._known.get((person, name))
+        revision = self._index.revision
+        known = self._known.get((person, name))
         if known is None or known[0] != revision:
             found = withholding(person, name, (person.limit or person).values, self._rows.former_names)
             known = self._known.keep((person, name), (revision, 0, found))
@@ -120,7 +124,8 @@ class People:
         id_, name, gid = key
         if not (revision := self._index.revision) and not id_:
             return NOBODY
-        now_ns, known = self._rows.clock.monotonic_ns(), self._known.get((key, named_ns))
+        now_ns = self._rows.clock.monotonic_ns()
+        known = self._known.get((key, named_ns))
         if known is not None and known[0] == revision and now_ns < known[1]:
             return known[2]
         if id_:
@@ -242,7 +247,9 @@ class People:
             return entity
         if not login.entity:
             return self._rows.new(ENTITY)
-        new, name, names = self._rows.new(ENTITY), login.entity, self._rows.former_names
+        new = self._rows.new(ENTITY)
+        name = login.entity
+        names = self._rows.former_names
         holder = await draft.get(ENTITY, self._index.named(ENTITY, name))
         if not may_take_name or (holder and holder.aliases):
             return new

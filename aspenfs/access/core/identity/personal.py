@@ -68,7 +68,8 @@ class PersonalData:
 
     async def keys_held(self, entities: Sequence[str], marks: Set[str]) -> list[tuple[str, PersonalKey]]:
         """Returns owner and key for each key of `entities`, and each one that descends from `marks`."""
-        storage, made = self._rows.storage, set[str]()
+        storage = self._rows.storage
+        made = set[str]()
         for row in list(storage.walk(f"{_MAKER}/")):
             if (entry := await storage.get(row)) and not marks.isdisjoint(entry.value.decode().splitlines()):
                 made.add(unquote(row.partition("/")[2]))

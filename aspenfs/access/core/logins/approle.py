@@ -134,7 +134,9 @@ class AppRoles:
         context: MethodContext | None = None,
     ) -> None:
         self._context = context
-        self._storage, self._entropy, self._tuned = storage, entropy, tuned
+        self._storage = storage
+        self._entropy = entropy
+        self._tuned = tuned
         self._digests = CredentialDigests(storage, entropy)
         self._secrets = SecretIds(storage, clock, entropy, self._digests, tuned)
         self.lockouts = Lockouts("approle", storage, clock, entropy, tuned)
@@ -148,7 +150,8 @@ class AppRoles:
         return role
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
-        operation, data = request.operation, request.data
+        operation = request.operation
+        data = request.data
         kind, _, rest = request.path.rstrip("/").partition("/")
         name, _, below = rest.partition("/")
         name = name.lower()
@@ -223,7 +226,8 @@ class AppRoles:
         expected = {f"role/{role.name}": revision}
         if former is None or former.role_id != role.role_id:
             place = f"id/{await self._digests.of(role.role_id)}"
-            changes[place], expected[place] = role.name.encode(), 0
+            changes[place] = role.name.encode()
+            expected[place] = 0
             if former is not None:
                 changes[f"id/{await self._digests.of(former.role_id)}"] = None
         if former is None:  # the removal of a role of this name may have been interrupted
@@ -285,7 +289,8 @@ class AppRoles:
         return await self._put(role_fields.changed(role, given, _OLDER), role, revision)
 
     async def login(self, request: SecretsRequest) -> Login:
-        data, caller = request.data, request.caller
+        data = request.data
+        caller = request.caller
         role_id = fields.text(data, "role_id", "").strip()
         if not role_id:
             raise errors.InvalidArgument("missing role_id")
@@ -299,7 +304,8 @@ class AppRoles:
                 f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
             )
         role.kind(self._tuned())  # its refusal must not cost a use of the secret ID
-        secret, maker = SecretId(accessor=""), ""
+        secret = SecretId(accessor="")
+        maker = ""
         if role.bind_secret_id:
             shown = fields.text(data, "secret_id", "").strip()
             if not shown:

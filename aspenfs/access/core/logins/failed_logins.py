@@ -35,7 +35,8 @@ class FailedLogins:
     """A leaky bucket for each limit, kept as the time at which it is empty."""
 
     def __init__(self, clock: Clock) -> None:
-        self._clock, self._waiting = clock, 0
+        self._clock = clock
+        self._waiting = 0
         self._empty_ns: Lru[tuple[object, ...], int] = Lru(SOURCES_KEPT)
 
     @contextmanager

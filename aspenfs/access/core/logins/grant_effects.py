@@ -42,7 +42,10 @@ class GrantJudge:
     def __init__(
         self, people: People, policies: PolicyStore, accounts: Accounts, node: NodeDescription
     ) -> None:
-        self._people, self._policies, self._accounts, self._node = people, policies, accounts, node
+        self._people = people
+        self._policies = policies
+        self._accounts = accounts
+        self._node = node
 
     def unknown_hosts(self, hosts: Sequence[str]) -> list[str]:
         """Returns a warning for each host that is no member. It is not refused, since it may join later."""
@@ -56,7 +59,8 @@ class GrantJudge:
 
     async def namesakes(self, wanted: UnixUser) -> list[str]:
         """Returns a warning if the account has the name of a group, or of a person who logs in otherwise."""
-        rows, kind = self._people.rows, GROUP if wanted.uid is None else ENTITY
+        rows = self._people.rows
+        kind = GROUP if wanted.uid is None else ENTITY
         other = await rows.get(kind, rows.index.named(kind, wanted.name.partition("-")[2]))
         if other is None or (kind == ENTITY and not other.aliases_outside(UNIX)):
             return []
@@ -151,7 +155,8 @@ class GrantJudge:
         Rights can differ between hosts, so it judges a process of the user on each host. `found` maps each
         outcome, which is a path, its capabilities and the rule, to the hosts that have it.
         """
-        ids, found = self._ids(wanted), dict[tuple[str, tuple[str, ...], str], list[str]]()
+        ids = self._ids(wanted)
+        found = dict[tuple[str, tuple[str, ...], str], list[str]]()
         paths = dict.fromkeys([*(path for _, some in granted for path in some), *named])
         hosts = self.hosts_of(ids, rules)
         for host in hosts:

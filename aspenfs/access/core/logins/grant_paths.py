@@ -25,7 +25,8 @@ async def check_is_secret(mounts: MountTable, subject: Subject, path: str) -> No
         mount, below = found
         if mount.type == "kv" and mount.options.get("version") != "1":
             below = f"metadata/{below}".rstrip("/")
-        listed, operation = f"{mount.path}/{below}".rstrip("/"), SecretsOperation.LIST
+        listed = f"{mount.path}/{below}".rstrip("/")
+        operation = SecretsOperation.LIST
         with suppress(errors.NotFound, errors.AccessDenied, errors.InvalidArgument, errors.NotSupported):
             target = RequestTarget(mounts, (mount, below), listed, operation)
             target.decide(subject, operation, {}).require()

@@ -68,7 +68,9 @@ class Lockouts:
     def __init__(
         self, kind: str, storage: EngineStorage, clock: Clock, entropy: Entropy, tuned: Callable[[], Tuning]
     ) -> None:
-        self._storage, self._clock, self._tuned = storage, clock, tuned
+        self._storage = storage
+        self._clock = clock
+        self._tuned = tuned
         self._untuned = LockoutSettings(lockout_disable=not BY_DEFAULT[kind])
         self._digests = CredentialDigests(storage, entropy)
         self._failures: dict[str, _Failures] = {}  # by row
@@ -153,7 +155,8 @@ class Lockouts:
 
     def _counted(self, row: str) -> int:
         """Returns the number of failures on this node that still count."""
-        known, settings = self._failures.get(row), self._settings
+        known = self._failures.get(row)
+        settings = self._settings
         if known is None or known.revision != self._revision(row):
             return 0
         if known.number >= settings.lockout_threshold:

@@ -56,9 +56,13 @@ class Logins:
         cluster_name: str = "",
         issuer_has_right: HasRight = no_right,
     ) -> None:
-        self._sleep, self._issuer = sleep, f"aspenfs {cluster_name}".strip()
-        self._people, self.owners = people, LoginOwners(store, people, mounts)
-        self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
+        self._sleep = sleep
+        self._issuer = f"aspenfs {cluster_name}".strip()
+        self._people = people
+        self.owners = LoginOwners(store, people, mounts)
+        self._mounts = mounts
+        self._tokens = tokens
+        self._failures = FailedLogins(clock)
         self.invitations = Invitations(mounts, people, tokens.rows, issuer_has_right, self._issuer)
 
     async def attempt(
@@ -125,7 +129,8 @@ class Logins:
     ) -> SecretsResponse:
         """Logs in, or changes the second factor. Without a code that it needs, it returns a challenge."""
         code = fields.text(request.data, "code", "")
-        login, factors = await users.login(request), users.factors
+        login = await users.login(request)
+        factors = users.factors
         auth = await self._admit(entry, mount, login, request.caller.remote)
         if request.path == "second-factor/remove" and factors.is_required:
             raise errors.InvalidArgument("a second factor is required, so you can only replace yours")
@@ -154,7 +159,8 @@ class Logins:
     ) -> SecretsResponse:
         """Checks the answer to a challenge. Only sys/mfa/validate also logs in."""
         begun, code = challenge.read_answer(request.data)
-        login, data = await users.resume(begun), None
+        login = await users.resume(begun)
+        data = None
         auth = await self._admit(entry, mount, login, request.caller.remote)
         if begun.key:
             data = {"recovery_codes": await users.factors.enroll(login, begun, code)}
@@ -232,10 +238,8 @@ class Logins:
         found = await self._mounts.find(token.path)
         if found is None or found[0].type not in METHODS:
             raise errors.InvalidArgument("the auth method of this token is gone: log in again")
-        parameters, person = (
-            await self._method(found[0]).renew(token, caller),
-            await self._people.of_token(token),
-        )
+        parameters = await self._method(found[0]).renew(token, caller)
+        person = await self._people.of_token(token)
         if person.id and not await self.owners.has_login(person.id, found[0]):
             raise errors.InvalidArgument("the login of this token was deleted or unlinked: log in again")
         return _limits(parameters)
@@ -262,7 +266,8 @@ class Logins:
 
 def described(login: Login, mount: EngineMount) -> JSON:
     """Returns the description of a login's token, from which `Tokens.login` creates it."""
-    parameters, name = login.parameters, mount.path.removeprefix("auth/").replace("/", "-")
+    parameters = login.parameters
+    name = mount.path.removeprefix("auth/").replace("/", "-")
     return {
         **_limits(parameters),
         "policies": parameters.token_policies,

@@ -144,7 +144,8 @@ class LoginRefusal(errors.InvalidArgument):
 
     def __init__(self, cause: str, login: Login | None = None, answer: str = "") -> None:
         super().__init__(cause)
-        self.login, self.answer = login, answer
+        self.login = login
+        self.answer = answer
 
 
 class AuthMethod(SecretsEngine, Protocol):

@@ -45,7 +45,9 @@ class _Factor(NamedTuple):
 
     def after(self, code: str, now_s: int) -> "_Factor | None":
         """Returns the factor without this code, or None if that is not valid. Clocks may differ by a step."""
-        digest, codes, now = _digest(code), HOTP(b32decode(self.key), 6, SHA1()), now_s // STEP_S
+        digest = _digest(code)
+        codes = HOTP(b32decode(self.key), 6, SHA1())
+        now = now_s // STEP_S
         for step in (now + 1, now, now - 1):
             if step > self.step and hmac.compare_digest(_digest(codes.generate(step).decode()), digest):
                 return self._replace(step=step)
@@ -67,7 +69,9 @@ def is_key(text: str) -> bool:
 
 class SecondFactors:
     def __init__(self, context: MethodContext, lockouts: Lockouts) -> None:
-        self._context, self._storage, self._lockouts = context, context.storage, lockouts
+        self._context = context
+        self._storage = context.storage
+        self._lockouts = lockouts
         self._signing_key = StoredRandomKey(context.storage, context.entropy, "challenge-key")
 
     @property
@@ -187,7 +191,8 @@ class SecondFactors:
         return (_Factor(**json.loads(entry.value)), entry.revision) if entry else (None, 0)
 
     async def _write(self, login: Login, factor: _Factor, revision: int) -> None:
-        row, value = _row(login.alias), json.dumps(factor._asdict()).encode()
+        row = _row(login.alias)
+        value = json.dumps(factor._asdict()).encode()
         await self._storage.commit({row: value}, {row: revision, f"user/{login.alias}": login.revision})
 
 

@@ -58,13 +58,17 @@ class SecretIds:
         tuned: Callable[[], Tuning],
     ) -> None:
         self._tuned = tuned
-        self._storage, self._clock, self._entropy, self._digests = storage, clock, entropy, digests
+        self._storage = storage
+        self._clock = clock
+        self._entropy = entropy
+        self._digests = digests
 
     async def handle(self, role: str, most: SecretId, path: str, request: SecretsRequest) -> SecretsResponse:
         """Handles the secret ID paths below `role/NAME/`. `most` holds the role's limits for its
         secret IDs.
         """
-        operation, data = request.operation, request.data
+        operation = request.operation
+        data = request.data
         if operation is SecretsOperation.LIST and path.rstrip("/") == "secret-id":
             return names.listed(self._storage.names(f"secret-accessor/{role}/"))
         if operation not in (*_WRITES, SecretsOperation.DELETE):
@@ -148,8 +152,10 @@ class SecretIds:
         return entry.value.decode()
 
     async def _add(self, role: str, most: SecretId, request: SecretsRequest, shown: str) -> SecretsResponse:
-        now, data = self._clock.time_ns(), request.data
-        uses, ttl_s = fields.integer(data, "num_uses", most.uses), fields.duration_s(data, "ttl", most.ttl_s)
+        now = self._clock.time_ns()
+        data = request.data
+        uses = fields.integer(data, "num_uses", most.uses)
+        ttl_s = fields.duration_s(data, "ttl", most.ttl_s)
         if uses < 0 or (most.uses and not 0 < uses <= most.uses):
             raise errors.InvalidArgument("num_uses cannot be higher than the role's secret_id_num_uses")
         if most.ttl_s and not 0 < ttl_s <= most.ttl_s:

@@ -57,8 +57,12 @@ class UserGrants:
     ) -> None:
         self._ranked = ranked
         self._mounts = mounts
-        self._users, self._user_rows, self._judge = users, user_rows, judge
-        self._store, self._policies, self._policy_rows = store, policies, policy_rows
+        self._users = users
+        self._user_rows = user_rows
+        self._judge = judge
+        self._store = store
+        self._policies = policies
+        self._policy_rows = policy_rows
 
     async def exists(self, path: str) -> bool:
         return await self._users.exists(path)
@@ -78,7 +82,8 @@ class UserGrants:
             and not await IdentityIndex(self._store).reaches(NAMED_GRANTS)
         ):
             data = {**data, "account": ""}
-        subject, retry = Subject(request.caller, await self._policies.acl(request.caller)), Retry()
+        subject = Subject(request.caller, await self._policies.acl(request.caller))
+        retry = Retry()
         for path in fields.texts(data, "secrets"):
             await check_is_secret(self._mounts, subject, path)
         data = {name: value for name, value in data.items() if name != "secrets"}
@@ -153,7 +158,8 @@ class UserGrants:
         warnings: list[str] = []
         rows: dict[str, bytes | None] = {}
         for name, rule in draft.changed.items():
-            text, former = draft.texts[name], draft.former.get(name)
+            text = draft.texts[name]
+            former = draft.former.get(name)
             action = SecretsOperation.UPDATE if text else SecretsOperation.DELETE
             decide(subject, action, f"sys/policies/acl/{name}", data={"policy": text}).require()
             rows |= self._policies.rows(name, text) if text else {ROWS + name: None}
@@ -195,7 +201,8 @@ class GrantDraft:
         is_taken: Callable[[str], bool],
         form: GrantForm = RELEASED,
     ) -> None:
-        verb, name = min(data.keys() & _VERBS), names.checked(name, "user name")
+        verb = min(data.keys() & _VERBS)
+        name = names.checked(name, "user name")
         if other := data.keys() - {verb, "write", "uid", "gid", "hosts", "account"}:
             raise errors.InvalidArgument(f"{min(other)}: {verb} goes with uid or gid, hosts and write")
         wanted = changed_rule(UnixUser(name=name), {key: data[key] for key in data.keys() - {verb, "write"}})
@@ -205,7 +212,10 @@ class GrantDraft:
             )
         if not wanted.hosts or not all(wanted.hosts):
             raise errors.InvalidArgument("hosts: needs the names of hosts, or *")
-        self.wanted, self.verb, self._data, self._is_taken = wanted, verb, data, is_taken
+        self.wanted = wanted
+        self.verb = verb
+        self._data = data
+        self._is_taken = is_taken
         self.paths = fields.texts(data, verb)
         self.form = form
         self.lines = form.lines(self.paths, writes=fields.boolean(data, "write"))
@@ -228,7 +238,8 @@ class GrantDraft:
 
     def _rules(self) -> list[UnixUser]:
         """Returns the rules for the number, without those that are bound to another name than the given."""
-        ids, account = self.wanted.ids, self.wanted.account
+        ids = self.wanted.ids
+        account = self.wanted.account
         return [
             rule
             for rule in self.after()
@@ -305,13 +316,15 @@ class GrantDraft:
     def _add(self, grant: UnixUser, lines: Sequence[GrantLine]) -> None:
         text = self.texts.get(grant.name) or self._denials
         if (longer := grant_texts.with_lines(text, lines)) != text:
-            self.texts[grant.name], self.changed[grant.name] = longer, grant
+            self.texts[grant.name] = longer
+            self.changed[grant.name] = grant
 
     def _new(self, hosts: Sequence[str]) -> UnixUser:
         """Returns a grant under a free name: a policy that has lost its rule must not come back with it."""
         if len(self.former) >= USERS_MAX:
             raise errors.InvalidArgument(f"there are {USERS_MAX} users, more may not be")
-        name, numbers = self.wanted.name, count(2)
+        name = self.wanted.name
+        numbers = count(2)
         while name in self.former or name in self.changed or self._is_taken(name):
             name = names.checked(f"{self.wanted.name}.grant-{next(numbers)}", "user name")
         return replace(self.wanted, name=name, policies=[name], hosts=sorted({*hosts}))
@@ -382,7 +395,8 @@ class GrantDraft:
 
     def _remove(self, grant: UnixUser, paths: Sequence[str]) -> None:
         text = grant_texts.without_paths(grant.name, self.texts[grant.name], paths)
-        self.texts[grant.name], self.changed[grant.name] = text, grant
+        self.texts[grant.name] = text
+        self.changed[grant.name] = grant
 
     def described(self) -> Iterator[JSON]:
         """Yields the hosts of each rule, the capabilities of its grant by path, and its other policies."""

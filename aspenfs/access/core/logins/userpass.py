@@ -119,7 +119,8 @@ class PasswordUsers:
     """The engine of a userpass mount."""
 
     def __init__(self, context: MethodContext) -> None:
-        self._context, self._storage = context, context.storage
+        self._context = context
+        self._storage = context.storage
         self.lockouts = Lockouts("userpass", context.storage, context.clock, context.entropy, context.tuned)
         self.factors = SecondFactors(context, self.lockouts)
         self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)
@@ -128,7 +129,8 @@ class PasswordUsers:
     async def login(self, request: SecretsRequest) -> Login:
         """Verifies the password. The caller must ask for a code if the result `needs_code`."""
         name = request.path.partition("login/")[2] or fields.text(request.data, "username", "")
-        name, password = name.lower().encode(errors="replace").decode(), _password(request.data)
+        name = name.lower().encode(errors="replace").decode()
+        password = _password(request.data)
         user, _ = await self._read(name)
         hashed = user.hashed if user is not None else _DECOY
         is_right = await self._context.login_work(partial(is_password, password, hashed))
@@ -182,7 +184,8 @@ class PasswordUsers:
 
         Any other password drops it. So each guess costs a login, with its hash, limit and lockout.
         """
-        proof, kept = await self._proof(name, password), self._kept.get(name)
+        proof = await self._proof(name, password)
+        kept = self._kept.get(name)
         if kept is not None and proof and hmac.compare_digest(kept[0], proof):
             return kept[1]
         self._kept.drop(name)
@@ -190,7 +193,8 @@ class PasswordUsers:
 
     async def keep_token(self, name: str, password: str, login: Callable[[], Awaitable[str]]) -> str:
         """Returns the token from `login`, and keeps it in memory, for clients that repeat the password."""
-        proof, token = await self._proof(name, password), await login()
+        proof = await self._proof(name, password)
+        token = await login()
         return self._kept.keep(name, (proof, token))[1]
 
     async def _proof(self, name: str, password: str) -> bytes:
@@ -250,7 +254,8 @@ class PasswordUsers:
 
         Returns whether the user had one.
         """
-        row, retry = f"user/{name}", Retry()
+        row = f"user/{name}"
+        retry = Retry()
         while retry.attempt():
             former, revision = await self._read(name)
             if former is None:
@@ -326,7 +331,10 @@ class PasswordUsers:
 
     async def _write(self, name: str, below: str, request: SecretsRequest) -> SecretsResponse:
         """Creates or changes a user. The request's route has let only its own fields pass."""
-        context, data, hashed, retry = self._context, request.data, "", Retry()
+        context = self._context
+        data = request.data
+        hashed = ""
+        retry = Retry()
         first = (await self._read(name))[0] or PasswordUser()
         if below == "password" or data.get("password") not in (None, ""):
             salt = context.entropy.random_bytes(_SALT_BYTES)
@@ -344,7 +352,8 @@ class PasswordUsers:
             user = replace(user, hashed=hashed or user.hashed)
             if not user.hashed:
                 raise errors.InvalidArgument("missing password")
-            warnings, row = user.check(context.tuned(), former), f"user/{name}"
+            warnings = user.check(context.tuned(), former)
+            row = f"user/{name}"
             if hashed and _password(data).endswith((b"\n", b"\r")):
                 warnings = [
                     *warnings,

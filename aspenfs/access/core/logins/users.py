@@ -115,7 +115,8 @@ class UnixUsers:
     """The engine of auth/unix. It caches all rules, because `identify` runs for each open(2)."""
 
     def __init__(self, storage: EngineStorage, look_up: LookUp = no_names) -> None:
-        self._storage, self._look_up = storage, look_up
+        self._storage = storage
+        self._look_up = look_up
         self._revision = -1
         self._users: dict[str, UnixUser] = {}
         self._by_ids: dict[tuple[int | None, int | None], dict[str, UnixUser]] = {}

@@ -75,7 +75,8 @@ class Denials:
     """
 
     def __init__(self, store: Store, opened: Callable[[], UnsealedCore]) -> None:
-        self._store, self._opened = store, opened
+        self._store = store
+        self._opened = opened
         self._rules: dict[bytes, tuple[int, _Rules]] = {}  # by the key of a policy, with its revision
         self._sources: dict[bytes, int] = {ROWS: -1}  # the revisions of the rows that were last copied
 
@@ -100,7 +101,8 @@ class Denials:
 
     async def publish(self) -> None:
         """Makes the rows agree with the changes that this node has applied. Raises Sealed."""
-        store, retry = self._store, Retry("policies are changed by too many at once: try again")
+        store = self._store
+        retry = Retry("policies are changed by too many at once: try again")
         while retry.attempt():
             revisions = self._revisions()
             if _without(revisions, _MARKS - self._sources.keys()) == self._sources:
@@ -123,13 +125,15 @@ class Denials:
         """Yields the changes in parts that fit into a commit. Deletions come last, so no `deny` lapses."""
         stored = {key: row.value for key, row in self._store.range(ROWS + b"\0", prefix_end(ROWS))}
         changed = [key for key in {**wanted, **stored} if wanted.get(key) != stored.get(key)]
-        part, size = list[Operation](), 0
+        part = list[Operation]()
+        size = 0
         for key in changed:
             part.append(put(key, wanted[key]) if key in wanted else delete(key))
             size += len(wanted.get(key, b""))
             if key == changed[-1] or len(part) == limits.TXN_OPS_MAX // 2 or size > limits.MIB // 4:
                 yield part
-                part, size = [], 0
+                part = []
+                size = 0
 
 
 def _without(revisions: Mapping[bytes, int], keys: frozenset[bytes]) -> dict[bytes, int]:

@@ -66,12 +66,14 @@ def refuse(line: int, cause: str) -> NoReturn:
 
 
 def _tokens(text: str) -> Iterator[_Token]:
-    position, line = 0, 1
+    position = 0
+    line = 1
     while position < len(text):
         match = _TOKEN.match(text, position)
         if match is None:
             refuse(line, _cause(text[position : position + 40]))
-        kind, token = str(match.lastgroup), match[0]
+        kind = str(match.lastgroup)
+        token = match[0]
         if kind != "skip":
             yield _Token(kind, token, line)
         line += len(_LINE_END.findall(token))
@@ -92,7 +94,8 @@ def _cause(rest: str) -> str:
 
 class _Reader:
     def __init__(self, tokens: Iterator[_Token]) -> None:
-        self._tokens, self._next = tokens, next(tokens)
+        self._tokens = tokens
+        self._next = next(tokens)
         self._assign = "="  # ':' in JSON
 
     def _peek(self) -> str:

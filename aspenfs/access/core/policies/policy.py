@@ -127,7 +127,8 @@ class Acl:
         policies, known = tuple(policies), dict(values)
         self.is_root = any(policy.name == "root" for policy in policies)
         self.limit = None if self.is_root else limit
-        self._wild, self._granting = _new_node(), _new_node()
+        self._wild = _new_node()
+        self._granting = _new_node()
         self._ranks: dict[str, int] = {}
         merged: dict[str, AclRule] = {}
         self._sources: dict[str, list[tuple[str, int]]] = {}  # by path: policies and their capabilities
@@ -417,7 +418,8 @@ class Acl:
         rule = self._exact.get(bare + "/") or self._exact.get(bare)
         if rule is not None:
             return rule
-        inner, outer = self._match(bare + "/"), self._match(bare)
+        inner = self._match(bare + "/")
+        outer = self._match(bare)
         return inner if outer is None or (inner is not None and inner.allows & DENY) else outer
 
     @staticmethod

@@ -56,8 +56,10 @@ class PolicyStore:
     ) -> None:
         self._require_additive = require_additive
         self._present_path = present_path
-        self._work, self._jobs = work, dict[Hashable, Callable[[], Any]]()
-        self._storage, self._takes_new_syntax = storage, takes_new_syntax
+        self._work = work
+        self._jobs = dict[Hashable, Callable[[], Any]]()
+        self._storage = storage
+        self._takes_new_syntax = takes_new_syntax
         self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)
         self._acls: Lru[Hashable, tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
 
@@ -145,7 +147,8 @@ class PolicyStore:
 
     async def acl_with(self, identity: CallerIdentity, texts: Mapping[str, str]) -> Acl:
         """Returns what `acl` would for a local user, if these policies had these texts."""
-        present, held = await self.acl(identity), (*identity.policies, *identity.person.policies)
+        present = await self.acl(identity)
+        held = (*identity.policies, *identity.person.policies)
         if present.is_root or texts.keys().isdisjoint(held):
             return present
         found, _ = await self._policies([name for name in held if name not in texts])
@@ -153,7 +156,8 @@ class PolicyStore:
         return Acl(found, identity.entity, identity.person.values, present.limit)
 
     async def _combined(self, policies: Sequence[str], identity: CallerIdentity, moves: _Moves = ()) -> Acl:
-        held, values = (*policies, *identity.person.policies), identity.person.values
+        held = (*policies, *identity.person.policies)
+        values = identity.person.values
         limit = None
         if (linked := identity.person.limit) is not None and linked.policies:
             limit = await self._combined((), CallerIdentity(name="", entity=linked.name, person=linked))
@@ -185,14 +189,18 @@ class PolicyStore:
 
     async def _policies(self, names: Sequence[str]) -> tuple[list[AclPolicy], list[int]]:
         """Returns those of the named policies that exist, and the revision at which each name was read."""
-        found, revisions, parsed_bytes = [], [], 0
+        found = []
+        revisions = []
+        parsed_bytes = 0
         for name in names:
-            revision, known = self._revision(name), self._parsed.get(name)
+            revision = self._revision(name)
+            known = self._parsed.get(name)
             revisions.append(revision)
             if known is not None and known[0] == revision:
                 found.append(known[1])
             elif (text := await self.text(name)) is not None:
-                parse, parsed_bytes = partial(_parse_stored, name, text), parsed_bytes + len(text)
+                parse = partial(_parse_stored, name, text)
+                parsed_bytes = parsed_bytes + len(text)
                 policy = (
                     await self._once((name, text), parse) if parsed_bytes > _INLINE_BYTES_MAX else parse()
                 )

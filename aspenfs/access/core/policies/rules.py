@@ -30,7 +30,8 @@ _LEGACY: Final = {  # `policy = "write"`, from before there were capabilities
 }
 _TEMPLATE: Final = re.compile(r"\{\{\s*(.*?)\s*\}\}", re.DOTALL)
 _BARE_CR: Final = re.compile(r"\r(?!\n)")
-_NAME, _ID = "identity.entity.name", "identity.entity.id"
+_NAME = "identity.entity.name"
+_ID = "identity.entity.id"
 WITHHELD: Final = "withheld:"  # before a template, among a caller's values (`identity/reused_names.py`)
 _KNOWN: Final = re.compile(
     r"identity\.(entity|entity\.aliases\.[^.]+|groups\.(ids|names)\..+?)\.(id|name|metadata\..+)"

@@ -30,7 +30,9 @@ class ClusterUnseal:
         removed_since_ca: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self.removed_since_ca = removed_since_ca  # these could pose as a member
-        self._seal, self._peers, self.names = seal, peers, names
+        self._seal = seal
+        self._peers = peers
+        self.names = names
         self.on_unsealed: list[Callable[[str], None]] = []  # they get the member that sent the last share
         peers.handle(KIND, self._answer)
         peers.handle(RECIPIENT, lambda sender, body: seal.recipient())
@@ -63,7 +65,8 @@ class ClusterUnseal:
 
     async def recipients(self) -> tuple[Sequence[str], Mapping[str, str]]:
         """Returns the recipients of the other unsealed members, and by name why the rest gave none."""
-        found, missed = [], {}
+        found = []
+        missed = {}
         for node, name in sorted(self.names().items()):
             try:
                 found.append(str(await self._peers.request(node, RECIPIENT, None, timeout_s=_ANSWER_S)))

@@ -195,7 +195,8 @@ class KeyHolder:
     def open_root(self, root: bytes, keyring: bytes) -> None:
         """Unseals with the plain root key. Raises AccessDenied if it does not decrypt `keyring`."""
         opened = Keyring.open(keyring, root)
-        self._root, self._keyring = root, opened
+        self._root = root
+        self._keyring = opened
 
     def wrap_root(self, recipient: str) -> bytes:
         """Returns the root key encrypted for an age recipient, whose identity can then unseal

@@ -64,7 +64,8 @@ class SealConfig(NamedTuple):
 
 class ShareSets:
     def __init__(self, store: Store, inherited: dict[str, Any]) -> None:
-        self._store, self._inherited = store, inherited
+        self._store = store
+        self._inherited = inherited
         self._config: tuple[int, SealConfig] | None = None
 
     @property
@@ -95,7 +96,8 @@ class ShareSets:
         """Returns the spare set if it has this `role` and was written for the current set. A rekey by 0.2.0
         leaves a stale row.
         """
-        row, config = self._store.get(SPARE), self.config
+        row = self._store.get(SPARE)
+        config = self.config
         if row is None or config is None:
             return None
         found, beside, spare = msgpack.unpackb(row.value)
@@ -142,7 +144,8 @@ class ShareSets:
             await self._store.barrier()
 
     def _settling(self, root: bytes, is_shown: bool) -> Sequence[Operation]:
-        config, spare = self.needed(), self.next
+        config = self.needed()
+        spare = self.next
         if spare is not None and spare.root == root:
             former = delete(SPARE) if is_shown else _put_spare("former", root, config.current)
             return put_config(config.opened_by(spare)), former

@@ -107,7 +107,10 @@ class Seal:
         entropy: Entropy,
         inherited: dict[str, Any] | None = None,
     ) -> None:
-        self._store, self.keys, self._clock, self._entropy = store, keys, clock, entropy
+        self._store = store
+        self.keys = keys
+        self._clock = clock
+        self._entropy = entropy
         self._inherited = {} if inherited is None else inherited
         self.sets = ShareSets(store, self._inherited)
         self.takeover: Signal | None = None  # requests wait for it, while a successor opens the secrets
@@ -172,7 +175,8 @@ class Seal:
         is_vacant = init_state.is_vacant(store)
         conditions = init_state.still_vacant(store) if is_vacant else init_state.still_unused(store)
         check_shares(shares, threshold)
-        realm, is_made = self._entropy.random_bytes(REALM_BYTES), False
+        realm = self._entropy.random_bytes(REALM_BYTES)
+        is_made = False
         self._is_initializing = True
         try:
             if self.keys.term:
@@ -198,8 +202,10 @@ class Seal:
 
     async def init_by_file(self, path: str) -> Mapping[str, Any]:
         """Initializes the secrets with the unseal key in a SOPS file. Returns the other parts of the file."""
-        conditions, realm = init_state.still_vacant(self._store), self._entropy.random_bytes(REALM_BYTES)
-        is_made, self._is_initializing = False, True
+        conditions = init_state.still_vacant(self._store)
+        realm = self._entropy.random_bytes(REALM_BYTES)
+        is_made = False
+        self._is_initializing = True
         try:
             (_, root, keyring), others = await self.keys.ask("found_by_file", path)
             await self._found(conditions, realm, ShareSet(1, 1, root), keyring, init_state.DONE)
@@ -249,7 +255,8 @@ class Seal:
     async def unseal(self, share: bytes) -> None:
         """Submits one key share. The node is unsealed when the threshold is reached."""
         self._check_member()
-        chosen, ring = self.sets.set_of(share), self._store.get(KEYRING)
+        chosen = self.sets.set_of(share)
+        ring = self._store.get(KEYRING)
         assert ring is not None
         if self.keys.term:
             return
@@ -272,7 +279,8 @@ class Seal:
         await self._use_file("check_file", path)
 
     async def _use_file(self, method: str, path: str) -> None:
-        config, ring = self.needed(), self._store.get(KEYRING)
+        config = self.needed()
+        ring = self._store.get(KEYRING)
         assert ring is not None
         await self.keys.ask(method, path, config.root, list(config.wraps.values()), ring.value)
 
@@ -282,7 +290,8 @@ class Seal:
         """
         if self._is_removed:  # since the unseal began
             await self.seal(by_request=True)
-        self._keyring_at, self.is_outdated = 0, False
+        self._keyring_at = 0
+        self.is_outdated = False
         await self.refresh()
         self._inherited[_STATE] = _OPEN
         for callback in self.on_unsealed:
@@ -484,7 +493,8 @@ class Seal:
         """
         store = self._store
         await self.refresh()
-        config, same = self.needed(), (*self.guards, unchanged(store, SEAL), unchanged(store, SPARE))
+        config = self.needed()
+        same = (*self.guards, unchanged(store, SEAL), unchanged(store, SPARE))
         await self.keys.ask("check_set", current, self.sets.set_of(current[0]).root)
         (_, root, keyring), wraps, for_members = await self.keys.ask(
             "replaced", new, check, config.root, openers, members
@@ -524,7 +534,8 @@ class Seal:
 
     def status(self) -> Mapping[str, Any]:
         """Returns the fields of Vault's sys/seal-status."""
-        config, spare = self.config, self.sets.next
+        config = self.config
+        spare = self.sets.next
         shown = spare if spare is not None and spare.root == self._offered_root else config
         return {
             "type": "shamir",

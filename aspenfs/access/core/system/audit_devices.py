@@ -38,7 +38,8 @@ async def handle_device(
             raise errors.InvalidArgument("the audit trail cannot be turned off")
         await opened.audit_devices.change(name, None)
         return DONE
-    paths, description = _paths(request.data), fields.text(request.data, "description", "")
+    paths = _paths(request.data)
+    description = fields.text(request.data, "description", "")
     if name == DEVICE:
         _check_same(audit, paths, description)
         return DONE

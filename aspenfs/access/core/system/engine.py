@@ -56,8 +56,13 @@ class SystemEngine:
         close: Callable[[], Awaitable[None]],
     ) -> None:
         """`opened` raises Sealed while this node is sealed; `close` seals it."""
-        self._seal, self._status, self._audit, self._members = seal, status, audit, members
-        self._store, self._opened, self._close = store, opened, close
+        self._seal = seal
+        self._status = status
+        self._audit = audit
+        self._members = members
+        self._store = store
+        self._opened = opened
+        self._close = close
         self._rekey_handler = RekeyHandler(seal, entropy, opened)
         self._root_key = RootKeyHandler(store, seal, members)
 
@@ -90,7 +95,8 @@ class SystemEngine:
         """Handles sys/unseal. With the field `cluster`, which Vault lacks, the share also goes to the other
         members.
         """
-        seal, told = self._seal, {}
+        seal = self._seal
+        told = {}
         if fields.boolean(data, "reset"):
             await seal.keys.ask("forget_shares")
             return SecretsResponse(data=self._status.seal())
@@ -130,7 +136,9 @@ class SystemEngine:
             raise no_route(f"sys/{request.path}")
         if found.route in routes.KEY_SHARE_ROUTES:
             return await self._rekey_handler.handle(request)
-        opened, data, name = self._opened(), request.data, "".join(found.parameters.values())
+        opened = self._opened()
+        data = request.data
+        name = "".join(found.parameters.values())
         match found.route.path.removeprefix("sys/"):
             case "seal":
                 await self._close()
@@ -224,7 +232,8 @@ async def _policy(opened: UnsealedCore, request: SecretsRequest, name: str) -> S
     if request.operation is SecretsOperation.DELETE:
         await policies.delete(name)
         return DONE
-    text, older = fields.text(request.data, "policy", ""), fields.text(request.data, "rules", "")
+    text = fields.text(request.data, "policy", "")
+    older = fields.text(request.data, "rules", "")
     if not text and request.data.get("rules") is None:
         raise errors.InvalidArgument("missing policy: send its text, or delete it")
     await policies.write(name, rules.decoded(text or older))
@@ -239,7 +248,8 @@ async def _import_records(opened: UnsealedCore, request: SecretsRequest) -> Secr
     """Keeps texts for `aspen secrets import`. They name secrets, and decide what its --prune removes."""
     if "root" not in request.caller.policies:
         raise errors.AccessDenied("permission denied: only root has the records of imports")
-    storage, row = opened.storage_of(SYSTEM), request.path.rstrip("/")
+    storage = opened.storage_of(SYSTEM)
+    row = request.path.rstrip("/")
     if request.operation is SecretsOperation.LIST:
         return SecretsResponse(data={"keys": storage.names(f"{row}/")})
     if request.operation is SecretsOperation.READ:

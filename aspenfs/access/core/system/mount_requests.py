@@ -64,7 +64,8 @@ async def handle_mount(
 async def handle_tune(
     store: Store, opened: UnsealedCore, request: SecretsRequest, path: str
 ) -> SecretsResponse:
-    mount, data = await _existing(opened, path), request.data
+    mount = await _existing(opened, path)
+    data = request.data
     if request.operation is SecretsOperation.READ:
         shown = _show(mount)
         options = {"options": shown["options"]} if shown["options"] else {}

@@ -33,7 +33,9 @@ class RekeyHandler:
     """Handles the requests of rekeying and of root token generation, and holds the attempts in progress."""
 
     def __init__(self, seal: Seal, entropy: Entropy, opened: Callable[[], UnsealedCore]) -> None:
-        self._seal, self._entropy, self._opened = seal, entropy, opened
+        self._seal = seal
+        self._entropy = entropy
+        self._opened = opened
         self._rekey: dict[str, Any] | None = None
         self._verification: dict[str, Any] | None = None  # of a rekey whose new shares are handed out
         self._root: dict[str, Any] | None = None
@@ -44,7 +46,8 @@ class RekeyHandler:
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         """Handles a request to one of `routes.KEY_SHARE_ROUTES`."""
-        operation, data = request.operation, request.data
+        operation = request.operation
+        data = request.data
         match request.path:
             case "rekey/init":
                 return await self._begin_rekey(operation, data)
@@ -143,7 +146,9 @@ class RekeyHandler:
 
         Until that succeeds, the old shares remain valid and the new ones unseal nothing.
         """
-        attempt, keys, kind = self._verification, self._seal.keys, "rekey verification"
+        attempt = self._verification
+        keys = self._seal.keys
+        kind = "rekey verification"
         if attempt is None:
             raise errors.InvalidArgument(f"no {kind} in progress")
         new: ShareSet = attempt["new"]
@@ -152,7 +157,8 @@ class RekeyHandler:
             await keys.ask("give_up", kind)
         elif operation in _WRITES:
             _require_attempt(kind, attempt, data)
-            share, attempt["progress"] = whole_share(fields.text(data, "key")), 0
+            share = whole_share(fields.text(data, "key"))
+            attempt["progress"] = 0
             attempt["progress"] = await keys.ask("prove", kind, share, new.threshold, new.root)
             if not attempt["progress"]:
                 warnings = await self._replace(attempt["proven"], new, is_shown=True)
@@ -194,7 +200,8 @@ class RekeyHandler:
             self._root = None
             await seal.keys.ask("give_up", "generate-root")
             return DONE
-        otp, length = "", TOKEN_CHARACTERS
+        otp = ""
+        length = TOKEN_CHARACTERS
         if operation in _WRITES:
             if self._root is not None:
                 raise errors.InvalidArgument("root generation already in progress")
@@ -229,7 +236,8 @@ class RekeyHandler:
 
     def _password(self, length: int) -> str:
         """Returns `length` random letters and digits. Bytes that would cause modulo bias are skipped."""
-        count, found = len(OTP_CHARACTERS), ""
+        count = len(OTP_CHARACTERS)
+        found = ""
         while len(found) < length:
             found += "".join(
                 OTP_CHARACTERS[byte % count]

@@ -27,11 +27,14 @@ _BATCH_KEY: Final = ENTRIES + bytes.fromhex(TOKENS.storage) + batch_tokens.KEY_R
 
 class RootKeyHandler:
     def __init__(self, store: Store, seal: Seal, members: ClusterUnseal | None) -> None:
-        self._store, self._seal, self._members = store, seal, members
+        self._store = store
+        self._seal = seal
+        self._members = members
 
     def status(self) -> JSON:
         """Returns what a replacement affects. `check` is that of the last one, if its shares are current."""
-        config, last = self._seal.needed(), last_replacement(self._store)
+        config = self._seal.needed()
+        last = last_replacement(self._store)
         return {
             "replaced_time": fields.show_time(last.time_ns) if last.time_ns else None,
             "check": last.check.hex() if last.root == config.root else None,

@@ -53,7 +53,9 @@ ALONE: Final = NodeDescription()
 
 class SystemStatus:
     def __init__(self, seal: Seal, clock: Clock, node: NodeDescription) -> None:
-        self._seal, self._clock, self._node = seal, clock, node
+        self._seal = seal
+        self._clock = clock
+        self._node = node
 
     def _about(self) -> JSON:
         """Returns the version fields. As in Vault, the cluster's name and id are included only while
@@ -72,7 +74,8 @@ class SystemStatus:
         for name, code in codes.items():
             if not 200 <= code <= 599:
                 raise errors.InvalidArgument(f"{name}: {code} is not a status from 200 to 599")
-        is_initialized, is_open = self._seal.config is not None, self._seal.is_open
+        is_initialized = self._seal.config is not None
+        is_open = self._seal.is_open
         is_cut_off = is_open and not await self._node.has_majority()
         if is_open:
             status = codes["haunhealthycode" if is_cut_off else "activecode"]

@@ -31,7 +31,8 @@ class BatchTokenCipher:
     """Encrypts a token's fields into a batch token and decrypts them, with a key kept in `storage`."""
 
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
-        self._storage, self._entropy = storage, entropy
+        self._storage = storage
+        self._entropy = entropy
         self._key = StoredRandomKey(storage, entropy, KEY_ROW)
         self._row: StorageStat | None = None  # as it was before `_key` was loaded
 

@@ -17,7 +17,9 @@ class StoredRandomKey:
     """A random key in one row of an engine's storage. It is created on first use, and then cached."""
 
     def __init__(self, storage: EngineStorage, entropy: Entropy, row: str) -> None:
-        self._storage, self._entropy, self._row = storage, entropy, row
+        self._storage = storage
+        self._entropy = entropy
+        self._row = row
         self._key = b""
 
     async def get(self) -> bytes:

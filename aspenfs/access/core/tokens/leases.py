@@ -82,7 +82,10 @@ class SecretLeases:
     def __init__(
         self, storage: EngineStorage, clock: Clock, entropy: Entropy, around: LeaseEnvironment
     ) -> None:
-        self._storage, self._clock, self._entropy, self._environment = storage, clock, entropy, around
+        self._storage = storage
+        self._clock = clock
+        self._entropy = entropy
+        self._environment = around
 
     async def begin(
         self, response: SecretsResponse, mount: str, path: str, caller: CallerIdentity
@@ -94,10 +97,8 @@ class SecretLeases:
         lease = response.lease
         if lease is None or not lease.revoke or lease.id:
             return response
-        holder, tuning = (
-            await self._environment.holder(caller),
-            await self._environment.tuning(mount) or Tuning(),
-        )
+        holder = await self._environment.holder(caller)
+        tuning = await self._environment.tuning(mount) or Tuning()
         now = self._clock.time_ns()
         ttl_s = min(lease.duration_s, tuning.bound_s or lease.duration_s)
         if holder is not None and holder.expires_ns:
@@ -175,7 +176,8 @@ class SecretLeases:
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         first, _, rest = request.path.partition("/")
-        operation, data = request.operation, request.data
+        operation = request.operation
+        data = request.data
         if first == "lookup" and operation is SecretsOperation.LIST:
             return names.listed(self._storage.names(f"lease/{rest.rstrip('/')}/" if rest else "lease/"))
         if operation not in (SecretsOperation.CREATE, SecretsOperation.UPDATE):
@@ -291,7 +293,8 @@ class SecretLeases:
             pass  # its mount or the leased secret is gone
         except errors.AspenError as error:
             if isinstance(error.__cause__, errors.NotFound):  # PKI answers that with 400, as Vault does
-                patient, forced = False, True
+                patient = False
+                forced = True
             if patient:
                 return
             if not forced:

@@ -31,7 +31,9 @@ class PersonalTokens:
     """Makes, lists and revokes them. `entities` are the id of an entity and those that it has absorbed."""
 
     def __init__(self, tokens: Tokens, tuned: Tuned) -> None:
-        self._tokens, self._rows, self._tuned = tokens, tokens.rows, tuned
+        self._tokens = tokens
+        self._rows = tokens.rows
+        self._tuned = tuned
 
     async def limits(self) -> Tuning:
         return await self._tuned(PATH) or Tuning()
@@ -81,7 +83,8 @@ class PersonalTokens:
         )
         retry = Retry("too many tokens are made at once: try again")
         while retry.attempt():
-            guard, ids = self._rows.personal_guard(), self._rows.personal(entities)
+            guard = self._rows.personal_guard()
+            ids = self._rows.personal(entities)
             held = await self.of(entities)
             await self._rows.revoke(*set(ids) - {one.id for one in held})  # expired, and not yet tidied
             if any((one.token.meta or {}).get("name") == meta["name"] for one in held):

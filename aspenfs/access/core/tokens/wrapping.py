@@ -36,7 +36,9 @@ class Wrapping:
     """
 
     def __init__(self, storage: EngineStorage, clock: Clock, tokens: Tokens) -> None:
-        self._storage, self._clock, self._tokens = storage, clock, tokens
+        self._storage = storage
+        self._clock = clock
+        self._tokens = tokens
 
     async def cover(
         self, response: SecretsResponse, ttl_s: int, path: str, entity: str = "", makers: Sequence[str] = ()
@@ -164,7 +166,8 @@ def _packed(response: SecretsResponse) -> bytes:
 
 def _unpacked(row: bytes) -> SecretsResponse:
     values = exact_json.loads(row)
-    body, lease = values.pop("body"), values.pop("lease")
+    body = values.pop("body")
+    lease = values.pop("lease")
     return SecretsResponse(
         **values,
         body=b64decode(body) if body is not None else None,

@@ -56,7 +56,8 @@ class SearchedPath(NamedTuple):
         """Follows the records of `GIVING_UP` back in time. A former path counts only while it was theirs."""
         former, done = list[FormerPath](), (one for one in records if one["result"] == OK)
         for record in sorted(done, key=lambda one: one["time"], reverse=True):
-            old, time = record["path"], record["time"]
+            old = record["path"]
+            time = record["time"]
             is_ours = self._is_at(
                 _new_path(record), [*self.paths, *(one.path for one in former if not one.since)]
             )
@@ -86,7 +87,8 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
         return SearchedPath(paths, recorded, is_in_forge=True)
     if subject is None:
         raise core.seal.refusal()
-    opened, path = core.opened(), {"secrets": below, "kv": f"keys/{below}"}.get(top, resource)
+    opened = core.opened()
+    path = {"secrets": below, "kv": f"keys/{below}"}.get(top, resource)
     is_folder = path.endswith(("/", "/*")) or top == "topics"
     paths = [path := path.removesuffix("/*").rstrip("/")]
     exists = False
@@ -94,11 +96,9 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
         mount, name = found
         has_versions = mount.options.get("version") != "1"
         paths = versioned_paths(mount.path, name) if has_versions else paths
-        engine, data, listing = (
-            opened.mounts.engine(mount),
-            "data/" if has_versions else "",
-            "metadata/" if has_versions else "",
-        )
+        engine = opened.mounts.engine(mount)
+        data = "data/" if has_versions else ""
+        listing = "metadata/" if has_versions else ""
         with suppress(errors.NotFound):
             if not await engine.exists(data + name):
                 await engine.handle(SecretsRequest(SecretsOperation.LIST, listing + name))

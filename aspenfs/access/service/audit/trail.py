@@ -72,25 +72,32 @@ class AuditTrail:
         files_max: int = AUDIT_FILES_MAX,
         name: str = SECRETS,
     ) -> None:
-        self._name, self._loss = name, ""
+        self._name = name
+        self._loss = ""
         self._label = "" if name == SECRETS else f',"trail":"{name}"'
         self._encrypted: set[int] = set()  # the `hash` of each HMAC whose path the current file has
-        self._directory, self._clock, self._heads = directory, clock, heads
-        self._file_bytes, self._files_max = file_bytes, files_max
+        self._directory = directory
+        self._clock = clock
+        self._heads = heads
+        self._file_bytes = file_bytes
+        self._files_max = files_max
         self.condenser = Condenser(directory, heads.of_condensed(), file_bytes * files_max)
         self._file = -1
         self._size = 0
         self._replaced: list[int] = []  # files that are full, and not on disk yet
         self._failed = ""  # why the current file gets no more records
-        self._link, self._first = ChainLink(), 1
+        self._link = ChainLink()
+        self._first = 1
         self.synced = self._published = TrailHead(ChainLink(), 1)
         self._written = trio.Event()
         # For `copies.py`: the records since the last sync, those of earlier syncs, and its failures.
         self._uncopied: list[bytes] = []
         self._to_copy, self.batches = trio.open_memory_channel[bytes](_BATCHES_MAX)
         self.copy_problems: dict[str, ClusterProblem] = {}
-        self._second, self._shown = -1, ""
-        self._strangers, self._left_out = _RateLimit(), 0
+        self._second = -1
+        self._shown = ""
+        self._strangers = _RateLimit()
+        self._left_out = 0
 
     @property
     def place(self) -> str:
@@ -123,7 +130,8 @@ class AuditTrail:
         if _is_limited(access) and not self._strangers.take(self._clock.monotonic_ns()):
             self._left_out += 1
             return
-        path, encrypted = access.path, ""
+        path = access.path
+        encrypted = ""
         if isinstance(path, HashedPath) and hash(path) not in self._encrypted:
             encrypted = f',"encrypted_path":"{path.encrypted()}"'
         line, link = self._link.add(self._fields(access, encrypted))
@@ -197,7 +205,8 @@ class AuditTrail:
         """
         self._directory.parent.mkdir(mode=0o700, exist_ok=True)
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        found, known = files(self._directory), self.known()
+        found = files(self._directory)
+        known = self.known()
         self._link = known.link if known is not None else ChainLink()
         if found:
             self._first = int(found[0].stem)
@@ -209,7 +218,9 @@ class AuditTrail:
             link = read_link(tail[tail.rfind(b"\n", 0, max(whole - 1, 0)) + 1 : whole])
             if link is not None and link.record >= self._link.record:
                 os.ftruncate(descriptor, start + whole)  # a line that a loss of power has cut
-                self._file, self._size, self._link = descriptor, start + whole, link
+                self._file = descriptor
+                self._size = start + whole
+                self._link = link
                 self._written.set()  # the previous daemon may not have synced or published its last records
                 return
             os.close(descriptor)
@@ -239,7 +250,8 @@ class AuditTrail:
             self._replaced.append(self._file)
         self._file, self._size, self._link, self._failed = descriptor, len(line), link, ""
         self._encrypted.clear()
-        found, kept = files(self._directory), self._files_max
+        found = files(self._directory)
+        kept = self._files_max
         must_yield_room = self._name != SECRETS and self._free_bytes() < 3 * AUDIT_FILE_BYTES
         if must_yield_room:
             kept = min(kept, max(2, len(found) - 1))  # the rest of the disk is for the trail of secrets
@@ -291,7 +303,8 @@ class AuditTrail:
             with suppress(trio.WouldBlock):  # the numbers of a copy's records show the gap
                 self._to_copy.send_nowait(b"".join(self._uncopied))
             self._uncopied.clear()
-            head, replaced = self.head, list(self._replaced)
+            head = self.head
+            replaced = list(self._replaced)
             try:
                 await trio.to_thread.run_sync(self._sync, [*replaced, self._file])
             except OSError as error:
@@ -352,11 +365,13 @@ class _RateLimit:
     _A_SECOND: Final = 10  # the sustained rate
 
     def __init__(self) -> None:
-        self._left, self._at_ns = float(self._MOST), 0
+        self._left = float(self._MOST)
+        self._at_ns = 0
 
     def take(self, now_ns: int) -> bool:
         earned = (now_ns - self._at_ns) * self._A_SECOND / 1e9
-        self._left, self._at_ns = min(self._MOST, self._left + earned), now_ns
+        self._left = min(self._MOST, self._left + earned)
+        self._at_ns = now_ns
         if self._left < 1:
             return False
         self._left -= 1

@@ -37,7 +37,9 @@ class AutoUnseal:
     """
 
     def __init__(self, core: AccessCore, store: Store, path: str) -> None:
-        self._core, self._store, self._path = core, store, path
+        self._core = core
+        self._store = store
+        self._path = path
         self._settled = trio.Event()
         self._has_majority = False
         self._seal = core.seal
@@ -45,7 +47,8 @@ class AutoUnseal:
 
     async def run(self) -> None:
         """Tries the file until the node is unsealed in any way, or is sealed by a request."""
-        seal, self._checked = self._seal, None
+        seal = self._seal
+        self._checked = None
         with trio.move_on_after(UNSEAL_MAJORITY_S):
             await self._wait_for_majority()
         if not self._has_majority and not self._has_secrets():

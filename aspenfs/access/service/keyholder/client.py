@@ -46,7 +46,8 @@ class KeyProcess:
         self.term = self.progress = 0
         self._process: subprocess.Popen[bytes] | None = None
         self._stream: trio.SocketStream | None = None
-        self._turn, self.opening = trio.Lock(), trio.Lock()
+        self._turn = trio.Lock()
+        self.opening = trio.Lock()
         self._batch: _Batch | None = None  # its first caller waits for `_turn`, and others may join
 
     @property
@@ -101,7 +102,8 @@ class KeyProcess:
         """Makes one call. The caller must hold `_turn`."""
         passed = None
         if arguments and isinstance(arguments[0], frames.Descriptor):
-            passed, arguments = arguments[0], arguments[1:]
+            passed = arguments[0]
+            arguments = arguments[1:]
         with trio.CancelScope(shield=True):  # half an answer would be taken for the next one
             with trio.move_on_after(ANSWER_S):
                 return await self._exchange(frames.packed([method, arguments]), passed)

@@ -58,7 +58,8 @@ async def take_over(core: AccessCore, succession: Succession, unseal_file: str |
     """Opens the secrets if the previous daemon had them open: by the key that it has left, or else by
     `unseal_file`. Then it admits requests. A failure is logged.
     """
-    seal, descriptor = core.seal, succession.take(DESCRIPTOR)
+    seal = core.seal
+    descriptor = succession.take(DESCRIPTOR)
     try:
         if seal.was_open and descriptor is not None:
             with _attempt(core, "sys/takeover"):
@@ -101,7 +102,8 @@ class SecretsStartup:
     """
 
     def __init__(self, seal: Seal, unseal: AutoUnseal | None) -> None:
-        self._seal, self._unseal = seal, unseal
+        self._seal = seal
+        self._unseal = unseal
 
     @cached_property
     def _needed(self) -> AutoUnseal | None:

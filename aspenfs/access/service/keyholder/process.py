@@ -25,8 +25,10 @@ from aspenfs.access.service.keyholder import frames
 from aspenfs.access.service.keyholder.files import FileKeyHolder
 from aspenfs.host.system import SystemEntropy
 
-_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE = 1, 4
-_MCL_CURRENT, _MCL_FUTURE = 1, 2
+_PR_SET_PDEATHSIG = 1
+_PR_SET_DUMPABLE = 4
+_MCL_CURRENT = 1
+_MCL_FUTURE = 2
 _HANDOVER_FORMAT: Final = b"\x01"
 _DESCRIPTOR: Final = struct.Struct("i")
 _RIGHTS_BYTES: Final = socket.CMSG_LEN(_DESCRIPTOR.size)
@@ -95,7 +97,8 @@ class ProcessKeyHolder(FileKeyHolder):
 
 class KeyServer:
     def __init__(self, connection: socket.socket, holder: KeyHolder) -> None:
-        self._connection, self._holder = connection, holder
+        self._connection = connection
+        self._holder = holder
 
     def serve(self) -> None:
         """Handles requests one at a time until the daemon closes the socket."""
@@ -117,7 +120,9 @@ class KeyServer:
         return self._connection.recv(size, socket.MSG_WAITALL)
 
     def answer(self, method: str, arguments: Any) -> Any:
-        error, message, result = "", "", None
+        error = ""
+        message = ""
+        result = None
         try:
             assert method in METHODS
             result = getattr(self._holder, method)(*arguments)

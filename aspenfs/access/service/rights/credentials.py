@@ -26,7 +26,8 @@ _ROLES: Final = {"approle": "role", "userpass": "users", **SHARED_ROLES}
 
 async def known_users(core: AccessCore) -> set[str]:
     """Returns the users that this host lists, and the uids and @gids that entities and rules name."""
-    index, listed = IdentityIndex(core.store), await trio.to_thread.run_sync(getpwall)
+    index = IdentityIndex(core.store)
+    listed = await trio.to_thread.run_sync(getpwall)
     found = {str(uid) for uid in (core.owner, ID_MAX, *(entry.pw_uid for entry in listed))}
     found.update(index.account_of(id_) or index.name_of(id_).lower() for id_ in index.below(ENTITY))
     for rule in await core.opened().users.all() if core.seal.is_open else ():
@@ -44,7 +45,8 @@ async def all_credentials(
     found.append(Credential("anonymous", "anonymous", "no credential", core.stranger("")))
     if not core.seal.is_open:
         return found
-    opened, entities = core.opened(), list[IdentitySubject]()
+    opened = core.opened()
+    entities = list[IdentitySubject]()
     for id_ in IdentityIndex(core.store).below(ENTITY):
         await trio.lowlevel.checkpoint()
         if entity := await opened.people.rows.get(ENTITY, id_):
@@ -69,7 +71,9 @@ def token_label(token: Token) -> str:
 
 async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]:
     """Returns a stand-in for the members of each group of a provider, with the @names of its groups."""
-    opened, index, found = core.opened(), IdentityIndex(core.store), []
+    opened = core.opened()
+    index = IdentityIndex(core.store)
+    found = []
     for mount in list((await opened.mounts.table()).values()):
         for key in index.below("group-alias", mount.accessor) if mount.type in _ROLES else ():
             groups = await opened.identities.with_parents(
@@ -94,7 +98,8 @@ async def _of_token(
 ) -> Credential:
     own = "" if known.entity == "root" and "root" not in known.policies else known.entity  # it is inherited
     label += f" from {', '.join(token.cidrs)}" if token.cidrs else ""
-    holder, subject = known.person.name or own or unnamed, await core.subject_of(known)
+    holder = known.person.name or own or unnamed
+    subject = await core.subject_of(known)
     return Credential(holder, "token" if token.accessor else "login", label, subject, None, token.expires_ns)
 
 
@@ -102,7 +107,9 @@ async def _of_logins(
     core: AccessCore, mount: EngineMount, entities: Sequence[IdentitySubject]
 ) -> list[Credential]:
     """Returns the tokens that logins at an auth method would get."""
-    engine, folder, found = core.opened().mounts.engine(mount), _ROLES[mount.type], list[Credential]()
+    engine = core.opened().mounts.engine(mount)
+    folder = _ROLES[mount.type]
+    found = list[Credential]()
     is_shared = mount.type in SHARED_ROLES
     by_role: dict[str, list[str]] = {}
     for entity in entities:
@@ -133,13 +140,13 @@ async def _of_logins(
         found.append(await _of_token(core, token, known, f"login {mount.path}/{path}", unnamed))
 
     for name in (await ask(SecretsOperation.LIST, folder)).get("keys", ()):
-        path, alias_name, own = f"{folder}/{name}", name, ""
+        path = f"{folder}/{name}"
+        alias_name = name
+        own = ""
         role = await ask(SecretsOperation.READ, path)
         if mount.type == "approle":
-            alias_name, own = (
-                (await ask(SecretsOperation.READ, f"{path}/role-id")).get("role_id"),
-                f"approle:{name}",
-            )
+            alias_name = (await ask(SecretsOperation.READ, f"{path}/role-id")).get("role_id")
+            own = f"approle:{name}"
         ids = by_role.pop(alias_name, [])
         for id_ in [*ids, ""] if is_shared or not ids else ids:
             await add(path, role, id_, f"{mount.path.removeprefix('auth/')}:{name}", own)
@@ -150,7 +157,8 @@ async def _of_logins(
 
 async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[str]) -> list[Credential]:
     """Returns a credential for each local user and each set of policies that it has on `hosts`."""
-    is_open, found = core.seal.is_open, list[Credential]()
+    is_open = core.seal.is_open
+    found = list[Credential]()
     for user, name in (await trio.to_thread.run_sync(_local_users, set(named))).items():
         await trio.lowlevel.checkpoint()
         label = (
@@ -170,7 +178,8 @@ async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[st
         for host, subject in subjects.items():
             alike.setdefault((subject.identity.entity, *subject.identity.policies), []).append(host)
         for some in alike.values():
-            subject, where = subjects[some[0]], f" on {', '.join(some)}" if len(alike) > 1 else ""
+            subject = subjects[some[0]]
+            where = f" on {', '.join(some)}" if len(alike) > 1 else ""
             holder = subject.identity.person.name or name
             found.append(
                 Credential(holder, "user", label + where, subject, user if core.host() in some else None)

@@ -13,10 +13,8 @@ def open_ports(store: Store) -> list[str]:
     """Returns a warning for each member that serves etcd's API without TLS."""
     found = []
     for key, row in store.scan(ETCD_URLS, prefix_end(ETCD_URLS)):
-        url, stored = (
-            row.value.decode().split()[0],
-            store.get(manager.key_of(int(key.removeprefix(ETCD_URLS)))),
-        )
+        url = row.value.decode().split()[0]
+        stored = store.get(manager.key_of(int(key.removeprefix(ETCD_URLS))))
         member = manager.unpack(stored.value) if stored else None
         if url.startswith("http:") and not (member and member.state == "removed"):
             where = member.name if member else "this host"

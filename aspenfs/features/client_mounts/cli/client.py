@@ -206,7 +206,8 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     ]
     head: tuple[str, ...] = ("CLIENT", "EXPORT", "STATE", "MEMBER", "HOST", "ADDRESS", "FILES", "SESSION")
     if owners := {one["name"]: one["owner"] for one in found["clients"] if one.get("owner")}:
-        head, rows = (*head, "OWNER"), [(*row, owners.get(row[0], "-")) for row in rows]
+        head = (*head, "OWNER")
+        rows = [(*row, owners.get(row[0], "-")) for row in rows]
     print_table(head, sorted(rows), empty="no clients: aspen export create makes the first one")
     _warn_silent(found)
     _warn_sealed(found)

@@ -20,7 +20,8 @@ class WriteBacklog:
     """`written` has the unfinished changes by their number, each with the number of its inode."""
 
     def __init__(self, session: Session, cache: ClientCache) -> None:
-        self._session, self._cache = session, cache
+        self._session = session
+        self._cache = cache
         # An entry comes when the change arrives, and the channel removes it when the change has run.
         self.written: dict[int, int] = {}
 

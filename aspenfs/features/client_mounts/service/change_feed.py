@@ -50,17 +50,22 @@ class ChangeFeed:
     """Positions count the revisions that were listed. Those from `start` to `end` can be read."""
 
     def __init__(self, store: Store, fronts: Fronts, trees: Sequence[Tree], writers: Writers) -> None:
-        self._store, self._fronts, self._trees, self.writers = store, fronts, trees, writers
+        self._store = store
+        self._fronts = fronts
+        self._trees = trees
+        self.writers = writers
         # Maps each tree that has inotify to the feed's own translator of its events.
         self._sources = {tree: tree.inotify.for_another_reader() for tree in trees if tree.inotify}
-        self._revisions, self._weight = deque[Revision](), 0
+        self._revisions = deque[Revision]()
+        self._weight = 0
         # Maps a tree, an inode and a name to the fronts that have lately announced a change there, each with
         # its time. It is filled only while there are followers, and cleared at a gap.
         self._named: Lru[tuple[Tree, int, bytes], dict[Front | None, float]] = Lru(_EVENTS_MAX)
         self._complete_s = 0.0  # no revision after this time is missing
         self.start = self.end = 0
         self.followers: set[Follower] = set()
-        self.changed, self.lock = trio.Event(), trio.Lock()
+        self.changed = trio.Event()
+        self.lock = trio.Lock()
 
     def follow(self, follower: Follower) -> None:
         if not self._complete_s:
@@ -73,14 +78,17 @@ class ChangeFeed:
 
     def _lose_all(self) -> None:
         self.start = self.end = self.start + len(self._revisions) + 1
-        self._revisions, self._weight, self._complete_s = deque(), 0, time.monotonic()
+        self._revisions = deque()
+        self._weight = 0
+        self._complete_s = time.monotonic()
         self._named.clear()
         self.changed.set()
 
     def _observe(self, number: int, events: Sequence[Event], origin: object) -> None:
         if not self.followers:
             return
-        now_s, revisions = time.monotonic(), self._revisions
+        now_s = time.monotonic()
+        revisions = self._revisions
         weight = sum(len(row.value) for event in events for row in event[1:] if row)
         weight += len(events) * (_EVENT_BYTES_MAX // _EVENTS_MAX)
         revisions.append(Revision(number, events, origin, now_s, weight, {}, {}))
@@ -88,14 +96,16 @@ class ChangeFeed:
         while revisions and (self._weight > _EVENT_BYTES_MAX or revisions[0].at_s < now_s - _KEPT_S):
             oldest = revisions.popleft()
             self._weight -= oldest.weight
-            self._complete_s, self.start = oldest.at_s, self.start + 1
+            self._complete_s = oldest.at_s
+            self.start = self.start + 1
         self.end = max(self.start, self.end)
         self.changed.set()
 
     def _note_author(self, tree: Tree, changed: Invalidation, by: Front | None) -> None:
         ino, name = (changed.ino, ITSELF) if changed.parent is None else (changed.parent, changed.name)
         if self.followers and ino is not None:
-            now_s, former = time.monotonic(), self._named.get((tree, ino, name)) or {}
+            now_s = time.monotonic()
+            former = self._named.get((tree, ino, name)) or {}
             recent = {front: at_s for front, at_s in former.items() if at_s > now_s - _AUTHOR_S}
             self._named.keep((tree, ino, name), recent | {by: now_s})
 

@@ -72,12 +72,19 @@ class ClientChannel(PeerChannel):
     ) -> None:
         super().__init__(stream)
         self._marks = marks
-        self.session, self.attach, self.address = session, attach, address
-        self.cache, self._cursors = ClientCache(session, self.notify), Cursors()
+        self.session = session
+        self.attach = attach
+        self.address = address
+        self.cache = ClientCache(session, self.notify)
+        self._cursors = Cursors()
         self._watched = WatchedInodes(session.member.changes, self.cache, self.notify)
-        self.since_ns, self.call_count = session.member.clock.time_ns(), 0
-        self.is_idle, self.is_leaving, self.has_detached = trio.Event(), False, False
-        self._tasks, self._ended = tasks, ended
+        self.since_ns = session.member.clock.time_ns()
+        self.call_count = 0
+        self.is_idle = trio.Event()
+        self.is_leaving = False
+        self.has_detached = False
+        self._tasks = tasks
+        self._ended = ended
         self._queue: deque[WireCall] = deque()
         self._backlog = WriteBacklog(session, self.cache)
         # These calls wait to overtake writes. Each has the inodes of those writes.
@@ -93,7 +100,8 @@ class ClientChannel(PeerChannel):
         # These running calls are cut short when the connection ends (`_is_slow`).
         self._slow: set[trio.CancelScope] = set()
         self._changed = trio.Event()  # it wakes the dispatcher when the queue or the running calls change
-        self._alive_at, self._throttle = trio.current_time(), Throttle()
+        self._alive_at = trio.current_time()
+        self._throttle = Throttle()
         # The client's clock is ahead by at least this much. It is None until a ping has brought that clock.
         self.clock_ahead_s: float | None = None
         # This has the token that must be replaced, and the time at which calls stop waiting for that.
@@ -191,9 +199,11 @@ class ClientChannel(PeerChannel):
 
     def _take_call(self, call: WireCall, frame_bytes: int) -> None:
         if call.name == protocol.LOCK_WAIT:
-            weight, is_allowed = None, self._lock_waits < protocol.LOCK_WAITS_MAX
+            weight = None
+            is_allowed = self._lock_waits < protocol.LOCK_WAITS_MAX
         else:
-            weight, count = protocol.weight(call.name, call.arguments, frame_bytes), len(self._weights)
+            weight = protocol.weight(call.name, call.arguments, frame_bytes)
+            count = len(self._weights)
             is_allowed = (
                 count - self._lock_waits < protocol.CALLS_MAX and self._weight < protocol.CALL_BYTES_MAX
             )
@@ -223,7 +233,8 @@ class ClientChannel(PeerChannel):
     def _on_ping_interval(self) -> None:
         self._check_stall()
         self._check_memory()
-        self._alive_at, self._signals = trio.current_time(), 0
+        self._alive_at = trio.current_time()
+        self._signals = 0
         if not self._is_confirmed:
             self.push_now(frames.encode(PeerFrameType.PONG, (0,)))
         self._is_confirmed = False
@@ -278,7 +289,8 @@ class ClientChannel(PeerChannel):
                 continue
             call = self._queue.popleft()
             scope = self._running.setdefault(call.number, trio.CancelScope())
-            written, slot = self._marks.begin(self.session, self.notify, call), self.session.slot_for(call)
+            written = self._marks.begin(self.session, self.notify, call)
+            slot = self.session.slot_for(call)
             if call.name in protocol.ORDERED or (slot is not None and slot.is_of_handle):
                 await self._run(call, scope, written, slot)
             else:
@@ -350,7 +362,8 @@ class ClientChannel(PeerChannel):
                 outcome = frames.encode_answer(wire.number, "", (result, call.wire_entries()))
         except errors.AspenError as error:
             # An open file may keep the error, whose frames would keep the bytes of the call.
-            outcome, error.__context__ = error.with_traceback(None), None
+            outcome = error.with_traceback(None)
+            error.__context__ = None
         except Exception:
             log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
             outcome = errors.Lost("the member has failed at this call; its log has the cause")

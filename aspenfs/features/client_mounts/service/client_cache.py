@@ -60,7 +60,9 @@ class ClientCache:
     """The `Front` of one connection. `notify` sends a notice."""
 
     def __init__(self, session: Session, notify: Callable[[tuple[Any, ...]], None]) -> None:
-        self._session, self._notify, self._filesystem = session, notify, session.member.filesystem
+        self._session = session
+        self._notify = notify
+        self._filesystem = session.member.filesystem
         # Maps a number to its inode, the oldest first. An entry comes when the client is given the inode or
         # shows its ticket. It goes with the notice UNBOUND, or with the connection.
         self.known: dict[int, Known] = {}
@@ -90,7 +92,8 @@ class ClientCache:
 
     def keep(self, path: ExportPath, ino: int) -> Known:
         """Records an inode that was found below `path`, for an answer. From now on it gets notices."""
-        scope, number = self._session.scopes[path.tree], path.tree << TREE_SHIFT | ino
+        scope = self._session.scopes[path.tree]
+        number = path.tree << TREE_SHIFT | ino
         known = self.known.pop(number, None)
         self._unwanted.discard(number)
         if known is None or known.path != path:
@@ -161,7 +164,8 @@ class ClientCache:
 
     def drop_if_unused(self, path: ExportPath, ino: int) -> None:
         """Lets the tree forget an inode that a lookup has made, unless something uses it."""
-        tree, inodes = self._session.scopes[path.tree].tree, self._filesystem.inodes
+        tree = self._session.scopes[path.tree].tree
+        inodes = self._filesystem.inodes
         if path.tree != SECRETS:
             inodes.drop_if_unused(inodes.inode_of(tree, ino))
         elif (
@@ -211,7 +215,8 @@ class ClientCache:
                 known.is_kept, known.ticket = True, self._ticket(known.path, kv.describe_parked(row))
                 self._notify((Notice.TICKET, number, known.ticket))
 
-        session, kv = self._session, self._session.member.kv
+        session = self._session
+        kv = self._session.member.kv
         if session.slots is not None and session.kept is not None:
             if files and session.kept.held != session.unnamed_files():
                 await session.kept.hold(session.unnamed_files)
@@ -224,7 +229,8 @@ class ClientCache:
             with suppress(errors.AspenError):  # its client then gets ESTALE
                 await self.keep_unnamed()
             return
-        member, opened = self._session.member, filter(None, map(self.known.get, self._session.open_counts))
+        member = self._session.member
+        opened = filter(None, map(self.known.get, self._session.open_counts))
         for known in [one for one in opened if one.path.tree == KV and not one.has_left]:
             row = receipts.PREFIX + member.secrets.core.entropy.random_bytes(ID_BYTES)
             with suppress(errors.AspenError):  # its client then gets ESTALE

@@ -14,6 +14,7 @@ async def cluster_settings(resources: Resources, server: ClientServer) -> list[S
         for one in await server.registry.clients()
     ]
     for export in await server.registry.exports():
-        values, command = export.described(), f"aspen export create --replace {export.name} PATH... [OPTIONS]"
+        values = export.described()
+        command = f"aspen export create --replace {export.name} PATH... [OPTIONS]"
         found += settings_of(f"export.{values.pop('name')}", values, command)
     return found

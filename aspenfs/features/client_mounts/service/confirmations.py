@@ -24,7 +24,9 @@ class Confirmations:
     """`channels` is a view of the present connections."""
 
     def __init__(self, member: Member, channels: Collection[ClientChannel]) -> None:
-        self._member, self._channels, self._store = member, channels, member.files.tree.store
+        self._member = member
+        self._channels = channels
+        self._store = member.files.tree.store
         # Each of these functions removes one observer of the store.
         self._observers: list[Callable[[], None]] = []
         self._secrets_revision = 0
@@ -57,7 +59,8 @@ class Confirmations:
         self._secrets_revision = revision
 
     def _files_changed(self, revision: int, events: Sequence[Event], origin: object) -> None:
-        files, holders = self._member.files, self._member.filesystem.fronts.holders
+        files = self._member.files
+        holders = self._member.filesystem.fronts.holders
         for ino, times in files.access_times(events):
             for front in holders.get((files.tree, ino), ()):
                 self._access_times.setdefault(front, {})[ino] = times

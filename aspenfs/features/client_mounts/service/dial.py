@@ -90,7 +90,8 @@ async def log_in(
 
 async def log_out(address: str, fingerprints: Sequence[bytes], token: str) -> None:
     """Revokes a token. Raises like `attach`."""
-    kind, authorities = PeerFrameType.LOGOUT, await fetch_authorities(address, fingerprints)
+    kind = PeerFrameType.LOGOUT
+    authorities = await fetch_authorities(address, fingerprints)
     stream, _ = await _exchange(address, authorities, lambda stream: _greet(stream, kind, (token,), kind))
     stream.close()
 

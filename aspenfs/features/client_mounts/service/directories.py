@@ -18,7 +18,8 @@ class ExportedDirectories:
     """A `Front` that holds the directories above the paths of all connected clients, and a `Monitor`."""
 
     def __init__(self, files: FilesScope, inodes: MountInodes) -> None:
-        self._files, self._inodes = files, inodes
+        self._files = files
+        self._inodes = inodes
         # Maps an exported path to the connections that have it, for as long as there is one.
         self._clients: dict[ExportPath, set[Notify]] = {}
         # Maps each of those paths to its directory's inode, or to 0 if that is missing. `invalidate_all`
@@ -62,9 +63,12 @@ class ExportedDirectories:
             self.invalidate_all()
 
     def invalidate_all(self) -> None:
-        tree, inodes = self._files.tree, self._inodes
-        former, held = self._inos, {parent for parent, _ in self._names}
-        self._inos, self._names = {}, set()
+        tree = self._files.tree
+        inodes = self._inodes
+        former = self._inos
+        held = {parent for parent, _ in self._names}
+        self._inos = {}
+        self._names = set()
         for path, clients in self._clients.items():
             way = [tree.root, *(ino for _, _, ino in self._files.steps(path))]
             self._names.update(zip(way, path.names, strict=False))

@@ -24,7 +24,9 @@ Unlinked = Mapping[int, tuple[int, Record]]
 
 class KeptFiles:
     def __init__(self, head: Head, files: FilesScope) -> None:
-        self.head, self._orphans, self._turn = head, files.tree.orphans, trio.Lock()
+        self.head = head
+        self._orphans = files.tree.orphans
+        self._turn = trio.Lock()
         self._holder = 1 << 63 | int.from_bytes(head.key[-8:], "big")
         self.held = set(self._orphans.session.held(self._holder))
         self._prefix = prefix_of(head, b"k")
@@ -47,7 +49,8 @@ class KeptFiles:
     async def hold(self, wanted: Callable[[], set[int]]) -> None:
         """Holds exactly these open inodes of files/."""
         async with self._turn:
-            inos, before = wanted(), self.held
+            inos = wanted()
+            before = self.held
             self.held = before | inos | {0}  # after a failure, any of them may have a row
             with slots.using(slots.Slot(self.head, b"", 0, "")):
                 await self._orphans.hold_for(self._holder, inos, before - inos, self.head.lease)

@@ -38,7 +38,8 @@ log = logging.getLogger(__name__)
 
 _DUE_BELOW: Final = 1 / 3  # a login is due when this part of a token's first TTL is left
 # The pause after a failed login doubles within these bounds, and half of it is random.
-_PAUSE_S_MIN, _PAUSE_S_MAX = 2.0, 120.0
+_PAUSE_S_MIN = 2.0
+_PAUSE_S_MAX = 120.0
 _PROOF_S: Final = 10.0  # a proof that no member has answered is used again for this long
 _LOGOUT_S: Final = 3.0
 
@@ -49,8 +50,10 @@ class ClientToken:
     def __init__(self, facts: dict[str, Any]) -> None:
         self._facts = facts
         self.failure = ""  # the last login has failed with this cause
-        self.retries_at_s, self._pause_s = 0.0, _PAUSE_S_MIN
-        self._proof, self._proof_ends_at_s = "", 0.0
+        self.retries_at_s = 0.0
+        self._pause_s = _PAUSE_S_MIN
+        self._proof = ""
+        self._proof_ends_at_s = 0.0
 
     @property
     def token(self) -> str:
@@ -71,7 +74,9 @@ class ClientToken:
 
     def reset(self) -> None:
         """Ends the pause, so that the next login is tried at once."""
-        self.retries_at_s, self._pause_s, self._proof_ends_at_s = 0.0, _PAUSE_S_MIN, 0.0
+        self.retries_at_s = 0.0
+        self._pause_s = _PAUSE_S_MIN
+        self._proof_ends_at_s = 0.0
 
     def accepted(self) -> None:
         """Notes that a session has the token."""
@@ -82,7 +87,8 @@ class ClientToken:
         """Begins a pause, and returns the error to raise."""
         if cause != self.failure:
             log.info("the login has failed: %s", cause)
-        self.failure, self._proof_ends_at_s = cause, 0.0
+        self.failure = cause
+        self._proof_ends_at_s = 0.0
         self.retries_at_s = time.time() + random.uniform(self._pause_s / 2, self._pause_s)
         self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
         return errors.AccessDenied(cause)
@@ -104,7 +110,8 @@ class ClientToken:
             answer = await dial.log_in(address, authorities, request, login.certificate)
         except (errors.AccessDenied, errors.InvalidArgument, errors.Overloaded, errors.Unavailable) as error:
             raise self.failed(str(error)) from None
-        self._proof, self._proof_ends_at_s = "", 0.0
+        self._proof = ""
+        self._proof_ends_at_s = 0.0
         self._facts["token"] = answer.token, answer.ttl_s, time.time() + answer.ttl_s
         log.info("logged in method=%s ttl_s=%d", login.method, answer.ttl_s)
         return answer.is_in_use

@@ -25,7 +25,8 @@ def begin(session: Session, address: str, wire: WireCall) -> EntranceRequest:
 
 def end(session: Session, request: EntranceRequest, wire: WireCall, call: ClientCall, outcome: Any) -> None:
     """`outcome` is the call's result or error."""
-    entrances, arguments = session.member.entrances, wire.arguments
+    entrances = session.member.entrances
+    arguments = wire.arguments
     if entrances.observer is not None:
         names = [arguments.name or b"" if wire.name in _BY_NAME else b""]
         names += [arguments.new_name] if wire.name == "rename" else []

@@ -37,8 +37,10 @@ class ClientOutageReads:
 
     def __init__(self, remote: RemoteExport, mountpoint: str) -> None:
         self._mountpoint = os.path.join(os.fsencode(mountpoint), b"")
-        self._remote, self._cache = remote, remote.cache
-        self._polls, self._current_s = 0, -math.inf
+        self._remote = remote
+        self._cache = remote.cache
+        self._polls = 0
+        self._current_s = -math.inf
         self._waiting: set[trio.CancelScope] = set()  # the start of an outage cancels these waits
 
     @property
@@ -90,8 +92,10 @@ class ClientOutageReads:
 
     async def _refresh(self) -> float | None:
         """Repeats the calls whose answers are superseded, also for inodes that have taken another's name."""
-        cache, seen = self._cache, set[Answer]()
-        confirmed_s, began_s = cache.confirmed_s, cache.now_s()
+        cache = self._cache
+        seen = set[Answer]()
+        confirmed_s = cache.confirmed_s
+        began_s = cache.now_s()
         if not self._remote.export.outage_s or self._has_begun or not self._remote.link.is_connected:
             return None
         while due := [
@@ -120,7 +124,8 @@ class ClientOutageReads:
         """Looks up where a symbolic link leads. If a deploy has switched it, what was read below its former
         target is then fetched below the new one.
         """
-        table, (ino, names) = link.inode.table, self._way(link)
+        table = link.inode.table
+        ino, names = self._way(link)
         try:
             for name in names:
                 if name == b"..":
@@ -136,9 +141,11 @@ class ClientOutageReads:
     def cached_target(self, link: Answer) -> RemoteInode | None:
         if not _is_new_link(link):
             return None
-        table, (ino, names) = link.inode.table, self._way(link)
+        table = link.inode.table
+        ino, names = self._way(link)
         for name in names:
-            inode, below = table.by_ino.get(ino), table.stems.get(ino, {}).get(name)
+            inode = table.by_ino.get(ino)
+            below = table.stems.get(ino, {}).get(name)
             if name == b"..":
                 ino = table.stem_parents.get(ino) or (inode.parent if inode else 0)
             elif isinstance(below, int):
@@ -151,12 +158,15 @@ class ClientOutageReads:
 
     def _way(self, link: Answer) -> tuple[int, list[bytes]]:
         """Returns the directory at which a link's target begins, and its names; 0 if it leaves its tree."""
-        tree, ino, target = self._remote.tables[link.inode.table.tree][0], link.inode.parent, link.value
+        tree = self._remote.tables[link.inode.table.tree][0]
+        ino = link.inode.parent
+        target = link.value
         if target.startswith(self._mountpoint):
             (root, ino), target = self._remote.filesystem.inodes.root, target.removeprefix(self._mountpoint)
             if root is not tree:
                 top, _, below = target.partition(b"/")
-                ino, target = tree.root, below if top == tree.name.encode() else b"/"
+                ino = tree.root
+                target = below if top == tree.name.encode() else b"/"
         if target.startswith(b"/"):
             return 0, []
         return ino, [name for name in target.split(b"/") if name not in (b"", b".")]

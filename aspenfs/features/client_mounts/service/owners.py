@@ -40,7 +40,8 @@ async def clients_held(
 
     found = []
     for one in await registry.clients():
-        name, label = one["name"], f"the client {one['name']} of the export {one['export']}"
+        name = one["name"]
+        label = f"the client {one['name']} of the export {one['export']}"
         if (stored := await core.opened().tokens.rows.by_accessor(one["accessor"])) is None:
             continue
         if stored.token.creator in holder.ids:

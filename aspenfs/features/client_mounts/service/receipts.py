@@ -25,7 +25,8 @@ _BETWEEN_PRUNINGS: Final = TXN_OPS_MAX // 2
 
 class Receipts:
     def __init__(self, store: Store) -> None:
-        self._store, self._count = store, 0
+        self._store = store
+        self._count = 0
 
     def find(self, name: bytes) -> Receipt | None:
         row = self._store.get(_key(name))

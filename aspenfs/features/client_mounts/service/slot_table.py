@@ -32,7 +32,8 @@ _CALL_SLOTS: Final = 2 * CALLS_MAX + DOUBTS_MAX  # the slots of handles follow t
 
 async def take_over(store: Store, name: bytes, client: str, tag: int = 0) -> Head:
     """Makes or takes the table `name` for a new connection. No call of an earlier one lands after that."""
-    key, retry = HEAD_PREFIX + name, Retry()
+    key = HEAD_PREFIX + name
+    retry = Retry()
     while retry.attempt():
         if (row := store.get(key)) is None:
             await _make_room(store)
@@ -55,7 +56,8 @@ async def _make_room(store: Store) -> None:
 
 
 def heads_of(store: Store, clients: Iterable[str]) -> list[Head]:
-    names, rows = set(map(str.encode, clients)), store.scan(HEAD_PREFIX, prefix_end(HEAD_PREFIX))
+    names = set(map(str.encode, clients))
+    rows = store.scan(HEAD_PREFIX, prefix_end(HEAD_PREFIX))
     return [Head(store, key, row.mod_revision, row.lease) for key, row in rows if row.value in names]
 
 
@@ -83,7 +85,8 @@ class SlotTable:
         answered: Iterable[tuple[int, Any]],
         handles: Collection[int],
     ) -> None:
-        self.head, self._prefix = head, prefix_of(head, b"s")
+        self.head = head
+        self._prefix = prefix_of(head, b"s")
         # Maps a call's number to its name, or "" for any that returns no inode, and to its result.
         # It has the calls in doubt that have run, each until the client repeats it.
         self.done = {number: ("", result) for number, result in answered if number in doubts}

@@ -20,7 +20,9 @@ _REST_S: Final = 0.1  # checks are this far apart, since each change in the moun
 async def follow_subtree(remote: RemoteExport, subtree: str) -> None:
     """Mounts the directory that has the path now, whenever the mounted one is out of reach."""
     while True:
-        moved, pause_s, began_s = trio.Event(), math.inf, trio.current_time()
+        moved = trio.Event()
+        pause_s = math.inf
+        began_s = trio.current_time()
         remote.moved = moved.set
         try:
             if not await _is_reachable(remote):

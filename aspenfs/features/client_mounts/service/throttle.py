@@ -14,12 +14,14 @@ class Throttle:
     """`rest_s` is how long a connection must wait before it begins its next call."""
 
     def __init__(self, processor_s: Callable[[], float] = time.thread_time) -> None:
-        self._processor_s, self.rest_s = processor_s, 0.0
+        self._processor_s = processor_s
+        self.rest_s = 0.0
 
     @types.coroutine
     def run(self, call: Awaitable[Any]) -> Generator[Any, Any, Any]:
         """Awaits a call, and adds to `rest_s` for each long step. trio only sends into its coroutines."""
-        step, argument = call.__await__().send, None
+        step = call.__await__().send
+        argument = None
         while True:
             began_s = self._processor_s()
             try:

@@ -59,7 +59,9 @@ class WatchedInodes:
     """The watches of one connection. `notify` sends a notice."""
 
     def __init__(self, feed: ChangeFeed, cache: ClientCache, notify: Callable[[Any], None]) -> None:
-        self._feed, self._cache, self._notify = feed, cache, notify
+        self._feed = feed
+        self._cache = cache
+        self._notify = notify
         # Maps the client's key to its watch, from `add` until the client removes it or it is dropped.
         self._watches: dict[int, _Watch] = {}
         # Maps an inode to its own watches, and in files/ to its names in watched directories.
@@ -94,7 +96,8 @@ class WatchedInodes:
             self._forget(key)
             if len(self._watches) >= WATCHES_MAX:
                 raise errors.Overloaded(f"a client has at most {WATCHES_MAX} watches")
-            feed, is_secret = self._feed, known.path.tree == SECRETS
+            feed = self._feed
+            is_secret = known.path.tree == SECRETS
             path = source.path_of(known.ino) if has_names or is_secret else ()
             # Before the client was given the inode, that may have been outside the export.
             since = feed.position(age_s) and feed.position(min(age_s, time.monotonic() - known.given_s))
@@ -131,7 +134,9 @@ class WatchedInodes:
 
     async def writers(self, places: Sequence[tuple[int, bytes, int]]) -> list[bool]:
         """Returns whether each file may be open for writing. Each has the milliseconds since its change."""
-        names, changed_s, now_s = list[tuple[int, bytes]](), dict[int, dict[bytes, float]](), time.monotonic()
+        names = list[tuple[int, bytes]]()
+        changed_s = dict[int, dict[bytes, float]]()
+        now_s = time.monotonic()
         for key, name, age_ms in places:
             if (watch := self._watches.get(key)) is None or name not in watch.shown:
                 raise errors.Conflict("the client has yet to hear of a change")
@@ -148,7 +153,9 @@ class WatchedInodes:
         async with self._lock:
             async with feed.lock:
                 await feed.translate()
-            start, end, self._position = self._position, feed.end, feed.end
+            start = self._position
+            end = feed.end
+            self._position = feed.end
             if start < feed.start or not self._watches:
                 return self._drop(list(self._watches.values()))
             revisions = feed.since(start)[: max(0, end - start)]
@@ -177,7 +184,8 @@ class WatchedInodes:
         }
         moved = {tree for tree, _, _ in moves}
         for count, watch in enumerate(list(self._watches.values()), 1):
-            known, source = watch.known, watch.source
+            known = watch.known
+            source = watch.source
             try:
                 holds = known.number in self._cache.known
                 if holds and known.path.tree == SECRETS and source.depends_on(known.ino, keyspaces):
@@ -255,7 +263,8 @@ class WatchedInodes:
         return found
 
     def _keep(self, watch: _Watch, name: bytes, entry: Entry | None) -> None:
-        old, is_listed = watch.shown.pop(name, None), watch.source.has_links or not name
+        old = watch.shown.pop(name, None)
+        is_listed = watch.source.has_links or not name
         if old is not None:
             self._name_count -= 1
         if old is not None and is_listed:

@@ -99,7 +99,8 @@ class ReadCache:
     """`now_s` is a clock that counts sleep, and `confirmed_s` the last confirmed time on it."""
 
     def __init__(self, export: Export, now_s: Callable[[], float], *, is_strict: bool) -> None:
-        self.now_s, self._is_strict = now_s, is_strict
+        self.now_s = now_s
+        self._is_strict = is_strict
         self.outage: ClientOutage | None = None
         self.confirmed_s = self._files_confirmed_s = -math.inf
         # This has all answers, the least recently used first. One comes when its question is first kept or
@@ -203,14 +204,16 @@ class ReadCache:
         """Whether an answer holds, as far as notices have told. Each change of secrets supersedes them all,
         so their attributes decide: only the public files of a CA have no time of their own.
         """
-        inode, value = answer.inode, answer.value
+        inode = answer.inode
+        value = answer.value
         if isinstance(value, Content) and inode.table.tree == SECRETS:
             is_public = inode.attr is not None and inode.attr.mode & stat.S_IROTH
             return value.is_of(inode.attr) and not (is_public and answer.is_superseded)
         return not (answer.is_void or answer.is_superseded)
 
     def _is_current(self, answer: Answer) -> bool:
-        inode, value = answer.inode, answer.value
+        inode = answer.inode
+        value = answer.value
         if isinstance(value, Content):
             is_due = inode.table.tree == SECRETS and self.now_s() - value.at_s > SECRET_S
             if is_due or value.data is None:
@@ -237,7 +240,8 @@ class ReadCache:
 
     def usable(self, inode: RemoteInode, question: Question) -> Answer | None:
         """Returns the answer that `read` would use at once."""
-        answer, allows = self.find(inode, question), self._outlasts if self.serves_copy else self._is_current
+        answer = self.find(inode, question)
+        allows = self._outlasts if self.serves_copy else self._is_current
         return answer if answer is not None and allows(answer) else None
 
     def child(self, directory: RemoteInode, name: bytes) -> RemoteInode | None:
@@ -257,7 +261,8 @@ class ReadCache:
         """Returns the kept value if the rules allow that, or else that of `fetch`. If it `is_due`, only an
         outage saves the call.
         """
-        answer, fetched = self.find(inode, question), []
+        answer = self.find(inode, question)
+        fetched = []
         if answer is not None and not is_due and self._is_current(answer):
             return answer.value
 
@@ -297,7 +302,9 @@ class ReadCache:
         if not self.keeps(inode):
             return
         answer = self._answer(inode, question)
-        answer.value, answer.stamp, answer.is_void = value, stamp, False
+        answer.value = value
+        answer.stamp = stamp
+        answer.is_void = False
         self._weigh(answer)
         if isinstance(value, Content) and value.attr is None:
             self._void(answer, None)
@@ -335,7 +342,9 @@ class ReadCache:
         return answer
 
     def _void(self, answer: Answer, stamp: object) -> None:
-        answer.value, answer.stamp, answer.is_void = None, stamp, True
+        answer.value = None
+        answer.stamp = stamp
+        answer.is_void = True
         self._weigh(answer)
 
     def _weigh(self, answer: Answer) -> None:
@@ -343,7 +352,8 @@ class ReadCache:
         size = _ANSWER_BYTES + (len(value) if isinstance(value, bytes) else 0)
         if isinstance(value, Listing):
             size += _LISTED_NAME_BYTES * len(value.names)
-        self.size, answer.size = self.size + size - answer.size, size
+        self.size = self.size + size - answer.size
+        answer.size = size
 
     def drop(self, answer: Answer) -> None:
         if answer in self.answers:

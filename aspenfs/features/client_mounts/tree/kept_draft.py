@@ -11,8 +11,10 @@ class KeptDraft:
     """Its arguments are a member's `DraftCopy`. Only members read `versions`."""
 
     def __init__(self, content: bytes, is_changed: bool, appended_from: int | None, *versions: Any) -> None:
-        self._buffer, self.is_changed = DraftBuffer(content, DATA_BYTES_MAX), is_changed
-        self._buffer.appended_from, self._versions = appended_from, versions
+        self._buffer = DraftBuffer(content, DATA_BYTES_MAX)
+        self.is_changed = is_changed
+        self._buffer.appended_from = appended_from
+        self._versions = versions
 
     def apply(self, call: RemoteCall) -> None:
         """Repeats a write or truncation that the member has accepted."""

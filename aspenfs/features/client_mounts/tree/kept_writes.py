@@ -33,14 +33,16 @@ class KeptWrites:
         # Maps a ctime to the state that it names. `before` and `writing` add entries, which displace the
         # oldest ones.
         self._states: dict[int, _State] = {}
-        self._count, self._appended = count, 0
+        self._count = count
+        self._appended = 0
         # These are the orders of the last dropped change and the last truncation.
         self._last_dropped = self.resized_by = 0
         # All writes are appends and none has failed, so the file's size counts them.
         self._only_appends = True
 
     def add(self, call: RemoteCall) -> None:
-        data, appends = call.arguments.data, call.arguments.appends
+        data = call.arguments.data
+        appends = call.arguments.appends
         self.calls[call.order] = call, self._appended
         if appends:
             self._appended += len(data)

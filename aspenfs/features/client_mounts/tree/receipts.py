@@ -90,10 +90,12 @@ def _fetch_result(call: RemoteCall, ticket: bytes) -> None:
     """Turns a change that has run into a call that has the same answer, and changes nothing."""
     arguments: tuple[Any, ...] = ()
     if call.name in ("open", "create"):
-        handle, flags = call.arguments.handle, call.arguments.flags
+        handle = call.arguments.handle
+        flags = call.arguments.flags
         arguments = handle, flags if flags & O_DRAFT else flags & ~os.O_TRUNC, False
     call.name = "open" if arguments else "getattr"
     call.arguments = CALLS[call.name].named(((0, ticket), *arguments))
-    call.path, call.is_repeatable = (), True
+    call.path = ()
+    call.is_repeatable = True
     call.check = call.truncates_at = call.notices = None
     call.move(CallEvent.CLEARED)

@@ -16,7 +16,9 @@ class LockStatus:
     def __init__(
         self, locks: Locks, inode_of: Callable[[int], int], names: Callable[[], Mapping[int, str]]
     ) -> None:
-        self._locks, self._inode_of, self._names = locks, inode_of, names
+        self._locks = locks
+        self._inode_of = inode_of
+        self._names = names
         self._answers: Mapping[tuple[int, int], Table] = {}
         self._numbers: dict[int, int] = {}  # the inode numbers of locked keys
 

@@ -35,7 +35,8 @@ class _StreamFile(OpenFile):
     endless = True
 
     def __init__(self, stream: EventStream, position: StreamPosition, lines: bytes = b"") -> None:
-        self._stream, self._position = stream, position
+        self._stream = stream
+        self._position = position
         self._lines = bytearray(lines)
 
     def describe_privately(self) -> StreamRecord:

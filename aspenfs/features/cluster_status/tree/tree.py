@@ -116,7 +116,8 @@ def metrics(status: Status) -> str:
     """Renders the metrics in the Prometheus text exposition format, version 0.0.4. A metric's name may end in
     labels. The series of a histogram name their `family`.
     """
-    lines, family = [], ""
+    lines = []
+    family = ""
     for name, metric in (status.get("metrics") or {}).items():
         labels = ""
         if isinstance(metric, Mapping):
@@ -219,8 +220,12 @@ class ClusterTree(Tree):
         status. `fetch_locks` brings `locks` up to date with other nodes, before that file is opened.
         """
         self._fetch_locks = fetch_locks
-        self._stream, self._metrics, self.mount = stream, metrics, mount or Mount()
-        self.status, self.locks, self._time_ns = status, locks, time_ns
+        self._stream = stream
+        self._metrics = metrics
+        self.mount = mount or Mount()
+        self.status = status
+        self.locks = locks
+        self._time_ns = time_ns
         self._uid, self._gid = uid, gid
         self._began_ns = time_ns()
         self._made: dict[int, _RenderedFile] = {}
@@ -234,7 +239,8 @@ class ClusterTree(Tree):
         `grep -r` must not fail.
         """
         assert self._child is None
-        self._child_name, self._child = name, child
+        self._child_name = name
+        self._child = child
 
     def _child_of(self, ino: int) -> Subdirectory | None:
         return self._child if ino >= SUBDIRECTORY else None
@@ -283,7 +289,8 @@ class ClusterTree(Tree):
         """
         if not ROOT < ino <= ROOT + len(_NAMES):
             raise errors.Stale(ino)
-        before, now_ns = self._made.get(ino), self._time_ns()
+        before = self._made.get(ino)
+        now_ns = self._time_ns()
         name = _NAMES[ino - ROOT - 1]
         # Reading the metrics changes them, and tar relies on the size that it gets after the open.
         is_kept = name == METRICS and self.mount.is_open(ino)
@@ -390,7 +397,9 @@ class ClusterFile(OpenFile):
     keep_cache = False
 
     def __init__(self, tree: ClusterTree, ino: int, content: bytes, ended: bool = False) -> None:
-        self._tree, self._node, self._content = tree, ino, content
+        self._tree = tree
+        self._node = ino
+        self._content = content
         self._ended = ended  # it was read to its end
 
     def generated_content(self) -> bytes:

@@ -21,7 +21,8 @@ class Http2Allowance:
 
     def take(self, data: bytes) -> int:
         """Returns how many bytes of `data` are within the allowance. If that is not all, it is spent."""
-        received, start = self._received, len(self._received)
+        received = self._received
+        start = len(self._received)
         received += data[: ANONYMOUS_BYTES_MAX - start]
         while self._frame + _FRAME_HEADER_BYTES <= len(received):
             self._call_count += received[self._frame + 3] == _HEADERS

@@ -151,7 +151,8 @@ def _build_classes() -> SimpleNamespace:
         if "?" in fields:
             message.oneof_decl.add(name="choice")
         for number, field_name, marked in (text.split(":") for text in fields.split()):
-            field, kind = message.field.add(name=field_name, number=int(number)), marked.rstrip("*?")
+            field = message.field.add(name=field_name, number=int(number))
+            kind = marked.rstrip("*?")
             field.label = kinds.LABEL_REPEATED if marked.endswith("*") else kinds.LABEL_OPTIONAL
             if marked.endswith("?"):
                 field.oneof_index = 0

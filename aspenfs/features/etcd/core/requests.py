@@ -117,8 +117,10 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
                 # As in etcd, a deletion up to the end of all keys overlaps nothing.
                 new_deletes = [] if request.range_end == b"\0" else [span(request.key, request.range_end)]
             case "request_txn":
-                then, else_ = _writes(operation.request_txn.success), _writes(operation.request_txn.failure)
-                new_puts, new_deletes = then[0] | else_[0], then[1] + else_[1]
+                then = _writes(operation.request_txn.success)
+                else_ = _writes(operation.request_txn.failure)
+                new_puts = then[0] | else_[0]
+                new_deletes = then[1] + else_[1]
         if puts & new_puts or _overlap(new_puts, deletes):
             raise invalid("duplicate key given in txn request")
         puts |= new_puts

@@ -10,7 +10,9 @@ from typing import Any, Final, NamedTuple
 from aspenfs.limits import KEY_BYTES_MAX
 from aspenfs.state_machine.types import prefix_end
 
-PATH, PREFIX, LEASED = "path", "prefix", "leased"
+PATH = "path"
+PREFIX = "prefix"
+LEASED = "leased"
 # Maps a method of the daemon to its twin that checks a token first. The twins have names of their own, so
 # that a daemon which would not check refuses them.
 CHECKED_METHODS: Final = {"etcd.range": "etcd.checked_range", "etcd.txn": "etcd.checked_txn"}

@@ -27,7 +27,8 @@ class EtcdError(Exception):
 
     def __init__(self, code: StatusCode, text: str) -> None:
         super().__init__(text)
-        self.code, self.text = code, text
+        self.code = code
+        self.text = text
 
 
 def invalid(text: str) -> EtcdError:

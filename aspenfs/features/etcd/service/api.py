@@ -54,7 +54,8 @@ class EtcdApi:
     """
 
     def __init__(self, link: DaemonLink, url: str) -> None:
-        self._link, self._url = link, url
+        self._link = link
+        self._url = url
         self.is_checked = url.startswith("https:")
         self._logins = CertificateLogins(link) if self.is_checked else None
         self.call_count = 0  # under way, without streams and waits for locks
@@ -116,7 +117,8 @@ class EtcdApi:
         """Whether this node is sealed, and its clients can use another member. Raises AspenError."""
         if await self._link.call("etcd.unsealed", {}):
             return False
-        urls, view = dict(await self._link.call("etcd.urls", {"url": self._url})), self._link.view
+        urls = dict(await self._link.call("etcd.urls", {"url": self._url}))
+        view = self._link.view
         return any(node in urls and node != view["node"] for node, *_ in view["members"])
 
     def caller(self, client: EtcdClient, token: str, *, needs_leader: bool) -> EtcdCaller:
@@ -142,7 +144,8 @@ class EtcdApi:
         """Returns the response of a method that has one. Raises EtcdError."""
         if method not in _WAITING:
             self.call_count += 1
-        began_ns, code = time.monotonic_ns(), ""
+        began_ns = time.monotonic_ns()
+        code = ""
         try:
             if method == "Authenticate":
                 token = await caller.log_in(request.name, request.password)
@@ -288,7 +291,8 @@ class EtcdApi:
     async def _members(self, request: Any) -> Any:
         if request.linearizable:
             await self._handlers["Range"](pb.RangeRequest(key=b"\0", count_only=True))
-        header, view = await self._header(), self._link.view
+        header = await self._header()
+        view = self._link.view
         urls = dict(await self._link.call("etcd.urls", {"url": self._url})) | {view["node"]: self._url}
         members = [
             pb.Member(ID=node, name=name, isLearner=learns, clientURLs=[urls[node]] if node in urls else [])
@@ -298,7 +302,8 @@ class EtcdApi:
 
     async def _status(self, request: Any) -> Any:
         figures = (await self._link.call("status", {}))["figures"]
-        header, view = await self._header(), self._link.view
+        header = await self._header()
+        view = self._link.view
         return pb.StatusResponse(
             header=header,
             version=VERSION,
@@ -315,7 +320,8 @@ class EtcdApi:
     async def _alarms(self, request: Any) -> Any:
         if request.action != pb.AlarmAction.GET:
             raise unimplemented("changing an alarm")
-        header, view = await self._header(), self._link.view
+        header = await self._header()
+        view = self._link.view
         is_shown = "NOSPACE" in self.alarms and request.alarm in (pb.AlarmType.NONE, pb.AlarmType.NOSPACE)
         alarms = [pb.AlarmMember(memberID=view["node"], alarm=pb.AlarmType.NOSPACE)] if is_shown else []
         return pb.AlarmResponse(header=header, alarms=alarms)

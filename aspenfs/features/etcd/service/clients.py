@@ -20,7 +20,8 @@ _TURN_S = 0.02
 
 class _Host:
     def __init__(self, name: str) -> None:
-        self.name, self.count = name, 0
+        self.name = name
+        self.count = 0
         self.anonymous: dict[EtcdClient, None] = {}  # the oldest first
         self.turns = asyncio.Semaphore(_TURNS)
 
@@ -33,10 +34,13 @@ class EtcdClient:
     """
 
     def __init__(self, remote: str, host: _Host, disconnect: Callable[[], object]) -> None:
-        self.remote, self.host, self.disconnect = remote, host, disconnect
+        self.remote = remote
+        self.host = host
+        self.disconnect = disconnect
         self.certificates: tuple[bytes, ...] = ()
         self.is_new = True  # its first request is still to be served
-        self.attempt, self.authenticated = asyncio.Lock(), asyncio.Event()
+        self.attempt = asyncio.Lock()
+        self.authenticated = asyncio.Event()
 
     @property
     def is_anonymous(self) -> bool:
@@ -57,7 +61,8 @@ class EtcdClients:
     """Admits up to `count_max` connections. Unless `is_checked`, none is anonymous."""
 
     def __init__(self, count_max: int, *, is_checked: bool) -> None:
-        self._count_max, self._is_checked = count_max, is_checked
+        self._count_max = count_max
+        self._is_checked = is_checked
         self._hosts: dict[str, _Host] = {}
         self._count = 0
 

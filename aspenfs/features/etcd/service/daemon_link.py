@@ -60,7 +60,8 @@ class _Connection(asyncio.Protocol):
             self._transport.write(protocol.encode(message))
 
     def data_received(self, data: bytes) -> None:
-        buffer, header = self._received, protocol.HEADER_BYTES
+        buffer = self._received
+        header = protocol.HEADER_BYTES
         buffer += data
         while len(buffer) >= header and len(buffer) >= (
             end := header + protocol.payload_size(buffer[:header])
@@ -78,7 +79,8 @@ class _Connection(asyncio.Protocol):
 
 class _Pool:
     def __init__(self, path: str, count_max: int) -> None:
-        self._path, self._count_max = path, count_max
+        self._path = path
+        self._count_max = count_max
         self._connections: list[_Connection] = []
         self._numbers = count()
 
@@ -87,7 +89,8 @@ class _Pool:
 
         Raises Overloaded if all connections are full.
         """
-        connection, number = self._with_room(), next(self._numbers)
+        connection = self._with_room()
+        number = next(self._numbers)
         connection.send({"id": number, "method": method, "params": params})
         connection.receivers[number] = receive
 

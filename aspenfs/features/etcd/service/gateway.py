@@ -118,7 +118,10 @@ class GatewayConnection:
     def __init__(
         self, api: EtcdApi, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: EtcdClient
     ) -> None:
-        self._api, self._reader, self._writer, self._client = api, reader, writer, client
+        self._api = api
+        self._reader = reader
+        self._writer = writer
+        self._client = client
         self._http = h11.Connection(h11.SERVER)
         self._request_bytes = 0  # that were read for the current request
 
@@ -171,7 +174,9 @@ class GatewayConnection:
         await self._send(head, h11.Data(body), h11.EndOfMessage())
 
     async def _answer(self, request: h11.Request) -> None:
-        path, headers, api = request.target.partition(b"?")[0], dict(request.headers), self._api
+        path = request.target.partition(b"?")[0]
+        headers = dict(request.headers)
+        api = self._api
         if b"origin" in headers:  # any page in a browser on this host could otherwise change keys
             raise EtcdError(StatusCode.PERMISSION_DENIED, "aspenfs: requests from web pages are refused")
         if request.method == b"GET" and path in (b"/version", b"/health"):
@@ -189,9 +194,11 @@ class GatewayConnection:
             return await self._probe(_PROBES[path], request.target.partition(b"?")[2].decode("latin-1"))
         if request.method != b"POST" or path not in _ROUTES:
             raise unimplemented(f"{request.method.decode()} {path.decode(errors='replace'):.100}")
-        name, needs_leader = _ROUTES[path], headers.get(b"grpc-metadata-hasleader") == b"true"
+        name = _ROUTES[path]
+        needs_leader = headers.get(b"grpc-metadata-hasleader") == b"true"
         token = headers.get(b"authorization", b"").decode(errors="replace")
-        caller, method = api.caller(self._client, token, needs_leader=needs_leader), METHODS[name]
+        caller = api.caller(self._client, token, needs_leader=needs_leader)
+        method = METHODS[name]
         await api.admit(name, caller)
         messages = _parse(await self._body(), method.request)
         if method.streams_requests:
@@ -235,7 +242,8 @@ class GatewayConnection:
 
     async def _while_connected(self, work: Awaitable[T]) -> T:
         """Returns the result of `work`. If the client leaves first, cancels it and raises ConnectionError."""
-        working, leaving = asyncio.ensure_future(work), asyncio.create_task(self._wait_for_end())
+        working = asyncio.ensure_future(work)
+        leaving = asyncio.create_task(self._wait_for_end())
         await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
         working.cancel()
         leaving.cancel()

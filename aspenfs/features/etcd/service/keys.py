@@ -67,7 +67,8 @@ class _Plan:
     """The store's operations for one branch, and the compares that keep the choice of them valid."""
 
     def __init__(self, revision: int = 0, *, is_read_only: bool = False) -> None:
-        self.revision, self.is_read_only = revision, is_read_only
+        self.revision = revision
+        self.is_read_only = is_read_only
         self.guards: list[dict[str, Any]] = []
         self.operations: list[dict[str, Any]] = []
         self.partial: dict[int, Any] = {}  # the requests for a part of a large range, by operation
@@ -78,7 +79,8 @@ class _Plan:
 
     def writes_into(self, request: Any) -> dict[int, dict[str, Any]]:
         """Returns the keys of the operations that may change the range of a request, by their numbers."""
-        keys, found = span(request.key, request.range_end), {}
+        keys = span(request.key, request.range_end)
+        found = {}
         for number, one in enumerate(self.operations):
             if one["op"] in ("put", "delete_range"):
                 other = span(one["key"], b"") if one["op"] == "put" else one
@@ -99,8 +101,11 @@ class _Plan:
 
     def parts(self, number: int, result: Any) -> list[_Part]:
         """Returns where the history has the keys that a `partial` range has seen, in their order."""
-        request, revision = self.partial[number], result["revision"]
-        whole, earlier, later = span(request.key, request.range_end), [], []
+        request = self.partial[number]
+        revision = result["revision"]
+        whole = span(request.key, request.range_end)
+        earlier = []
+        later = []
         for one, keys in self.writes_into(request).items():
             if one < number:
                 earlier.append(keys)
@@ -154,11 +159,14 @@ class KeyService:
         return await self._range_of_parts(request, [(span(request.key, request.range_end), revision)])
 
     async def _range_of_parts(self, request: Any, parts: Sequence[_Part]) -> Any:
-        needed, is_by_value = requests.rows_needed(request), request.sort_target == pb.SortTarget.VALUE
+        needed = requests.rows_needed(request)
+        is_by_value = request.sort_target == pb.SortTarget.VALUE
         # A short page of a sorted or filtered range is chosen first, and then its values are read.
         is_chosen = needed is None and 0 < request.limit <= _CHOSEN_KEYS_MAX and not is_by_value
         keys_only = is_chosen or (request.keys_only and not is_by_value)
-        found, count, newest = _Rows(), 0, 0
+        found = _Rows()
+        count = 0
+        newest = 0
         for keys, revision in parts:
             rows, result = await self._read(
                 keys,
@@ -168,7 +176,8 @@ class KeyService:
                 serializable=request.serializable or bool(newest),  # one barrier is enough
             )
             found.add(rows)
-            count, newest = count + result["count"], result["revision"]
+            count = count + result["count"]
+            newest = result["revision"]
         response = requests.range_response(request, found.of[0], count)
         if is_chosen and not request.keys_only:
             values = _Rows()
@@ -210,7 +219,8 @@ class KeyService:
         is_read_only = _is_read_only(request)
         if is_read_only or None in compares or any(map(_needs_reads, (*request.success, *request.failure))):
             return await self._planned_txn(request, is_read_only=is_read_only)
-        then, else_ = _Plan(), _Plan()
+        then = _Plan()
+        else_ = _Plan()
         if_so = [await self._add(then, one) for one in request.success]
         if_not = [await self._add(else_, one) for one in request.failure]
         succeeded, outcome = await self._commit(compares, then, else_)
@@ -224,7 +234,8 @@ class KeyService:
             _, newest = await self._read(span(b"\0", b""), 0, serializable=serializable)
             plan = _Plan(newest["revision"], is_read_only=is_read_only)
             respond = await self._add_txn(plan, request)
-            succeeded, outcome = True, _Outcome(self._link.header(plan.revision), {}, (), {})
+            succeeded = True
+            outcome = _Outcome(self._link.header(plan.revision), {}, (), {})
             if plan.operations:
                 succeeded, outcome = await self._commit(plan.guards, plan, _Plan())
             if succeeded:
@@ -251,7 +262,8 @@ class KeyService:
         )
 
     async def _deferred_range(self, plan: _Plan, number: int, result: Any) -> Any:
-        request, revision = plan.partial[number], result["revision"]
+        request = plan.partial[number]
+        revision = result["revision"]
         try:
             return await self._range_of_parts(request, plan.parts(number, result))
         except errors.AspenError as error:  # its own code would mean that nothing was written
@@ -294,7 +306,8 @@ class KeyService:
         return respond
 
     async def _add_put(self, plan: _Plan, request: Any) -> _Respond:
-        value, lease = request.value, request.lease
+        value = request.value
+        lease = request.lease
         if lease < 0:
             raise errors.LeaseNotFound(f"lease {lease}")
         if request.ignore_value or request.ignore_lease:

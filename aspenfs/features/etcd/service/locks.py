@@ -33,7 +33,8 @@ def _leader_key(request: Any) -> Any:
 
 class LockService:
     def __init__(self, link: DaemonLink, keys: KeyService) -> None:
-        self._link, self._keys = link, keys
+        self._link = link
+        self._keys = keys
 
     async def lock(self, request: Any, confirm: Confirm | None = None) -> Any:
         header, own = await self._contend(request.name, request.lease, b"", confirm)
@@ -66,7 +67,9 @@ class LockService:
 
     async def observe(self, request: Any) -> AsyncGenerator[Any, None]:
         """Yields the leader's key, and again whenever the leader or its value has changed."""
-        shown, revision, prefix = None, 0, request.name + b"/"
+        shown = None
+        revision = 0
+        prefix = request.name + b"/"
         while True:
             try:
                 found = await self._first(request.name, pb.SortOrder.ASCEND, revision=revision)
@@ -88,10 +91,8 @@ class LockService:
         if not lease:
             lease = (await self._link.call("etcd.grant", {"ttl_ms": _SESSION_TTL_MS, "lease": 0}))["lease"]
         key = b"%s/%x" % (name, lease)
-        put, get = (
-            {"request_put": {"key": key, "value": value, "lease": lease}},
-            {"request_range": {"key": key}},
-        )
+        put = {"request_put": {"key": key, "value": value, "lease": lease}}
+        get = {"request_range": {"key": key}}
         # Shielded, so that the key is known and can be withdrawn if the caller leaves during the commit.
         entering = asyncio.ensure_future(self._keys.txn(pb.TxnRequest(success=[put, get])))
 

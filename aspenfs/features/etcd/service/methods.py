@@ -72,13 +72,15 @@ def _row_bytes(row: list[Any]) -> int:
 
 def _pages(entries: Iterable[Any], measure: Callable[[Any], int] = _row_bytes) -> Iterator[list[Any]]:
     """Groups entries into lists that fit a frame."""
-    page, size = [], 0
+    page = []
+    size = 0
     for entry in entries:
         page.append(entry)
         size += measure(entry)
         if len(page) == CONTROL_PAGE_KEYS or size >= CONTROL_PAGE_BYTES:
             yield page
-            page, size = [], 0
+            page = []
+            size = 0
     if page:
         yield page
 
@@ -86,7 +88,8 @@ def _pages(entries: Iterable[Any], measure: Callable[[Any], int] = _row_bytes) -
 class _Methods:
     def __init__(self, resources: Resources) -> None:
         assert isinstance(resources.store, NodeStore)
-        self._store, self._resources = resources.store, resources
+        self._store = resources.store
+        self._resources = resources
 
     async def range(self, call: Call) -> Any:
         """Sends pages with the first `rows` records (nil: all), and returns {revision, count, records}.
@@ -94,11 +97,15 @@ class _Methods:
         `count` is that of the whole range. One key alone comes in the result, which saves a message.
         A wider range has editors' swap files only with `swap_files`.
         """
-        store, params, (start, end) = self._store, call.params, key_range(call.params)
+        store = self._store
+        params = call.params
+        start, end = key_range(call.params)
         # A later revision may come from the answer of a member that is ahead of this one.
         is_local = params["serializable"] and params["revision"] <= store.revision
         newest = store.revision if is_local else await store.barrier(REVISION)
-        revision, wanted, count = params["revision"] or newest, params["rows"], 0
+        revision = params["revision"] or newest
+        wanted = params["rows"]
+        count = 0
         if end == start + b"\0":
             return _one_key(start, store.get(start, revision=revision), newest)
 
@@ -144,7 +151,8 @@ class _Methods:
 
     async def compact(self, call: Call) -> int:
         """Discards the history below `revision`. As in etcd, the same revision cannot be compacted twice."""
-        store, revision = self._store, call.params["revision"]
+        store = self._store
+        revision = call.params["revision"]
         if revision > await store.barrier(REVISION):
             raise errors.FutureRevision(f"revision {revision}")
         oldest = history.compacted(store.engine.overlay)
@@ -185,7 +193,8 @@ class _Methods:
 
     async def keepalive(self, call: Call) -> Any:
         """Renews `leases` at once, so that they share a commit. The TTL of one that has expired is 0."""
-        ttls_ms, failures = dict.fromkeys(call.params["leases"], 0), []
+        ttls_ms = dict.fromkeys(call.params["leases"], 0)
+        failures = []
 
         async def renew(lease: int) -> None:
             try:
@@ -211,7 +220,8 @@ class _Methods:
 
     async def lease(self, call: Call) -> Any:
         """Returns {revision, ttl_ms, remaining_ms} of a lease. With `keys`, sends pages of its keys first."""
-        lease, engine = await self._users_lease(call), self._store.engine
+        lease = await self._users_lease(call)
+        engine = self._store.engine
         result = {
             "revision": engine.revision,
             "ttl_ms": lease.ttl_ms,
@@ -226,7 +236,8 @@ class _Methods:
     async def _users_lease(self, call: Call) -> leases.Lease:
         """Returns the lease of a request. Raises LeaseNotFound, also for the leases of mounts."""
         await self._store.barrier(REVISION)
-        state, lease = self._store.engine.overlay, call.params["lease"]
+        state = self._store.engine.overlay
+        lease = call.params["lease"]
         if not leases.is_of_user(state, lease):
             raise errors.LeaseNotFound(f"lease {lease}")
         return leases.require(state, lease)
@@ -237,7 +248,8 @@ class _Methods:
 
     async def view(self, call: Call) -> Any:
         """Returns the cluster as this node sees it, without waiting for any other node."""
-        store, view = self._store, self._resources.view()
+        store = self._store
+        view = self._resources.view()
         return {
             "cluster": int.from_bytes(store.identity.cluster_id[:8], "big"),
             "node": store.node_id,
@@ -275,8 +287,11 @@ class _Events(KeyChanges):
 
     def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool, progress: bool) -> None:
         super().__init__(store, start, end, reports=True, is_periodic=progress)
-        self._previous, self.selection = previous, ("etcd", start, end, previous, progress)
-        self._consensus, self._engine, self._health = store.consensus, store.engine, store.health
+        self._previous = previous
+        self.selection = ("etcd", start, end, previous, progress)
+        self._consensus = store.consensus
+        self._engine = store.engine
+        self._health = store.health
 
     def _shown(self, events: Sequence[Event]) -> Sequence[Event]:
         """Treats editors' swap files as absent, unless the watch is for that one key."""

@@ -60,7 +60,8 @@ class _GrpcHandlers:
     """Gives grpcio the handler for each path."""
 
     def __init__(self, api: EtcdApi, clients: Mapping[str, EtcdClient]) -> None:
-        self._api, self._clients = api, clients
+        self._api = api
+        self._clients = clients
         self._handlers = {method.path: self._handler(name) for name, method in METHODS.items()}
 
     def service(self, details: Any) -> Any:
@@ -70,7 +71,8 @@ class _GrpcHandlers:
         return self._handlers.get(details.method) or grpc.stream_stream_rpc_method_handler(refuse)
 
     def _handler(self, name: str) -> Any:
-        api, method = self._api, METHODS[name]
+        api = self._api
+        method = METHODS[name]
         # grpcio reads a single request before it calls the handler, which is too early to check a token.
         takes_stream = method.streams_requests or api.is_checked
 
@@ -167,7 +169,9 @@ class _AnonymousRelay(_Relay):
 
     def __init__(self, other: Any, own: Any, client: EtcdClient) -> None:
         super().__init__(other)
-        self._own, self._client, self._allowance = own, client, Http2Allowance()
+        self._own = own
+        self._client = client
+        self._allowance = Http2Allowance()
         self._held = b""
         self._releasing: asyncio.Task[None] | None = None
 
@@ -206,12 +210,14 @@ class _Front:
     """
 
     def __init__(self, api: EtcdApi, tls: Any) -> None:
-        self._api, self._tls = api, tls
+        self._api = api
+        self._tls = tls
         self.relayed: dict[str, EtcdClient] = {}
         self._clients = EtcdClients(descriptors.connections_max(_CONNECTIONS_MAX), is_checked=api.is_checked)
         self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
         self._recent: set[EtcdClient] = set()
-        self._is_draining, self._has_work = False, asyncio.Event()
+        self._is_draining = False
+        self._has_work = asyncio.Event()
         self._may_relay = asyncio.Event()
 
     async def follow_seal(self) -> None:
@@ -275,7 +281,8 @@ class _Front:
             task.cancel()
 
     async def _serve(self, accepted: socket.socket, client: EtcdClient, grpc_path: str) -> None:
-        opening, loop = _Opening(), asyncio.get_running_loop()
+        opening = _Opening()
+        loop = asyncio.get_running_loop()
         try:
             with suppress(OSError):  # a timeout and a failed handshake are such errors too
                 with accepted:
@@ -309,7 +316,8 @@ class _Front:
             writer.close()
 
     async def _relay(self, opening: _Opening, client: EtcdClient, grpc_path: str) -> None:
-        name, inner = f"aspenfs-etcd-{os.urandom(16).hex()}", _Relay(opening.transport)
+        name = f"aspenfs-etcd-{os.urandom(16).hex()}"
+        inner = _Relay(opening.transport)
         with socket.socket(socket.AF_UNIX) as own:
             own.setblocking(False)
             own.bind(f"\0{name}")

@@ -43,13 +43,16 @@ class EtcdSupervisor:
         ports: TcpPorts | None = None,
         advertised: str | None = None,
     ) -> None:
-        self._where, self._control_socket = where, StateDirectory(directory).control_socket
-        self._tls, self._ports = tls, ports or Ports()
+        self._where = where
+        self._control_socket = StateDirectory(directory).control_socket
+        self._tls = tls
+        self._ports = ports or Ports()
         self._advertised = advertised
         self.url = ""  # it is known once `listening` is set
         self._process: trio.Process | None = None
         self._certificate: ReloadingCertificate | None = None
-        self._draining, self._ordering = trio.Event(), trio.Lock()
+        self._draining = trio.Event()
+        self._ordering = trio.Lock()
         self._ports.drains.append(self._drain)
         self._failure = ""  # why no process runs
         self.listening = trio.Event()
@@ -104,7 +107,8 @@ class EtcdSupervisor:
         child = python_child.prepare(f"{__package__}.process", *arguments, variables=["GRPC_"])
         # The process exits when its stdin closes, also after a crash of the daemon.
         process = await children.start(**child, stdin=subprocess.PIPE, pass_fds=[descriptor])
-        self._process, self._failure = process, ""
+        self._process = process
+        self._failure = ""
         try:
             return await process.wait()
         finally:

@@ -51,7 +51,8 @@ async def watch(
 
 class _Stream:
     def __init__(self, link: DaemonLink, caller: EtcdCaller | None) -> None:
-        self.link, self._caller = link, caller
+        self.link = link
+        self._caller = caller
         self.watches: dict[int, _Watch] = {}
         self.paused: list[_Watch] = []
         # While a report of progress waits for some watches, the others are held at the revision `reached`.
@@ -61,7 +62,8 @@ class _Stream:
         self._queue: deque[tuple[Any, int]] = deque()
         self._queued_bytes = 0
         self._failure: Exception | None = None
-        self._has_news, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_news = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._progress: asyncio.Task[None] | None = None
         self._wants_progress = False
 
@@ -124,7 +126,8 @@ class _Stream:
         """Begins a watch. Clients match the responses to their requests by order, so it waits for its own."""
         if not set(request.filters) <= {pb.FilterType.NOPUT, pb.FilterType.NODELETE}:
             raise unimplemented("this filter")
-        keys, refusal = span(request.key or b"\0", request.range_end), ""
+        keys = span(request.key or b"\0", request.range_end)
+        refusal = ""
         if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             refusal = "mvcc: watcher range is empty"
         elif request.watch_id and request.watch_id in self.watches:
@@ -173,7 +176,8 @@ class _Stream:
             while self._wants_progress:
                 self._wants_progress = False
                 revision = (await self.link.refresh_view())["revision"]
-                self.reached, self.held = max(self.reached, revision), []
+                self.reached = max(self.reached, revision)
+                self.held = []
                 while behind := [one for one in self.watches.values() if one.position < self.reached]:
                     for one in behind:
                         if one in self.held:  # another response has raised `reached`
@@ -195,7 +199,10 @@ class _Watch:
     """One watch. All its events up to the revision `position` are queued or sent."""
 
     def __init__(self, stream: _Stream, number: int, keys: dict[str, Any], request: Any) -> None:
-        self._stream, self._number, self._keys, self._request = stream, number, keys, request
+        self._stream = stream
+        self._number = number
+        self._keys = keys
+        self._request = request
         self.position: int = request.start_revision - 1  # -1 until the daemon has named the current revision
         self.told = self.position  # the revision after which its client would resume it
         self._told_s = monotonic()
@@ -219,7 +226,8 @@ class _Watch:
                 self.position = max(self.position, revision)
 
     def _receive(self, message: protocol.Message) -> None:
-        stream, item = self._stream, message.get("item")
+        stream = self._stream
+        item = message.get("item")
         if item is None:
             self._end(protocol.decode_error(message["error"]))
         elif isinstance(item, int):

@@ -87,7 +87,8 @@ def _print(quotas: Sequence[Mapping[str, Any]]) -> None:
     for one in quotas:
         row = [escape_bytes(one["path"])]
         for unit, text in (("bytes", format_size), ("inodes", "{:,}".format)):
-            used, limit = one[unit], one[f"{unit}_max"]
+            used = one[unit]
+            limit = one[f"{unit}_max"]
             row += [text(used), text(limit), f"{100 * used // limit}%"] if limit else [text(used), "-", "-"]
         rows.append(row)
     head = "DIRECTORY", "BYTES", "LIMIT", "USE", "INODES", "LIMIT", "USE"

@@ -115,7 +115,9 @@ class AttributeOperations:
 
     def __init__(self, volume: Volume, invalidate: Callable[[int], None] = lambda _: None) -> None:
         """`invalidate(ino)` drops an inode's attributes from the kernel's cache."""
-        self.volume, self.store, self._invalidate = volume, volume.store, invalidate
+        self.volume = volume
+        self.store = volume.store
+        self._invalidate = invalidate
 
     def _row(self, ino: int) -> tuple[Record, Inode]:
         """Returns an inode's row, raw and decoded. Raises Stale if it is gone, for example replaced by a
@@ -162,10 +164,8 @@ class AttributeOperations:
         retry = Retry()
         while retry.attempt():
             record, inode = self._row(ino)
-            mode, held = (
-                without_set_ids(inode, is_member) if set_ids else inode.mode,
-                self.has_capabilities(ino, inode),
-            )
+            mode = without_set_ids(inode, is_member) if set_ids else inode.mode
+            held = self.has_capabilities(ino, inode)
             if mode == inode.mode and not held:
                 return
             edits = row_edits(inode, {"mode": mode, "ctime": self.volume.now()})

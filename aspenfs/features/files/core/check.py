@@ -69,7 +69,9 @@ class FilesystemCheck:
         named: Mapping[bytes, ChunksOf] = NO_OTHERS,
     ) -> None:
         """`named` maps the key prefixes of other trees to functions that list the chunks a row references."""
-        self.state, self.has_chunk, self.named = state, has_chunk, named
+        self.state = state
+        self.has_chunk = has_chunk
+        self.named = named
         self.table = _InodeColumns()
         self.references: dict[bytes, int] = {}  # digest -> extents that name it
         self._home = 0  # the id of lost+found, once an inode needs it
@@ -80,7 +82,8 @@ class FilesystemCheck:
         return len(self.table.ids)
 
     def problems(self) -> Iterator[Problem]:
-        has_unknown, last_id = False, self._stored_integer(layout.COUNTER_KEY)
+        has_unknown = False
+        last_id = self._stored_integer(layout.COUNTER_KEY)
         for key, record in self._rows(layout.INODE_PREFIX):
             if len(record.value) < layout.INODE.size or record.value[80] != layout.FORMAT:
                 yield Problem(repr(key), "not an inode of a known format", None)
@@ -128,11 +131,13 @@ class FilesystemCheck:
 
     def _entries(self) -> Iterator[Problem]:
         table = self.table
-        parent, above = 0, -1
+        parent = 0
+        above = -1
         for key, record in self._rows(layout.DIRENT_PREFIX):
             identifier = int.from_bytes(key[3:11], "big")
             if identifier != parent:
-                parent, above = identifier, table.find(identifier)
+                parent = identifier
+                above = table.find(identifier)
             if above < 0 or table.kinds[above] != DIRECTORY:
                 text = f"entry in inode {parent}, which is not a directory"
                 yield Problem(self._entry(key), text, [delete(key)])
@@ -185,7 +190,8 @@ class FilesystemCheck:
 
     def _end(self, row: int, ends: bytearray) -> int:
         """Returns where an inode's chain of parents ends, and caches that in `ends` for each inode on it."""
-        table, chain = self.table, []
+        table = self.table
+        chain = []
         while row >= 0 and ends[row] == UNKNOWN and table.names[row]:
             ends[row] = UNROOTED  # unless the way ends elsewhere than on itself
             chain.append(row)
@@ -218,7 +224,8 @@ class FilesystemCheck:
         """Returns the inode number of /lost+found, and the operations that create it if it is missing. If a
         file has that name, lost+found.1 is used, and so on.
         """
-        key, tried = dirent_key(layout.ROOT, LOST_AND_FOUND), 0
+        key = dirent_key(layout.ROOT, LOST_AND_FOUND)
+        tried = 0
         while (record := self.state.get(key)) is not None:
             row = self.table.find(int.from_bytes(record.value[:8], "little"))
             if row >= 0 and self.table.kinds[row] == DIRECTORY:
@@ -240,11 +247,16 @@ class FilesystemCheck:
 
     def _extents(self) -> Iterator[Problem]:
         table = self.table
-        last, row, end, size = 0, -1, 0, 0
+        last = 0
+        row = -1
+        end = 0
+        size = 0
         for key, record in self._rows(layout.EXTENT_PREFIX):
             identifier = int.from_bytes(key[3:11], "big")
             if identifier != last:
-                last, row, end = identifier, table.find(identifier), 0
+                last = identifier
+                row = table.find(identifier)
+                end = 0
                 size = self._inode(identifier).size if row >= 0 else 0
             if row < 0:
                 yield Problem(f"inode {identifier}", "bytes of an inode that is not there", [delete(key)])
@@ -296,7 +308,8 @@ class FilesystemCheck:
                     yield Problem(self.path(identifier), f"{what} is {found}, should be {right}", mend)
 
     def _attributes(self) -> Iterator[Problem]:
-        last, flags = 0, 0
+        last = 0
+        flags = 0
         for key, _ in self._rows(layout.XATTR_PREFIX):
             identifier = int.from_bytes(key[3:11], "big")
             if self.table.find(identifier) < 0:
@@ -305,7 +318,8 @@ class FilesystemCheck:
                     yield Problem(f"inode {identifier}", text, [delete(key)])
                 continue
             if identifier != last:
-                last, flags = identifier, self._inode(identifier).flags
+                last = identifier
+                flags = self._inode(identifier).flags
             if not flags & layout.HAS_XATTRS:
                 mend = [merge(inode_key(identifier), patch(layout.FLAGS, bytes([flags | layout.HAS_XATTRS])))]
                 yield Problem(self.path(identifier), "has hidden extended attributes", mend)
@@ -352,7 +366,8 @@ class FilesystemCheck:
         if usage != self.inodes:
             mend = [_set(layout.USAGE_KEY, self.inodes + (1 if self._home > self.table.ids[-1] else 0))]
             yield Problem("usage", f"{usage} inodes counted, {self.inodes} are there", mend)
-        greatest, counter = self.table.ids[-1], self._stored_integer(layout.COUNTER_KEY)
+        greatest = self.table.ids[-1]
+        counter = self._stored_integer(layout.COUNTER_KEY)
         if greatest > counter:
             yield Problem(
                 "counter",

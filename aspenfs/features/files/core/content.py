@@ -77,7 +77,9 @@ class FileContent:
     """Reads and truncates the files of one volume. Sizes and offsets are in bytes."""
 
     def __init__(self, volume: Volume) -> None:
-        self.volume, self.store, self.chunk_store = volume, volume.store, volume.chunks.local
+        self.volume = volume
+        self.store = volume.store
+        self.chunk_store = volume.chunks.local
         self._read_ahead = ReadAhead()
 
     # --- reading ---
@@ -102,7 +104,8 @@ class FileContent:
                 return self._bytes(only, offset, end, chunks)
         buffer = bytearray(end - offset)
         for extent in extents:
-            start, stop = max(offset, extent.offset), min(end, extent.offset + extent.length)
+            start = max(offset, extent.offset)
+            stop = min(end, extent.offset + extent.length)
             buffer[start - offset : stop - offset] = self._bytes(extent, start, stop, chunks)
         return memoryview(buffer)
 
@@ -111,7 +114,8 @@ class FileContent:
     ) -> bytes | memoryview:
         if extent.data is not None:
             return extent.data[start - extent.offset : stop - extent.offset]
-        at, size = extent.start + start - extent.offset, stop - start
+        at = extent.start + start - extent.offset
+        size = stop - start
         try:
             return self.chunk_store.get(extent.digest, at, size)
         except (errors.NotFound, errors.Corrupt) as error:
@@ -233,7 +237,8 @@ class FileContent:
 
         def plan(inode: Inode, _: int, references: References) -> FreeStep:
             operations: list[Operation] = []
-            freed, reached = 0, size
+            freed = 0
+            reached = size
             if size < inode.size and inode.allocated:
                 operations, freed, reached = self._cut_tail(ino, inode.size, size, references)
                 operations += references.operations()

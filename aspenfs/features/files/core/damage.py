@@ -212,12 +212,15 @@ def _losses(state: Scannable, ino: int, inode: layout.Inode, starts: Sequence[in
     counts more bytes than that explains, returns all holes, since any may be a lost extent.
     """
     prefix = layout.EXTENT_PREFIX + pack_u64(ino)
-    holes, end, missing = [], 0, inode.allocated
+    holes = []
+    end = 0
+    missing = inode.allocated
     for key, record in state.scan(prefix, prefix_end(prefix)):
         extent = layout.unpack_extent(key, record.value)
         if end < extent.offset:
             holes.append((end, extent.offset))
-        end, missing = max(end, extent.offset + extent.length), missing - extent.length
+        end = max(end, extent.offset + extent.length)
+        missing = missing - extent.length
     holes.append((end, inode.size))
     named = [
         (min(at for at in starts if start <= at), stop)
@@ -234,7 +237,8 @@ def _lost_bytes(ino: int, start: int, end: int) -> Iterator[tuple[bytes, bytes]]
 
 
 def _new_inode(state: Scannable, inode: int, kind: int, parent: int) -> bytes:
-    size, is_directory = 0, kind == DIRECTORY
+    size = 0
+    is_directory = kind == DIRECTORY
     prefix = layout.EXTENT_PREFIX + pack_u64(inode)
     for key, record in state.scan(prefix, prefix_end(prefix)):
         extent = layout.unpack_extent(key, record.value)

@@ -57,7 +57,8 @@ class DirectoryPaths:
     """
 
     def __init__(self, names: Namespace) -> None:
-        self._names, self._store = names, names.store
+        self._names = names
+        self._store = names.store
         self._paths = {layout.ROOT: TOP}
         self._subdirectories: dict[int, dict[int, bytes]] = {}
 
@@ -87,7 +88,8 @@ class DirectoryPaths:
             return None if item is None else (item.name, item.parent)
         parent = layout.unpack_inode(row.value).parent
         if directory not in self._subdirectories.get(parent, ()):
-            found, after = self._subdirectories.setdefault(parent, {}), None
+            found = self._subdirectories.setdefault(parent, {})
+            after = None
             while entries := self._names.entries(parent, after, _ENTRIES_A_STEP):
                 found.update((entry.ino, entry.name) for entry in entries if entry.kind == layout.DIRECTORY)
                 after = entries[-1].name

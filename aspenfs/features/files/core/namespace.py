@@ -112,8 +112,11 @@ class Namespace:
         in_use: Callable[[int], bool],
         is_known: Callable[[int], bool],
     ) -> None:
-        self.volume, self.content, self.store = volume, content, volume.store
-        self.in_use, self.is_known = in_use, is_known
+        self.volume = volume
+        self.content = content
+        self.store = volume.store
+        self.in_use = in_use
+        self.is_known = is_known
         self.deleting: set[int] = set()  # files, not open, that a transaction in flight destroys
 
     # --- reading ---
@@ -196,7 +199,8 @@ class Namespace:
         check_name_length(name)
         if len(target) > SYMLINK_BYTES_MAX:
             raise errors.NameTooLong(f"a symbolic link's target has at most {SYMLINK_BYTES_MAX} bytes")
-        name_key, parent_key = dirent_key(parent, name), inode_key(parent)
+        name_key = dirent_key(parent, name)
+        parent_key = inode_key(parent)
         compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
         if self.store.get(name_key) is not None:
             raise errors.AlreadyExists(name)
@@ -204,9 +208,11 @@ class Namespace:
         kind = mode >> 12
         # The fields that a type does not use hold the time of birth and the quota.
         if kind == DIRECTORY:
-            counts, up = (2, now, quota, 0), parent
+            counts = (2, now, quota, 0)
+            up = parent
         else:
-            counts, up = (1, len(target), 0, now), quota
+            counts = (1, len(target), 0, now)
+            up = quota
         flags = HAS_XATTRS if inherited else 0
         fields = (*counts, now, now, now, mode_now, uid, gid_now, rdev, up, FORMAT, flags)
         then = (
@@ -310,7 +316,8 @@ class Namespace:
         """Adds a hard link for an existing file to the transaction `change`. Raises TooManyLinks,
         AlreadyExists, or CrossTree if the link would cross a quota's border.
         """
-        key, name_key = inode_key(ino), dirent_key(parent, name)
+        key = inode_key(ino)
+        name_key = dirent_key(parent, name)
         if inode.nlink >= LINKS_MAX:
             raise errors.TooManyLinks(f"an inode has at most {LINKS_MAX} names")
         if self.store.get(name_key) is not None:
@@ -378,7 +385,8 @@ class Namespace:
         A file that loses its last name stays as an orphan if `keep` is set, it is open, or the kernel knows
         it: a bind mount or O_PATH may still lead to it. In a cluster it always does.
         """
-        key, name_key = inode_key(ino), dirent_key(parent, name)
+        key = inode_key(ino)
+        name_key = dirent_key(parent, name)
         record = self.store.get(key)
         if record is None:
             raise errors.NotFound(f"inode {ino}")

@@ -85,8 +85,11 @@ class Orphans:
         is_open: Callable[[int], bool],
         is_known: Callable[[int], bool],
     ) -> None:
-        self.volume, self.content, self.store = volume, content, volume.store
-        self.is_open, self.is_known = is_open, is_known
+        self.volume = volume
+        self.content = content
+        self.store = volume.store
+        self.is_open = is_open
+        self.is_known = is_known
         self.session = MountSession(volume)
         self.openable: dict[int, int] = {}  # orphans that this node may still open -> revision of the unlink
         self.held: set[int] = set()  # of those, the ones that a row of ours holds
@@ -217,7 +220,8 @@ class Orphans:
 
     async def hold_anew(self, ino: int) -> None:
         """Lets this node open an orphan that it has given up, if that is still whole. Open it at once."""
-        key, session = orphan_key(ino), self.session
+        key = orphan_key(ino)
+        session = self.session
         if self.store.get(key) is None or self.may_open(ino):
             return
         if not session.created:
@@ -281,7 +285,8 @@ class Orphans:
         for ino in set(due).difference(holding):
             del self.openable[ino]
         while len(holding) > HOLDS_A_STEP:
-            some, holding = holding[:HOLDS_A_STEP], holding[HOLDS_A_STEP:]
+            some = holding[:HOLDS_A_STEP]
+            holding = holding[HOLDS_A_STEP:]
             if not await self._hold(some, None):
                 return
         if await self._hold(holding, self._decided):
@@ -295,7 +300,8 @@ class Orphans:
         return row is not None and row.value == ORPHAN_GOING
 
     async def _hold(self, inos: list[int], upto: int | None) -> bool:
-        session, change = self.session, Transaction()
+        session = self.session
+        change = Transaction()
         change.compares.append(session.is_ours)
         # The deletion of an orphan that is older than the session does not wait for this node.
         older = [ino for ino in inos if self.openable.get(ino, session.created) < session.created]
@@ -341,7 +347,8 @@ class Orphans:
 
     async def reap(self, most: int = 64) -> int:
         """Deletes up to `most` orphans that no node holds any more; returns their number."""
-        others, ended = self.session.others(), 0
+        others = self.session.others()
+        ended = 0
         looked_at = list(islice(self.to_delete, most))
         has_holds = bool(looked_at and self.store.range(HOLD_PREFIX, prefix_end(HOLD_PREFIX), limit=1))
         held = set(filter(self.volume.is_held, looked_at)) if has_holds else set()
@@ -379,10 +386,15 @@ class Orphans:
         """Pops as many orphans from `ready` as one transaction can delete. Returns the transaction and those
         orphans; none if the first is too large for one transaction.
         """
-        change, batch, revision, extents, inline_bytes = Transaction(), list[int](), 0, 0, 0
+        change = Transaction()
+        batch = list[int]()
+        revision = 0
+        extents = 0
+        inline_bytes = 0
         while ready and len(batch) < BATCH:
             ino = ready[0]
-            record, row = self.store.get(inode_key(ino)), self.store.get(orphan_key(ino))
+            record = self.store.get(inode_key(ino))
+            row = self.store.get(orphan_key(ino))
             if record is None or row is None:
                 if row is not None:
                     change.then.append(delete(orphan_key(ino)))
@@ -427,7 +439,8 @@ class Orphans:
 
     async def _empty(self, ino: int, others: list[PeerSession]) -> int:
         """Deletes an orphan in several transactions. After the first one, no node can hold it."""
-        record, row = self.store.get(inode_key(ino)), self.store.get(orphan_key(ino))
+        record = self.store.get(inode_key(ino))
+        row = self.store.get(orphan_key(ino))
         assert record is not None  # `_batch` has just read both
         assert row is not None
         if row.value == ORPHAN_LIVE:

@@ -36,7 +36,10 @@ class FileRanges:
     """
 
     def __init__(self, volume: Volume, content: FileContent, writer: FileWriter) -> None:
-        self.volume, self.store, self.content, self.writer = volume, volume.store, content, writer
+        self.volume = volume
+        self.store = volume.store
+        self.content = content
+        self.writer = writer
 
     # --- finding ---
 

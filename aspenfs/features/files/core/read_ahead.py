@@ -48,7 +48,8 @@ class ReadAhead:
         """Records a read of [start, end), and returns the byte range to prefetch, usually an empty one."""
         run = self._runs.pop(ino, None)
         if run is None or not run.read_to - _SLACK_BYTES <= start <= run.fetched_to + _SLACK_BYTES:
-            run, is_sequential = _Run(start, end, end), start == 0
+            run = _Run(start, end, end)
+            is_sequential = start == 0
         else:
             is_sequential = True
         window = min(OBJECT_AHEAD_BYTES, _GROWTH * (end - run.start)) if is_sequential else 0

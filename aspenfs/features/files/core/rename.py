@@ -80,7 +80,8 @@ async def rename(
         try:
             victim, victim_kind = names.find(new_parent, new_name)
         except errors.NotFound:
-            victim, victim_kind = 0, 0
+            victim = 0
+            victim_kind = 0
         if victim == ino or (parent == new_parent and name == new_name):
             return None
         if flags & RENAME_NOREPLACE and victim:
@@ -114,7 +115,9 @@ async def replace_together(
     await names.refresh(new_parent)
     retry = Retry()
     while retry.attempt():
-        change, now, removed = Transaction(), names.volume.now(), []
+        change = Transaction()
+        now = names.volume.now()
+        removed = []
         victims = {name: names.find(new_parent, name) for name in replaced}
         if len(set(victims.values())) < len(victims):
             raise errors.NotSupported("two of its files are hard links of each other: make one a copy")
@@ -171,9 +174,11 @@ def add_move(
     keep: bool = False,
 ) -> UnlinkedInode | None:
     """Adds a rename to `change`. Each side is a directory, a name, and the inode and kind that it has."""
-    (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind) = source, target
+    parent, name, ino, kind = source
+    new_parent, new_name, victim, victim_kind = target
     removed = None
-    name_key, new_key = dirent_key(parent, name), dirent_key(new_parent, new_name)
+    name_key = dirent_key(parent, name)
+    new_key = dirent_key(new_parent, new_name)
     entry = DIRENT.pack(ino, kind)
     directory = 1 if kind == DIRECTORY else 0
     if victim:

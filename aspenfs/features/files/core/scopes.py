@@ -17,7 +17,8 @@ from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.types import ADD, DELETE_RANGE, GET, MERGE, PATCH, RANGE, Edit, Operation
 
-_FILES_START, _FILES_END = b"f/", b"f0"
+_FILES_START = b"f/"
+_FILES_END = b"f0"
 _BY_INODE: Final = frozenset((
     layout.INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX,
     layout.ORPHAN_PREFIX, layout.HOLD_PREFIX, layout.LOCK_PREFIX,

@@ -56,7 +56,8 @@ class MountSession:
     """This node's session. `created` is the revision that created its row, or 0 while it has none."""
 
     def __init__(self, volume: Volume) -> None:
-        self.volume, self.store = volume, volume.store
+        self.volume = volume
+        self.store = volume.store
         self.created = 0
         self.lease = self._ttl_ms = 0
         self._kept_alive_ns = 0
@@ -96,7 +97,8 @@ class MountSession:
 
     def _began(self, created: int, lease: int, ttl_ms: int, now_ns: int) -> None:
         self.created, self.lease, self._ttl_ms = self._record["session"] = created, lease, ttl_ms
-        self._kept_alive_ns, self._must_move = now_ns, False
+        self._kept_alive_ns = now_ns
+        self._must_move = False
         self.volume.quorum.confirm()
 
     def on_change(self, event: Event) -> None:
@@ -168,7 +170,8 @@ class MountSession:
         """Moves the session's row and its hold rows to a new lease: after other nodes have joined or the lock
         timeout has changed, and before and after a takeover.
         """
-        row, created = self.store.get(self.key), self.created
+        row = self.store.get(self.key)
+        created = self.created
         now = self.volume.monotonic_ns()
         self._must_move = True  # until all rows have arrived
         lease = await self.store.lease_grant(ttl_ms)

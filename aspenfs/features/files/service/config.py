@@ -13,7 +13,8 @@ from aspenfs.limits import SESSION_TTL_MS
 
 
 async def cluster_settings(tree: FilesTree) -> list[Setting]:
-    timeout_ms, keep_ms = lock_timeout_ms(tree.store), trash_rows.retention_ns(tree.store) // 10**6
+    timeout_ms = lock_timeout_ms(tree.store)
+    keep_ms = trash_rows.retention_ns(tree.store) // 10**6
     source = DEFAULT if timeout_ms == SESSION_TTL_MS else CLUSTER
     is_early = trash_rows.expires_early(tree.store)
     exempt = [path_text(path) for path in exempt_paths(tree.store)]

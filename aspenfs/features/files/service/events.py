@@ -40,14 +40,17 @@ class _Revision:
     """
 
     def __init__(self, names: NameIndex, entry: JournalEntry) -> None:
-        self._names, self._revision, self._changes = names, entry.revision, entry.changes
+        self._names = names
+        self._revision = entry.revision
+        self._changes = entry.changes
         self._keys = {change.key for change in entry.changes}
         self._dirents = [change for change in entry.changes if change.key.startswith(DIRENT_PREFIX)]
 
     def of_names(self) -> Iterator[StreamEvent]:
         lost = [(change.old, change.key[3:]) for change in self._dirents if change.old]
         made = [(change.new, change.key[3:]) for change in self._dirents if change.new]
-        sources, targets = dict(lost), dict(made)
+        sources = dict(lost)
+        targets = dict(made)
         for dirent, name in lost:
             # The file that a rename replaces has no event: its path goes on existing.
             if dirent not in targets and name not in targets.values():
@@ -71,7 +74,8 @@ class _Revision:
             number = change.key[3:]
             if not change.key.startswith(INODE_PREFIX) or change.new is None or number in parents:
                 continue
-            new, old = _inode(change.new), _inode(change.old or change.new)
+            new = _inode(change.new)
+            old = _inode(change.old or change.new)
             is_written = EXTENT_PREFIX + number in self._keys or new.size != old.size
             changed = [name for name in ("mode", "uid", "gid") if getattr(new, name) != getattr(old, name)]
             if new.mtime != old.mtime and not is_written:
@@ -120,7 +124,8 @@ def _event(action: str, paths: list[bytes], file_mode: int, **more: Any) -> Stre
     other names.
     """
     if any(len(path) > _PATH_BYTES_MAX or path.startswith(b"/") for path in paths):
-        paths, more["truncated"] = [path[:_PATH_BYTES_MAX] for path in paths], True
+        paths = [path[:_PATH_BYTES_MAX] for path in paths]
+        more["truncated"] = True
     if action == "rename":
         more |= json_bytes("old_path", paths[1])
     subjects = [subject_of(b"files/" + path) for path in paths]

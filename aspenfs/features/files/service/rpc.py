@@ -64,8 +64,11 @@ _BEAT_S: Final = 1.0
 
 class _Request:
     def __init__(self, tree: FilesTree, call: Call) -> None:
-        self._tree, self._store, self._call = tree, tree.store, call
-        self._count, self._beat_at = 0, trio.current_time() + _BEAT_S
+        self._tree = tree
+        self._store = tree.store
+        self._call = call
+        self._count = 0
+        self._beat_at = trio.current_time() + _BEAT_S
 
     # --- quotas ---
 
@@ -144,7 +147,8 @@ class _Request:
 
     async def restore(self) -> Any:
         # The command of release 0.2.0 takes every item for a skipped one, so names are sent on request.
-        sends_names, is_dry_run = self._bool_param("names"), self._bool_param("dry_run")
+        sends_names = self._bool_param("names")
+        is_dry_run = self._bool_param("dry_run")
 
         async def report(path: bytes, reason: str) -> None:
             if reason:
@@ -154,7 +158,8 @@ class _Request:
             else:
                 await (self._call.item({"path": path}) if path and sends_names else self._progress(0))
 
-        mount, chosen = self._tree.mount, str(self._call.params.get("id") or "")
+        mount = self._tree.mount
+        chosen = str(self._call.params.get("id") or "")
         restoration = Restoration(self._tree.trash, mount.invalidate_name, report, is_dry_run=is_dry_run)
         path, to = self._path("path"), self._path("to", is_optional=True)
         await restoration.run(path, to=to, id=chosen, since_ns=self._ago_ns("since_ms"))

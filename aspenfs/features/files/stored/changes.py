@@ -49,9 +49,14 @@ class FileChanges:
     """The changes of one restore. They do not wait for each commit: call `sync` afterwards."""
 
     def __init__(self, job: Restore, old: OldFiles, tree: FilesTree, filesystem: FileSystem) -> None:
-        self._is_dry_run, self._report, self._old = job.is_dry_run, job.report, old
-        self._tree, self._filesystem, self._front = tree, filesystem, _OwnFront()
-        self._live, self._rows = FilesReader(tree.volume), PresentRows(tree.store)
+        self._is_dry_run = job.is_dry_run
+        self._report = job.report
+        self._old = old
+        self._tree = tree
+        self._filesystem = filesystem
+        self._front = _OwnFront()
+        self._live = FilesReader(tree.volume)
+        self._rows = PresentRows(tree.store)
         self._losses = tree.store.ahead.lost_count
 
     async def sync(self) -> None:
@@ -106,7 +111,8 @@ class FileChanges:
             yield TEMPORARY + b"%d" % ino
         except BaseException as error:
             await self._abandon(parent, ino)
-            path, cause = path_text(target.path), error
+            path = path_text(target.path)
+            cause = error
             if isinstance(error.__cause__, type(error)):  # it has named a file in this stage
                 cause = error.__cause__
             if isinstance(error, errors.QuotaExceeded):
@@ -121,7 +127,9 @@ class FileChanges:
             raise
 
     async def _copy(self, parent: int, name: bytes, source: int, ino: int) -> None:
-        old, inode, ranges = self._old, self._old.inode(source), self._tree.open_files.ranges
+        old = self._old
+        inode = self._old.inode(source)
+        ranges = self._tree.open_files.ranges
         size = inode.size if stat.S_ISREG(inode.mode) else 0
         if size:
             await old.check_whole(source, inode)
@@ -137,8 +145,10 @@ class FileChanges:
         await self._copy_attributes(source, ino)
 
     async def _copy_attributes(self, source: int, ino: int) -> None:
-        attributes, inode = self._tree.attributes, self._old.inode(source)
-        wanted, present = self._old.xattrs(source, inode), self._live.xattrs(ino, self._live.inode(ino))
+        attributes = self._tree.attributes
+        inode = self._old.inode(source)
+        wanted = self._old.xattrs(source, inode)
+        present = self._live.xattrs(ino, self._live.inode(ino))
         for name in present.keys() - wanted.keys():
             await attributes.remove(ino, name)
         change = {field: getattr(inode, field) for field in ("uid", "gid", "mode", "atime", "mtime")}
@@ -187,9 +197,11 @@ class FileChanges:
 
     async def publish_directory(self, stage: int, parent: int, name: bytes, target: Entry) -> None:
         """Exchanges the directory in a stage with `target`, whose quotas it takes over."""
-        quotas, paths = self._tree.quotas, DirectoryPaths(self._tree.names)
+        quotas = self._tree.quotas
+        paths = DirectoryPaths(self._tree.names)
         for quota in quotas.directories() if target.is_directory else ():
-            path, top = await paths.path(quota), await paths.path(target.ino)
+            path = await paths.path(quota)
+            top = await paths.path(target.ino)
             if is_within(path, top) and (limits := limits_of(self._tree.store, quota)):
                 copy = reduce(self._live.child, (STAGED + path.removeprefix(top)).split(b"/"), stage)
                 if entry_at(self._live, copy, path).is_directory:
@@ -222,7 +234,8 @@ class FileChanges:
         name = TEMPORARY + b"%d" % ino
         if self._live.child(parent, name) != ino:
             return
-        inode, entry = self._live.inode(ino), entry_at(self._live, ino, b"")
+        inode = self._live.inode(ino)
+        entry = entry_at(self._live, ino, b"")
         # By the name alone, a user could have another's tree removed.
         if (inode.mode & ~stat.S_ISGID, inode.uid) == (stat.S_IFDIR, 0):
             with suppress(errors.NotFound):  # so that a restore on another node cannot publish half of it

@@ -51,7 +51,8 @@ async def is_same(old: FilesReader, before: int, new: FilesReader, after: int, r
     """Whether two inodes have the same type, mode, owner and extended attributes; and unless they are
     directories, the same content and time of modification.
     """
-    one, other = old.inode(before), new.inode(after)
+    one = old.inode(before)
+    other = new.inode(after)
     if (one.mode, one.uid, one.gid, one.rdev) != (other.mode, other.uid, other.gid, other.rdev):
         return False
     if old.xattrs(before, one) != new.xattrs(after, other):
@@ -91,13 +92,17 @@ class FilesDiff:
     """One comparison. An inode at a name that is gone and at one that is new counts as renamed."""
 
     def __init__(self, job: Diff, old: FilesReader, new: FilesReader) -> None:
-        self._job, self._report, self._old, self._new = job, job.report, old, new
+        self._job = job
+        self._report = job.report
+        self._old = old
+        self._new = new
         self._directories: list[tuple[Entry, Entry]] = []  # still to compare
         # By inode: the names that it has lost, and those that it has gained.
         self._moved: tuple[dict[int, list[Entry]], dict[int, list[Entry]]] = {}, {}
 
     async def run(self) -> None:
-        names, path = self._job.names, b"/".join((KIND, *self._job.names))
+        names = self._job.names
+        path = b"/".join((KIND, *self._job.names))
         before, after = (entry_at(side, side.walk(names), path) for side in (self._old, self._new))
         if not before.ino and not after.ino:
             raise errors.NotFound(f"neither side has {shown(KIND, names)}")
@@ -114,7 +119,8 @@ class FilesDiff:
         return layout.inode_key(ino) in self._job.changed
 
     async def _list(self, before: Entry, after: Entry) -> None:
-        job, mark = self._job, len(self._directories)
+        job = self._job
+        mark = len(self._directories)
         if before.ino == after.ino and not self._has_changed(before.ino):  # so it has the same names
             async for name, row in rows_below(job.old, layout.dirent_key(before.ino, b""), self._report):
                 ino, kind = layout.DIRENT.unpack(row.value)

@@ -35,7 +35,9 @@ class FilesReader:
     """Reads the inodes of a volume, which may be the live one, exactly as they are stored."""
 
     def __init__(self, volume: Volume) -> None:
-        self.volume, self.store, self.inode = volume, volume.store, volume.inode
+        self.volume = volume
+        self.store = volume.store
+        self.inode = volume.inode
         self.content = FileContent(volume)
 
     def child(self, parent: int, name: bytes) -> int:
@@ -64,7 +66,8 @@ class FilesReader:
             inode = self.inode(ino)
         except errors.NotFound:
             raise errors.NotFound(f"the backup has no inode for {os.fsdecode(name)}") from None
-        attr, xattrs = to_attr(ino, inode), list(self.xattrs(ino, inode).items())
+        attr = to_attr(ino, inode)
+        xattrs = list(self.xattrs(ino, inode).items())
         extents = partial(self.content.extents, ino, 0, attr.size)
         return Entry(name, attr, partial(self._entries, ino), extents, self.target(ino), xattrs)
 
@@ -111,9 +114,12 @@ class OldFiles(FilesReader):
 
 class FileNode(Node):
     def __init__(self, files: OldFiles, ino: int) -> None:
-        self.files, self.ino, self.place = files, ino, (files.rows.revision, KIND, ino)
+        self.files = files
+        self.ino = ino
+        self.place = (files.rows.revision, KIND, ino)
         self.inode = inode = files.inode(ino)
-        self.attr, self.birth_time_ns = to_attr(ino, inode), inode.birth_time
+        self.attr = to_attr(ino, inode)
+        self.birth_time_ns = inode.birth_time
         if inode.rdev or (inode.mode & SET_IDS and not stat.S_ISDIR(inode.mode)):
             self.attr = self.attr._replace(mode=inode.mode & ~SET_IDS, rdev=0)
         self._is_whole = False
@@ -148,13 +154,17 @@ class FileNode(Node):
 
 class OldFile(OpenFile):
     def __init__(self, files: OldFiles, ino: int, size: int) -> None:
-        self._files, self._ino, self._size = files, ino, size
+        self._files = files
+        self._ino = ino
+        self._size = size
 
     async def read(self, offset: int, size: int) -> bytes:
         return await self._files.read(self._ino, offset, size, self._size)
 
     async def seek(self, offset: int, whence: int) -> int:
-        ranges, ino, size = self._files.ranges, self._ino, self._size
+        ranges = self._files.ranges
+        ino = self._ino
+        size = self._size
         if offset < size and whence == os.SEEK_HOLE:
             return await ranges.seek_hole(ino, offset, size)
         if offset < size and (found := ranges.seek_data(ino, offset, size)) < size:

@@ -48,10 +48,15 @@ class _Pass:
         filesystem: FileSystem,
         kept: dict[int, int] | None = None,
     ) -> None:
-        self._job, self._report, self._old, self._kept = job, job.report, old, kept
-        self._tree, self._filesystem = tree, filesystem
+        self._job = job
+        self._report = job.report
+        self._old = old
+        self._kept = kept
+        self._tree = tree
+        self._filesystem = filesystem
         self._changes = FileChanges(job, old, tree, filesystem)
-        self._live, self._rows = FilesReader(tree.volume), PresentRows(tree.store)
+        self._live = FilesReader(tree.volume)
+        self._rows = PresentRows(tree.store)
         self._directories: list[tuple[Entry, Entry]] = []  # whose entries are still to restore
         # The copies of the snapshot's inodes with several names: one, unless quotas separate the names.
         self.copies = ChainMap[int, tuple[int, ...]]()
@@ -71,7 +76,9 @@ class _Pass:
 
     async def _fill(self, source: Entry, target: Entry) -> None:
         """Restores the entries of a directory, and then its times."""
-        job, mark, done = self._job, len(self._directories), self._done()
+        job = self._job
+        mark = len(self._directories)
+        done = self._done()
         journals: set[bytes] = set()
         await self._changes.clean(target.ino)
         async for name, one, other in paired_entries(job.old, source, self._rows, target, self._report):
@@ -104,27 +111,33 @@ class _Pass:
         directory are queued for later. The copy of a file with several names is remembered, so that its other
         names become hard links to it.
         """
-        job, ino, details = self._job, target.ino, {}
+        job = self._job
+        ino = target.ino
+        details = {}
         copies = self.copies.get(source.ino, ())
         linked = ino if ino in copies else self._linkable(copies, parent)
         if not target.ino:
-            action, ino = RESTORED, await self._make(parent, name, source, target, linked)
+            action = RESTORED
+            ino = await self._make(parent, name, source, target, linked)
         elif await self._can_stay(source.ino, ino, linked):
             action = UNCHANGED
             if self._kept is not None and not source.is_directory:
                 self._kept[source.ino] = ino
         elif not job.overwrites:
-            action, details = SKIPPED, {"reason": DIFFERS}
+            action = SKIPPED
+            details = {"reason": DIFFERS}
         elif target.is_directory and source.is_directory:
             action = OVERWRITTEN
             await self._changes.set_attributes(source.ino, ino)
         elif target.is_directory and not job.deletes:
-            action, details = SKIPPED, {"reason": "it is a directory now, which only --delete removes"}
+            action = SKIPPED
+            details = {"reason": "it is a directory now, which only --delete removes"}
         else:
             if target.is_directory or source.is_directory:
                 await self._changes.delete(parent, name, target, self._report)
                 target = target._replace(ino=0)
-            action, ino = OVERWRITTEN, await self._make(parent, name, source, target, linked)
+            action = OVERWRITTEN
+            ino = await self._make(parent, name, source, target, linked)
         if source.is_directory:
             # Otherwise a file that was skipped has the name, and nothing can be restored below it.
             if target.is_directory or not target.ino:
@@ -159,7 +172,8 @@ class FilesRestore(_Pass):
     """One restore."""
 
     async def run(self) -> None:
-        job, path = self._job, b"/".join((KIND, *self._job.to))
+        job = self._job
+        path = b"/".join((KIND, *self._job.to))
         source = entry_at(self._old, self._old.walk(job.names), path)
         if not source.ino:
             raise self._not_found()
@@ -173,7 +187,8 @@ class FilesRestore(_Pass):
                 f"{shown(KIND, job.to)} is a directory: give --to the file's new name, such as "
                 f"{shown(KIND, (*job.to, job.names[-1]))}"
             )
-        member, above = (job.to[-1] if job.to else b"", source, target), self._old.walk(job.names[:-1])
+        member = (job.to[-1] if job.to else b"", source, target)
+        above = self._old.walk(job.names[:-1])
         if not (job.names and job.to and await self._restore_unit(above, job.names[-1], parent, member)):
             await self.restore_all(parent, [member])
         await self._changes.sync()
@@ -181,7 +196,8 @@ class FilesRestore(_Pass):
             await self._report.note(SKIPPED, path, reason=_NOT_LINKED)
 
     def _not_found(self) -> errors.NotFound:
-        names, cause = self._job.names, ""
+        names = self._job.names
+        cause = ""
         for count in range(1, len(names)):
             if link := self._old.target(self._old.walk(names[:count])):
                 above = shown(KIND, names[:count])
@@ -192,7 +208,8 @@ class FilesRestore(_Pass):
         """Returns the target's directory; 0 in a dry run that would make it. In the source's own place,
         missing directories are made as the snapshot has them.
         """
-        job, parent = self._job, layout.ROOT
+        job = self._job
+        parent = layout.ROOT
         for count, name in enumerate(job.to[:-1], 1):
             path = b"/".join((KIND, *job.to[:count]))
             entry = entry_at(self._live, self._live.child(parent, name), path)
@@ -213,7 +230,9 @@ class FilesRestore(_Pass):
         """Raises InvalidArgument if the target is a database's journal, or a directory within a unit. A
         single file in it, such as .git/config, is what its user asks for.
         """
-        live, to, unit = self._live, self._job.to, list[bytes]()
+        live = self._live
+        to = self._job.to
+        unit = list[bytes]()
         if not source.is_directory:
             database = [*to[:-1], units.database_of(to[-1])]
             if database[-1] != to[-1] and await _has_header(live, live.walk(database)):
@@ -300,7 +319,9 @@ class FilesRestore(_Pass):
 
     async def _restore_directory(self, parent: int, name: bytes, source: Entry, target: Entry) -> bool:
         """If the directory must return in one step, restores or skips it, and returns True."""
-        job, is_present, kept = self._job, _is_unit(self._live, target.ino), dict[int, int]()
+        job = self._job
+        is_present = _is_unit(self._live, target.ino)
+        kept = dict[int, int]()
         if not (is_present or _is_unit(self._old, source.ino)):
             return False
         plan, planned = await self._pass(parent, [(name, source, target)], kept, is_dry_run=True)

@@ -26,7 +26,8 @@ def to_attr(ino: int, inode: layout.Inode) -> Attr:
     """Converts an inode to stat(2) attributes. A directory's size is its number of entries."""
     nlink, size, allocated, entries, atime, mtime, ctime, mode, uid, gid, rdev, _, _, _ = inode
     if mode & 0o170000 == 0o040000:
-        size, allocated = entries, 0
+        size = entries
+        allocated = 0
     blocks = (allocated + 511) >> 9
     return _new(Attr, (ino, mode, nlink, uid, gid, rdev, size, blocks, atime, mtime, ctime))
 
@@ -35,7 +36,9 @@ class InodeStats:
     """Provides the inode attributes that one mount reports. Only `flush_atimes` suspends."""
 
     def __init__(self, volume: Volume, attributes: AttributeOperations, *, keep_atime: bool) -> None:
-        self.volume, self.store, self.attributes = volume, volume.store, attributes
+        self.volume = volume
+        self.store = volume.store
+        self.attributes = attributes
         self.keep_atime = keep_atime
         # Inodes without a row that the kernel has not forgotten yet.
         self.deleted: dict[int, Attr] = volume.table("files.deleted", Attr._make)

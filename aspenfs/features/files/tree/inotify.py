@@ -19,7 +19,8 @@ class FileChanges(ChangeSource):
     has_links = True
 
     def __init__(self, files: OpenFiles) -> None:
-        self._files, self._store = files, files.store
+        self._files = files
+        self._store = files.store
         self._names: Lru[int, bytes] = Lru(_NAMES_MAX)
 
     async def entry(self, ino: int, name: bytes) -> Entry | None:
@@ -77,7 +78,8 @@ class FileChanges(ChangeSource):
 
     def changes(self, revision: int, event: Event, watched: Container[int]) -> Iterator[Change]:
         key, record, previous = event
-        kind, ino = key[:3], int.from_bytes(key[3:11], "big")
+        kind = key[:3]
+        ino = int.from_bytes(key[3:11], "big")
         if kind == layout.DIRENT_PREFIX:
             yield Change(ino, key[11:], self._named(previous), self._named(record))
         elif kind == layout.INODE_PREFIX:

@@ -22,7 +22,8 @@ class FilesScope:
     """
 
     def __init__(self, tree: FilesTree) -> None:
-        self.tree, self._store = tree, tree.store
+        self.tree = tree
+        self._store = tree.store
         self._last_walk: tuple[object, dict[ExportedPath, bool]] = None, {}
 
     async def root(self, path: ExportedPath) -> int:
@@ -39,7 +40,8 @@ class FilesScope:
         return steps[-1][2] if steps else layout.ROOT
 
     def steps(self, path: ExportedPath) -> list[Step]:
-        steps, parent = list[Step](), layout.ROOT
+        steps = list[Step]()
+        parent = layout.ROOT
         for name in path.names:
             row = self._store.get(layout.dirent_key(parent, name))
             ino, kind = (0, 0) if row is None else layout.DIRENT.unpack(row.value)

@@ -140,7 +140,8 @@ def _complete_number(context: click.Context, param: click.Parameter, typed: str)
     is_closed = context.command.name == "reopen" and "thread" not in {
         one.name for one in context.command.params
     }
-    state, name = "closed" if is_closed else "open", context.params.get("repo")
+    state = "closed" if is_closed else "open"
+    name = context.params.get("repo")
     found = _call_for_completion(
         context, "tracker.list", name=name, kind=_kind(context), state=state, limit=500
     ).items

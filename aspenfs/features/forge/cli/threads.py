@@ -74,7 +74,8 @@ def threads(asking: TrackerClient, number: int, state: str, revision: int | None
 
 
 def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
-    origin, place = thread["origin"], thread["position"] or thread["origin"]
+    origin = thread["origin"]
+    place = thread["position"] or thread["origin"]
     state = f"resolved by {thread['resolved_by']}" if thread["resolved_by"] else "open"
     note = "" if thread["position"] else f", outdated (was in {origin['commit'][:12]})"
     line = f"{'-' if place['side'] == 'old' else ''}{place['line']}"

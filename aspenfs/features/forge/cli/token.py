@@ -53,7 +53,8 @@ def token(
     if not HOLDER.fullmatch(name):
         raise click.BadParameter(HOLDER_RULE, param_hint="NAME")
     with failures():
-        wanted, made = NamedToken(name, reads, writes, checks, ttl), None
+        wanted = NamedToken(name, reads, writes, checks, ttl)
+        made = None
     with unless_older("'forge.token'"), failures(), settings.client() as client:
         made = client.call_once(
             "forge.token", name=name, read=reads, write=writes, checks=checks, ttl=ttl
@@ -62,8 +63,11 @@ def token(
             click.echo(f"aspen: {warning}", err=True)
     if made is None:
         *_, made = [ask(settings, "update", path, data) for path, data in wanted.requests.items()]
-    auth, policy = made["auth"], wanted.policy
-    secret, accessor, ttl_s = auth["client_token"], auth["accessor"], auth["lease_duration"]
+    auth = made["auth"]
+    policy = wanted.policy
+    secret = auth["client_token"]
+    accessor = auth["accessor"]
+    ttl_s = auth["lease_duration"]
     if ttl_s < duration_s({"ttl": ttl}, "ttl"):
         click.echo(
             f"aspen: for a token of {ttl}, raise the limit and make another. It keeps its life if you then "

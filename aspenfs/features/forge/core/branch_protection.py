@@ -73,7 +73,8 @@ def counting(
         authors |= {names.follow(revision.author, revision.created_ns) for revision in patch.revisions}
     latest = {}
     for review in patch.standing_reviews:
-        author, who = review.author, review.who
+        author = review.author
+        who = review.who
         if names:
             author = names.follow(author, review.created_ns)
             present = frozenset(names.follow(name, review.created_ns) for name in who.names)
@@ -94,7 +95,8 @@ def unmet_requirements(
     names: FormerNames | None = None,
 ) -> list[str]:
     """Returns a phrase for each unmet requirement of `rules`. `patch` is the patch with that head, if any."""
-    found, states = [], {check.name: check.state for check in checks}
+    found = []
+    states = {check.name: check.state for check in checks}
     for rule in rules:
         if rule.approvals and patch is None:
             found.append("it takes approved patches only: push to refs/for/<branch>")

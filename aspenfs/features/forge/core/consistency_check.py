@@ -63,7 +63,8 @@ class ForgeRowCheck:
     """Finds inconsistencies among the forge's rows. The state must not change during the check."""
 
     def __init__(self, scan: Scan, get: Get) -> None:
-        self._scan, self._get = scan, get
+        self._scan = scan
+        self._get = get
 
     def faults(self) -> Iterator[tuple[str, Fault]]:
         """Yields each fault with the name of its repository, or its id if the name is unknown."""
@@ -110,7 +111,8 @@ class ForgeRowCheck:
         yield from self._lfs(identity)
         yield from self._channels(identity)
         wanted: set[bytes] = set()
-        listed, last = Counter[int](), 0
+        listed = Counter[int]()
+        last = 0
         for item in (read_item(value) for _, value in self._below(rows.ITEM + identity)):
             yield from self._item(identity, item)
             wanted |= index_keys(identity, item)
@@ -158,7 +160,8 @@ class ForgeRowCheck:
                     yield f"the {state} {kind} count is {found}, should be {listed[place]}", [mend]
 
     def _item(self, identity: bytes, item: TrackerItem) -> Iterator[Fault]:
-        suffix, what = identity + item.number.to_bytes(4), f"{item.kind} {item.number}"
+        suffix = identity + item.number.to_bytes(4)
+        what = f"{item.kind} {item.number}"
         activity = self._get(rows.ACTIVITY + suffix)
         if self._get(rows.BODY + suffix) is None:
             yield f"{what} has lost its body", None

@@ -113,7 +113,8 @@ class GitHistory:
     """
 
     def __init__(self, repository: Repository, git: GitRunner) -> None:
-        self._repository, self._git = repository, git
+        self._repository = repository
+        self._git = git
 
     # --- revisions ---
 
@@ -251,13 +252,16 @@ class GitHistory:
         known = {} if tree == EMPTY_TREE else _trees.get(key)
         if known is not None:
             return known
-        content, at, count = await self._whole(tree, TREE), 0, 0
+        content = await self._whole(tree, TREE)
+        at = 0
+        count = 0
         found: dict[bytes, GitTreeEntry] = {}
         while matched := _TREE_ENTRY.match(content, at):
             mode, name, identity = matched.groups()
             if name.lower() not in (b"", b".", b"..", b".git") and b"/" not in name:
                 found.setdefault(name, GitTreeEntry(name, int(mode, 8) & 0o177777, identity.hex().encode()))
-            at, count = matched.end(), count + 1
+            at = matched.end()
+            count = count + 1
             if not count & 1023:
                 await self._repository.chunks.yield_to_loop()
         return _trees.keep(key, found, len(content) + 200 * len(found))
@@ -284,7 +288,8 @@ class GitHistory:
             listed = await self._run("rev-list", f"-{limit}", f"--skip={skip}", start.id, paths=[path])
             return [await self.commit(identity) for identity in listed.stdout.split()]
         found: list[Commit] = []
-        seen, waiting = {start.id}, [(0, 0, start)]
+        seen = {start.id}
+        waiting = [(0, 0, start)]
         for count in range(skip + limit):
             if not waiting:
                 break
@@ -374,7 +379,8 @@ class GitHistory:
         """
         if old == new:
             return line
-        form, codes = ("--text", "--histogram", "--unified=0"), (0, 128) if merge else (0,)
+        form = ("--text", "--histogram", "--unified=0")
+        codes = (0, 128) if merge else (0,)
         output = await self._run("diff", *form, old, new, "--", bytes_max=MIB, codes=codes, merge=merge)
         if output.code:
             return 0
@@ -410,7 +416,8 @@ class GitHistory:
         output = await self._blame(commit, path, "--porcelain")
         if output.cut:
             raise errors.TooLarge("the file is too large to blame here: clone the repository")
-        found, identity = [], b""
+        found = []
+        identity = b""
         for count, line in enumerate(output.stdout.split(b"\n")):
             if line.startswith(b"\t"):
                 found.append(BlameLine(identity, line[1:]))
@@ -514,7 +521,8 @@ def parse_commit(identity: bytes, raw: bytes) -> Commit:
     # As for git, only those count that follow the tree directly.
     above = re.match(rb".*((?:\nparent [0-9a-f]{40})*)", head)
     parents = tuple(above[1].split()[1::2]) if above else ()
-    author, committer = person(header(head, b"author")), person(header(head, b"committer"))
+    author = person(header(head, b"author"))
+    committer = person(header(head, b"committer"))
     return Commit(identity, header(head, b"tree"), parents, author, committer, text(message), raw)
 
 

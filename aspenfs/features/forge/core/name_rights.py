@@ -24,7 +24,8 @@ _PATHS: Final = (f"{PATH}/{{}}", f"{CHECKS_PATH}/{{}}", f"events/{PATH}/{{}}", f
 
 class NameRights:
     def __init__(self, core: AccessCore) -> None:
-        self._core, self._store = core, core.store
+        self._core = core
+        self._store = core.store
 
     async def check_renames(self, new_names: Mapping[str, str]) -> None:
         """Raises NotPermitted if a new name would escape a `deny`, and Sealed if that cannot be checked."""

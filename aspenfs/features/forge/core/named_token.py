@@ -30,7 +30,8 @@ class NamedToken:
         )
         # Named by its content, so that a new token never changes what an earlier one may do.
         self.policy = f"forge-{hashlib.sha256(self.text.encode()).hexdigest()[:16]}"
-        self.role, self.role_fields = f"forge-{name}", {"allowed_entity_aliases": [name]}
+        self.role = f"forge-{name}"
+        self.role_fields = {"allowed_entity_aliases": [name]}
         self.fields = {"entity_alias": name, "display_name": name, "policies": [self.policy], "ttl": ttl}
         self.requests: dict[str, dict[str, Any]] = {
             f"sys/policies/acl/{self.policy}": {"policy": self.text},

@@ -37,7 +37,8 @@ FSCK_LEVELS: Final = ("hashes", "objects", "strict")
 GIT, PIJUL = KINDS = ("git", "pijul")
 ROLES: Final = ("readers", "contributors", "writers", "reporters", "admins")
 _PUSHERS: Final = ("admins", "writers", "contributors")
-_READ, _UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
+_READ = SecretsOperation.READ
+_UPDATE = SecretsOperation.UPDATE
 ADMINISTRATOR: Final = "@role:administrator"  # among the names of such a login; no group's name has a colon
 
 

@@ -29,7 +29,8 @@ class RemoteRefs(NamedTuple):
 
 def read_listing(output: bytes) -> RemoteRefs:
     """Parses the output of `git ls-remote --symref`. Raises NotSupported if the repository uses SHA-256."""
-    refs, head = {}, None
+    refs = {}
+    head = None
     for line in output.splitlines():
         value, _, name = line.partition(b"\t")
         if value.startswith(b"ref: "):

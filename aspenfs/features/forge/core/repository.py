@@ -69,7 +69,8 @@ class Refs:
             self.values[event.record.value] += 1
             if event.record.value.startswith(packed.SYMBOLIC):
                 self.symbolic.add(name)
-        self.version, self._packed = revision, None
+        self.version = revision
+        self._packed = None
 
     def get(self, name: bytes) -> bytes | None:
         found: bytes | None = self.known.get(name)
@@ -104,7 +105,9 @@ class Repository:
     ) -> None:
         self.prover = prover
         self.former_names = former_names or FormerNames(IdentityIndex(store))
-        self.store, self.chunks, self.id = store, chunks, identity
+        self.store = store
+        self.chunks = chunks
+        self.id = identity
         self._snapshot = snapshot  # the revision of a snapshot, which has other objects
         self.refs = Refs(store, identity)
         self.git_objects = GitObjectStore(store, chunks, identity, exists(rows.SETTINGS + identity))
@@ -144,7 +147,8 @@ class Repository:
 
     def apply(self, event: Event, revision: int) -> None:
         """Updates the cached refs and packs after a change of one of the repository's rows."""
-        kind, name = event.key[: len(rows.REF)], event.key[len(rows.REF) + rows.ID_BYTES :]
+        kind = event.key[: len(rows.REF)]
+        name = event.key[len(rows.REF) + rows.ID_BYTES :]
         if kind in (PACK, LOOSE):
             self.replaced.apply(name, event, revision)
         if kind in (PACK, LOOSE, rows.LFS_OBJECT):
@@ -201,7 +205,8 @@ class Repository:
     async def find_nearby(self, name: bytes) -> bytes | None:
         """Is `find` for readers. It first tries the pack of the last result, which has most of a tree."""
         pack = self._last_row.removeprefix(PACK + self.id)
-        index, stored = self._indexes.get(pack), self.packs.get(pack)
+        index = self._indexes.get(pack)
+        stored = self.packs.get(pack)
         if index is None or stored is None or stored.retired_ns or index.find(name) is None:
             self._last_row = await self.find(name) or b""
         return self._last_row or None
@@ -255,7 +260,8 @@ class Repository:
         retry = Retry("the repository's packs keep changing: try again", ATTEMPTS, error=errors.Stale)
         while retry.attempt():
             state, same = self.collection.read()
-            keys, missing = set(), []
+            keys = set()
+            missing = []
             for count, name in enumerate(names, 1):
                 if (key := await self.find(name, state.leaving)) is None:
                     missing.append(name)

@@ -31,9 +31,13 @@ _INPUT_BYTES: Final = 16 * KIB  # in one step; the rest of it is copied after ea
 _OUTPUT_BYTES: Final = 256 * KIB
 _TABLE: Final = struct.Struct("<7Q")
 _SEEK_HEAD, _SEEK_ENTRY, _SEEK_FOOT = map(struct.Struct, ("<II", "<II4s", "<IBI"))
-_SKIPPABLE, _HAS_CHECKSUMS, _SEEKABLE = 0x184D2A5E, 0x80, 0x8F92EAB1
-_FORMAT, _OLD_FORMAT = 6, 4
-_NO_HASH, _BLAKE3 = bytes(4), b"\1\0\0\0"
+_SKIPPABLE = 0x184D2A5E
+_HAS_CHECKSUMS = 0x80
+_SEEKABLE = 0x8F92EAB1
+_FORMAT = 6
+_OLD_FORMAT = 4
+_NO_HASH = bytes(4)
+_BLAKE3 = b"\1\0\0\0"
 
 Read = Callable[[int, int], Awaitable[bytes]]  # takes an offset and a size
 Pause = Callable[[], Awaitable[None]]
@@ -84,7 +88,11 @@ async def _section(read: Read, start: int, end: int, size: int, pause: Pause) ->
     clients read it, so that is compared with the frames.
     """
     table_start, table_end = await _seek_entries(read, start, end)
-    digest, head, tail, frames, at = blake3(), bytearray(), b"", _Frames(), table_start
+    digest = blake3()
+    head = bytearray()
+    tail = b""
+    frames = _Frames()
+    at = table_start
     for offset in range(start, frames_end := table_start - _SEEK_HEAD.size, _INPUT_BYTES):
         for piece in frames.decompress(await read(offset, min(_INPUT_BYTES, frames_end - offset))):
             if (left := size - len(piece)) < 0:
@@ -127,11 +135,13 @@ class _Frames:
             from backports import zstd
 
         window: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
-        self._begin, self._error = partial(zstd.ZstdDecompressor, options=window), zstd.ZstdError
+        self._begin = partial(zstd.ZstdDecompressor, options=window)
+        self._error = zstd.ZstdError
         # An entry has the checksum with which a frame can end, so a compressor computes it.
         option = zstd.CompressionParameter
         self._summer = zstd.ZstdCompressor(options={option.checksum_flag: 1, option.compression_level: -100})
-        self._frame, self._entries = self._begin(), bytearray()
+        self._frame = self._begin()
+        self._entries = bytearray()
         self._packed_size = self._size = 0
 
     def decompress(self, packed: bytes) -> Iterator[bytes]:
@@ -144,10 +154,13 @@ class _Frames:
             self._summer.compress(piece)
             rest = self._frame.unused_data
             self._packed_size += len(packed) - len(rest)
-            self._size, packed = self._size + len(piece), rest
+            self._size = self._size + len(piece)
+            packed = rest
             if self._frame.eof:
                 self._entries += _SEEK_ENTRY.pack(self._packed_size, self._size, self._summer.flush()[-4:])
-                self._frame, self._packed_size, self._size = self._begin(), 0, 0
+                self._frame = self._begin()
+                self._packed_size = 0
+                self._size = 0
 
     @property
     def is_within_one(self) -> bool:
@@ -162,14 +175,19 @@ class _Header:
     """Reads the start of the first section. In bincode a u64 precedes each text and list."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     def change(self, version: int, size: int) -> Change:
         if self._number() != version:
             raise _damaged("it states two formats")
-        message, _, time = self._text(), self._optional_text(), self._text()
+        message = self._text()
+        _ = self._optional_text()
+        time = self._text()
         authors = [self._author(version) for _ in range(self._number())]
-        dependencies, _, metadata = self._names(), self._names(), self._text()
+        dependencies = self._names()
+        _ = self._names()
+        metadata = self._text()
         texts = _line(message), _line(", ".join(authors)), _line(time)
         return Change(size, *texts, dependencies, _replaced_by(metadata))
 
@@ -192,7 +210,9 @@ class _Header:
 
     def _author(self, version: int) -> str:
         if version == _OLD_FORMAT:
-            name, _, _ = self._text(), self._optional_text(), self._optional_text()
+            name = self._text()
+            _ = self._optional_text()
+            _ = self._optional_text()
             return name
         fields = {self._text(): self._text() for _ in range(self._number())}
         return fields.get("name") or fields.get("key", "")

@@ -31,8 +31,11 @@ class PijulRepository:
 
     def __init__(self, repository: Repository) -> None:
         repository.settings.check_kind(PIJUL)
-        self.repository, self._store, self._chunks = repository, repository.store, repository.chunks
-        self._channels, self._changes = rows.CHANNEL + repository.id, rows.PIJUL_CHANGE + repository.id
+        self.repository = repository
+        self._store = repository.store
+        self._chunks = repository.chunks
+        self._channels = rows.CHANNEL + repository.id
+        self._changes = rows.PIJUL_CHANGE + repository.id
 
     # --- reading ---
 
@@ -78,7 +81,8 @@ class PijulRepository:
 
     async def read(self, digests: Sequence[bytes], offset: int, size: int) -> bytes:
         """Returns a range of a change's file, which must lie within the file."""
-        end, pieces = offset + size, []
+        end = offset + size
+        pieces = []
         while offset < end:
             number, start = divmod(offset, CHUNK_BYTES_MAX)
             length = min(end - offset, CHUNK_BYTES_MAX - start)
@@ -130,7 +134,9 @@ class PijulRepository:
         `receive` returns so many bytes of its file, or fewer at the end. `confirm` identifies the user anew.
         Raises like `change_file.verify`, and Conflict if the change does not fit the channel.
         """
-        digests, size, moved = list[bytes](), 0, RefChange(title.encode(), None, spell(name).encode())
+        digests = list[bytes]()
+        size = 0
+        moved = RefChange(title.encode(), None, spell(name).encode())
         with recorded_push(self.repository.settings.name, who, [moved], act="pijul.push"):
             self._conditions(who, title)
             try:
@@ -148,7 +154,8 @@ class PijulRepository:
             await self._store.committed(self._store.revision)
 
     async def _add(self, title: str, name: bytes, change: Change, who: Principal) -> bool:
-        txn, channel = TxnBuilder(self._conditions(who, title)), self.channel(title)
+        txn = TxnBuilder(self._conditions(who, title))
+        channel = self.channel(title)
         if name in channel.log or name in channel.replaced:
             return True
         leaving = channel.log.keys() & change.replaces
@@ -156,7 +163,8 @@ class PijulRepository:
             raise errors.Conflict(f"{spell(name)} depends on {spell(missing[0])}, which {title} lacks")
         if others := [one for one in await self._with_dependents(channel, leaving) if one not in leaving]:
             raise errors.Conflict(f"{spell(others[0])} on {title} depends on what {spell(name)} replaces")
-        key, replaced = self._channel_key(title), channel.replaced.union(change.replaces)
+        key = self._channel_key(title)
+        replaced = channel.replaced.union(change.replaces)
         if len(channel.log) - len(leaving) + len(replaced) >= CHANGES_MAX:
             raise errors.TooLarge(f"a channel may have {CHANGES_MAX} changes, with those that they replace")
         if not change.replaces:
@@ -174,7 +182,9 @@ class PijulRepository:
         Files of one name can differ where no hash covers them. The stored one stays while a channel has it.
         Then a push replaces it, so that a file which breaks clones does not spoil its name.
         """
-        key, former, named = self._changes + name, self.find_change(name), Counter[bytes]()
+        key = self._changes + name
+        former = self.find_change(name)
+        named = Counter[bytes]()
         same = unchanged(self._store, key)
         if former is None or (former.digests != change.digests and not await self._is_on_a_channel(name)):
             named.update(change.digests)
@@ -193,7 +203,8 @@ class PijulRepository:
 
     async def _with_dependents(self, channel: Channel, names: Collection[bytes]) -> list[bytes]:
         """Returns changes of a channel together with all that depend on them, in the order of its log."""
-        found, first = dict[bytes, None](), min((channel.log[one] for one in names), default=2**32)
+        found = dict[bytes, None]()
+        first = min((channel.log[one] for one in names), default=2**32)
         async for name, change in self.walk([one for one, at in channel.log.items() if at >= first]):
             if name in names or not found.keys().isdisjoint(change.dependencies):
                 found[name] = None
@@ -205,7 +216,8 @@ class PijulRepository:
         """
         retry = retry_of(f"the channel {title}")
         while retry.attempt():
-            compares, channel = self._conditions(who, title), self.channel(title)
+            compares = self._conditions(who, title)
+            channel = self.channel(title)
             matches = [name async for name, _ in self.walk(channel.log) if spell(name).startswith(start)]
             if len(matches) != 1:
                 error = errors.InvalidArgument if matches else errors.NotFound
@@ -225,7 +237,8 @@ class PijulRepository:
         """Stores a channel whose changes are stored, or with None deletes one. Raises like `check_set`."""
         retry = retry_of(f"the channel {title}")
         while retry.attempt():
-            compares, key = self.check_set(title, who, is_new=is_new), self._channel_key(title)
+            compares = self.check_set(title, who, is_new=is_new)
+            key = self._channel_key(title)
             row = put(key, channel.pack()) if channel else delete(key)
             if (await self._store.txn(compares, [row])).succeeded:
                 return
@@ -234,7 +247,8 @@ class PijulRepository:
         """Returns the compares for `set_channel`. Raises AlreadyExists or TooLarge if a channel that `is_new`
         exists or has no room.
         """
-        compares, titles = self._conditions(who, title), self.channel_names()
+        compares = self._conditions(who, title)
+        titles = self.channel_names()
         if is_new and title in titles:
             raise errors.AlreadyExists(f"there is a channel {title} already")
         if is_new and len(titles) >= CHANNELS_MAX:

@@ -21,7 +21,8 @@ def _described(title: str, channel: Channel) -> Mapping[str, Any]:
 
 
 async def _list(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
-    pijul, listed = PijulRepository(requester.find(_text(given, "name"))), []
+    pijul = PijulRepository(requester.find(_text(given, "name")))
+    listed = []
     for title in pijul.channel_names():
         if channel := pijul.find_channel(title):
             listed.append(_described(title, channel))
@@ -30,23 +31,27 @@ async def _list(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
 
 
 async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    pijul, forge = PijulRepository(requester.find(_text(given, "name"))), requester.service.forge
+    pijul = PijulRepository(requester.find(_text(given, "name")))
+    forge = requester.service.forge
     source = pijul.channel(_text(given, "source")) if "source" in given else Channel(b"")
-    title, channel = _text(given, "channel"), source._replace(id=forge.new_channel_id())
+    title = _text(given, "channel")
+    channel = source._replace(id=forge.new_channel_id())
     await pijul.set_channel(title, channel, requester.author(pijul.repository), is_new=True)
     await forge.store.committed(forge.store.revision)
     return _described(title, channel)
 
 
 async def _delete(requester: Requester, given: JSON) -> None:
-    pijul, store = PijulRepository(requester.find(_text(given, "name"))), requester.service.forge.store
+    pijul = PijulRepository(requester.find(_text(given, "name")))
+    store = requester.service.forge.store
     pijul.channel(title := _text(given, "channel"))
     await pijul.set_channel(title, None, requester.author(pijul.repository))
     await store.committed(store.revision)
 
 
 async def _unrecord(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
-    pijul, store = PijulRepository(requester.find(_text(given, "name"))), requester.service.forge.store
+    pijul = PijulRepository(requester.find(_text(given, "name")))
+    store = requester.service.forge.store
     who = requester.author(pijul.repository)
     names = await pijul.unrecord(_text(given, "channel"), _text(given, "change"), who)
     await store.committed(store.revision)

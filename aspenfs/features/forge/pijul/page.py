@@ -7,7 +7,8 @@ from aspenfs.features.site.api import WebPage
 
 
 async def log(place: RepositoryVisit) -> WebPage:
-    pijul, page = PijulRepository(place.repository), place.visit.page_number
+    pijul = PijulRepository(place.repository)
+    page = place.visit.page_number
     titles = pijul.channel_names()
     title = place.rest.decode(errors="replace") or (MAIN if MAIN in titles else min(titles, default=""))
     channel = pijul.channel(title) if title else None

@@ -67,7 +67,8 @@ def _state(channel: Channel, position: str) -> bytes:
 
 
 async def _changelist(channel: Channel, start: str) -> bytes:
-    first, lines = _number(start), []
+    first = _number(start)
+    lines = []
     for position, name, product in channel.products():
         if position >= first:
             lines.append(f"{position}.{spell(name)}.{state_of(product)}\n")
@@ -83,7 +84,8 @@ async def _push(
     name: str,
     receive: Callable[[int], Awaitable[bytes]],
 ) -> None:
-    who, confirm = visitor.pusher(pijul.repository), partial(visitor.confirm, pijul.repository, pushes=True)
+    who = visitor.pusher(pijul.repository)
+    confirm = partial(visitor.confirm, pijul.repository, pushes=True)
     await pijul.push(title, _name(name), receive, who, visitor.service.forge.clock.time_ns(), confirm)
 
 
@@ -99,9 +101,13 @@ class HttpRemote:
         self._listed = Lru[Hashable, str](_LISTINGS_KEPT)
 
     async def answer(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
-        pijul, query = PijulRepository(repository), exchange.request.query_params
-        client, title = (repository.id, visitor.who.name, visitor.who.token), query.get("channel", MAIN)
-        status, body, connection = 200, b"", client_of(exchange.request.scope)
+        pijul = PijulRepository(repository)
+        query = exchange.request.query_params
+        client = (repository.id, visitor.who.name, visitor.who.token)
+        title = query.get("channel", MAIN)
+        status = 200
+        body = b""
+        connection = client_of(exchange.request.scope)
         if exchange.request.scope["method"] == "POST":
             visitor.pusher(repository)
             connection.expect_bulk()
@@ -120,10 +126,12 @@ class HttpRemote:
         elif "changelist" not in query:
             raise errors.NotSupported("the forge does not know this request of Pijul")
         elif "path" in query:
-            status, body = 501, json.dumps({"PathNotFound": {"path": _NEEDS_ENGINE}}).encode()
+            status = 501
+            body = json.dumps({"PathNotFound": {"path": _NEEDS_ENGINE}}).encode()
         elif (channel := pijul.find_channel(title)) is None:
             missing = {"channel": title, "url": repository.settings.name}
-            status, body = 404, json.dumps({"ChannelNotFound": missing}).encode()
+            status = 404
+            body = json.dumps({"ChannelNotFound": missing}).encode()
         else:
             self._listed.keep((client, weakref.ref(connection)), title)
             body = await _changelist(channel, query["changelist"])
@@ -142,7 +150,8 @@ class HttpRemote:
 async def _answer_change(exchange: HttpExchange, pijul: PijulRepository, name: bytes) -> None:
     """Reads the last piece first: the client repeats a broken answer for ever, but stops at an error."""
     change = pijul.change(name)
-    read, last = partial(pijul.read, change.digests), max(change.size - _PIECE_BYTES, 0)
+    read = partial(pijul.read, change.digests)
+    last = max(change.size - _PIECE_BYTES, 0)
     end = await read(last, change.size - last)
     await exchange.begin("application/octet-stream", 200, (b"content-length", b"%d" % change.size))
     await send_range(read, range(last), _PIECE_BYTES, exchange.write)
@@ -182,7 +191,8 @@ async def converse(session: SshSession, visitor: Visitor, repository: Repository
 async def _send_change(session: SshSession, pijul: PijulRepository, name: bytes) -> None:
     """Sends the length in one write with the first piece: the client fails if a packet ends within it."""
     change = pijul.change(name)
-    read, first = partial(pijul.read, change.digests), min(change.size, _PIECE_BYTES)
+    read = partial(pijul.read, change.digests)
+    first = min(change.size, _PIECE_BYTES)
     await session.write(change.size.to_bytes(8) + await read(0, first))
     await send_range(read, range(first, change.size), _PIECE_BYTES, session.write)
 
@@ -192,7 +202,8 @@ class _Body:
 
     def __init__(self, session: SshSession, size: int) -> None:
         change_file.check_size(size)
-        self._session, self._left = session, size
+        self._session = session
+        self._left = size
 
     async def read(self, size: int) -> bytes:
         data = await self._session.read(min(size, self._left))

@@ -22,7 +22,10 @@ from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeNode, OpenRangeFile
 from aspenfs.vfs.tree import Caller, OpenFile
 
-CHANNELS, CHANGES, LOG, STATE = b"channels", b"changes", b"log", b"state"
+CHANNELS = b"channels"
+CHANGES = b"changes"
+LOG = b"log"
+STATE = b"state"
 _SUFFIX: Final = b".change"
 
 
@@ -115,7 +118,8 @@ class _ChangeFile(BrowseNode):
 
     def __init__(self, view: BrowseContext, change: Change) -> None:
         super().__init__(view, (CHANGES, b"".join(change.digests)), change.pushed_ns)
-        self._digests, self._size = change.digests, change.size
+        self._digests = change.digests
+        self._size = change.size
 
     @property
     def size(self) -> int:

@@ -12,7 +12,8 @@ from aspenfs.host.setting import DEFAULT, Setting, settings_of
 
 
 async def host_settings(service: ForgeService) -> list[Setting]:
-    ssh, command = service.host.ssh, "aspen forge sshd ACCOUNT [OPTIONS]"
+    ssh = service.host.ssh
+    command = "aspen forge sshd ACCOUNT [OPTIONS]"
     if ssh.settings is None:
         return [Setting("sshd.uid", None, DEFAULT, command)]
     return settings_of("sshd", ssh.settings._asdict(), command, source=str(ssh.file))
@@ -28,7 +29,8 @@ async def cluster_settings(service: ForgeService) -> list[Setting]:
 
 
 def _of_repository(service: ForgeService, name: str) -> list[Setting]:
-    described, found = describe_repository(service, service.forge.find(name)), []
+    described = describe_repository(service, service.forge.find(name))
+    found = []
     for command, fields in {
         "fixed by aspen forge create": ("kind",),
         f"aspen forge set {name} OPTIONS": ("description", "branch", "fsck", "keep_unreachable_s"),

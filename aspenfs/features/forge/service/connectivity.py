@@ -22,7 +22,8 @@ class GitProver:
     """Implements `HistoryProver`."""
 
     def __init__(self, copies: RepositoryCache) -> None:
-        self._copies, self._turns = copies, ConcurrencyLimit(PROOFS_MAX, "checks of histories")
+        self._copies = copies
+        self._turns = ConcurrencyLimit(PROOFS_MAX, "checks of histories")
 
     async def __call__(
         self, repository: Repository, tips: Collection[bytes], complete: Collection[bytes]

@@ -57,7 +57,8 @@ def _leading(start: bytes, count: int) -> list[Any]:
     """Returns the first `count` fields of a msgpack array that may be truncated, with None for
     missing ones.
     """
-    unpacker, fields = msgpack.Unpacker(), [None] * count
+    unpacker = msgpack.Unpacker()
+    fields = [None] * count
     unpacker.feed(start)
     with suppress(msgpack.OutOfData):
         for place in range(min(count, unpacker.read_array_header())):
@@ -104,7 +105,9 @@ def _item_kind(store: Store, entry: JournalEntry, change: Change) -> str:
 def _of_item(store: Store, repository: str, kind: str, change: Change) -> StreamEvent:
     assert change.new is not None
     if change.key.startswith(rows.COMMENT):
-        action, user, details = "commented", _leading(change.new, 1)[0], None
+        action = "commented"
+        user = _leading(change.new, 1)[0]
+        details = None
         # The journal has only the start of a comment. Its thread never changes, so the store can tell.
         if (record := store.get(change.key)) and (thread := _leading(record.value, 7)[6]):
             details = {"thread": str(thread)}

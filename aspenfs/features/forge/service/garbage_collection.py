@@ -51,7 +51,8 @@ def is_collection_due(repository: Repository, now_ns: int) -> bool:
 
     It runs twice per `keep_unreachable_s`, at most daily, and only if some object may have expired.
     """
-    settings, (state, _) = repository.settings, repository.collection.read()
+    settings = repository.settings
+    state, _ = repository.collection.read()
     keep_ns = max(settings.keep_unreachable_s * SECOND_NS, GRACE_NS)
     if now_ns < (state.collected_ns or settings.created_ns) + max(keep_ns // 2, DAY_NS):
         return False
@@ -111,11 +112,13 @@ async def _remove_quotes(repository: Repository) -> None:
 
     Only a purge does so: an imported thread may quote a commit that the repository never had.
     """
-    store, start = repository.store, rows.THREAD + repository.id
+    store = repository.store
+    start = rows.THREAD + repository.id
     async for key, _ in repository.git_objects.walk(start, prefix_end(start)):
         retry = retry_of("a thread")
         while (row := store.get(key)) and retry.attempt():
-            thread, plan = read_thread(row.value), TxnBuilder([unchanged(store, key)])
+            thread = read_thread(row.value)
+            plan = TxnBuilder([unchanged(store, key)])
             commit = bytes.fromhex(thread.anchor.commit)
             if not thread.anchor.context or (commit and await repository.find(commit)):
                 break
@@ -139,14 +142,19 @@ class _Attempt:
     def __init__(
         self, repository: Repository, turn: GcRun, scratch: ScratchRepository, clock: Clock, keep_ns: int
     ) -> None:
-        self._repository, self._turn, self._scratch, self._clock = repository, turn, scratch, clock
-        self._keep_ns, self._cutoff_ns = keep_ns, max(clock.time_ns() - keep_ns, SECOND_NS)
+        self._repository = repository
+        self._turn = turn
+        self._scratch = scratch
+        self._clock = clock
+        self._keep_ns = keep_ns
+        self._cutoff_ns = max(clock.time_ns() - keep_ns, SECOND_NS)
 
     async def run(self) -> int | None:
         """Runs one gc attempt. Returns the number of dropped objects, or None if a push needs one and all
         were kept.
         """
-        repository, scratch = self._repository, self._scratch
+        repository = self._repository
+        scratch = self._scratch
         roots = await self._roots()
         items = await self._items()  # after the refs, for objects are stored before a ref names them
         packs = {name: stored for name, stored in items.items() if stored.index_size}
@@ -154,7 +162,8 @@ class _Attempt:
         if not former:
             return 0
         await scratch.copy(repository, items)
-        before, tips = await scratch.count_objects(), as_lines(sorted(roots))
+        before = await scratch.count_objects()
+        tips = as_lines(sorted(roots))
         oldest_ns = min(stored.created_ns for stored in former.values())
         made = dict.fromkeys(await scratch.pack("--revs", stdin=tips), oldest_ns)
         if self._keep_ns:
@@ -175,7 +184,8 @@ class _Attempt:
 
     async def _roots(self) -> set[bytes]:
         """Returns the ids that refs point to, plus `_former_values` unless the retention time is zero."""
-        repository, start = self._repository, rows.REF + self._repository.id
+        repository = self._repository
+        start = rows.REF + self._repository.id
         roots = {
             bytes.fromhex(record.value.decode())
             async for _, record in repository.git_objects.walk(start, prefix_end(start))
@@ -192,7 +202,8 @@ class _Attempt:
 
     async def _former_values(self) -> AsyncIterator[str]:
         """Yields the ids that refs have had since the cutoff, and the base commits of patch revisions."""
-        repository, start = self._repository, rows.ITEM + self._repository.id
+        repository = self._repository
+        start = rows.ITEM + self._repository.id
         for page in reflog.pages(repository):
             for old in {entry.change.old for entry in page if entry.time_ns >= self._cutoff_ns}:
                 if old is not None and not old.startswith(SYMBOLIC):
@@ -211,7 +222,8 @@ class _Attempt:
 
         Returns the new packs, grouped by age, each with its arrival time.
         """
-        scratch, made = self._scratch, dict[Path, int]()
+        scratch = self._scratch
+        made = dict[Path, int]()
         listed = [f"{path.name}\n" for path in reachable]
         listed += [f"-{scratch.pack_path(name).name}\n" for name in packs]
         expiration = f"--cruft-expiration=@{self._cutoff_ns // SECOND_NS} +0000"
@@ -225,7 +237,8 @@ class _Attempt:
         """Retires the old packs in one transaction. Returns False if a push needs an object that only they
         have.
         """
-        repository, collection = self._repository, self._repository.collection
+        repository = self._repository
+        collection = self._repository.collection
         state, same = self._turn.read()
         unchanged, _ = repository.git_objects.retiring(former, self._clock.time_ns())
         marked = replace(state, leaving=tuple(former))

@@ -33,7 +33,8 @@ class ConcurrencyLimit:
     """Lets at most `total` callers work at once. `work` describes their work in the error message."""
 
     def __init__(self, total: int, work: str) -> None:
-        self._free, self._work = trio.Semaphore(total), work
+        self._free = trio.Semaphore(total)
+        self._work = work
 
     @asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
@@ -187,7 +188,9 @@ async def run_with_rlimits(
         stderr=subprocess.PIPE,
     )
     assert process.stderr is not None
-    seconds, memory, printed = CPU_S + input_bytes // BYTES_A_S, MEMORY_BYTES_MAX + input_bytes, b""
+    seconds = CPU_S + input_bytes // BYTES_A_S
+    memory = MEMORY_BYTES_MAX + input_bytes
+    printed = b""
     try:
         for kind, limit in (
             (resource.RLIMIT_CPU, seconds),

@@ -54,7 +54,9 @@ class GitHost:
     """
 
     def __init__(self, directory: Path, succession: Succession | None = None) -> None:
-        self.directory, self._succession, self.callers = directory, succession, CALLERS
+        self.directory = directory
+        self._succession = succession
+        self.callers = CALLERS
         directory.mkdir(mode=0o700, exist_ok=True)  # it is kept, since a full disk could not make it again
         for path in directory.iterdir():
             shutil.rmtree(path, ignore_errors=True)  # the git of a killed daemon may still write there

@@ -70,7 +70,8 @@ async def _prune(importer: Importer, call: Call) -> dict[str, Any]:
 
 
 async def _settings(service: ForgeService, importer: Importer, call: Call) -> dict[str, Any]:
-    repository, given = importer.repository, call.params
+    repository = importer.repository
+    given = call.params
 
     def local(name: str) -> str:
         if name == "branch":

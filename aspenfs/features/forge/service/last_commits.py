@@ -63,7 +63,8 @@ class LastCommits:
         A name is missing while its commit is not known yet, and has b"" if its commit is too far back.
         """
         path = b"/".join(filter(None, path.split(b"/")))
-        history, key = GitHistory(repository, git), (repository.cache_key, commit.id, path)
+        history = GitHistory(repository, git)
+        key = (repository.cache_key, commit.id, path)
         found = dict(self._cache.get(key) or {})
         if wanted := {name for name in names if name not in found}:
             scans = self._scans.setdefault(git, {})
@@ -99,7 +100,8 @@ class LastCommits:
         """Adds to `found` what the newest commits show. As in `git log -- PATH`, an entry is followed to the
         first parent that has it unchanged.
         """
-        waiting, followed = [(0, start.id)], {start.id: names}
+        waiting = [(0, start.id)]
+        followed = {start.id: names}
         for _ in range(WALK_COMMITS_MAX):
             if not waiting:
                 return
@@ -138,7 +140,9 @@ class LastCommits:
 
         async def read(data: bytes) -> None:
             nonlocal unread, current
-            unread, at, found = unread + data, 0, {}
+            unread = unread + data
+            at = 0
+            found = {}
             while record := _RECORD.match(unread, at):
                 current, at = record[1] or current, record.end()
                 if record[3] in left and left[record[3]] == record[2]:

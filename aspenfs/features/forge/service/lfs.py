@@ -78,7 +78,8 @@ async def _verify(
     """Passes a stream to `take` in chunks, while a thread hashes them. Raises InvalidArgument unless it is
     the object of `pointer`.
     """
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     queue, queued = trio.open_memory_channel[bytes](_QUEUED_CHUNKS)
 
     def update(*pieces: bytes) -> None:
@@ -120,7 +121,9 @@ async def find_pointers(path: Path, revisions: Iterable[bytes] | None = None) ->
         walk = ("rev-list", "--objects", "--no-object-names", "--ignore-missing", "--stdin")
         names = await _git(path, *walk, stdin=b"".join(one + b"\n" for one in revisions))
         listing = await _git(path, "cat-file", *pointers.LIST_BLOBS, stdin=names)
-    blobs, found, start = list[bytes](), set[Pointer](), 0
+    blobs = list[bytes]()
+    found = set[Pointer]()
+    start = 0
     while start < len(listing):
         end = listing.find(b"\n", start + _SLICE_BYTES) + 1 or len(listing)
         blobs += pointers.candidates(listing[start:end])
@@ -187,7 +190,8 @@ async def collect(repository: Repository, named: Collection[Pointer], now_ns: in
     """Marks the objects that are not `named`, drops those that were marked `keep_ns` ago, and returns their
     number. `named` are the pointers among all git objects at `now_ns` or later.
     """
-    objects, dropped = repository.lfs, 0
+    objects = repository.lfs
+    dropped = 0
     async for oid, stored in objects.walk():
         if Pointer(oid, stored.size) in named:
             if stored.unneeded_ns:

@@ -30,12 +30,15 @@ class LfsMirror:
     def __init__(
         self, repository: Repository, address: str, directory: Path, git: Callable[..., Awaitable[bytes]]
     ) -> None:
-        self._repository, self._directory, self._git = repository, directory, git
+        self._repository = repository
+        self._directory = directory
+        self._git = git
         self._address = address
 
     async def fetch(self, named: Collection[Pointer], clock: Clock) -> str:
         """Stores the objects that the repository lacks. One that fails does not stop the others."""
-        repository, cause = self._repository, "the source did not supply them"
+        repository = self._repository
+        cause = "the source did not supply them"
         for pointer in named:
             await repository.lfs.rely_on(pointer.oid)
             await trio.lowlevel.checkpoint()

@@ -108,7 +108,8 @@ async def _run_mirrors(service: ForgeService) -> None:
     """Updates this node's mirrors when they are due, each in its own task, so a hanging remote delays no
     other.
     """
-    forge, running = service.forge, set[bytes]()
+    forge = service.forge
+    running = set[bytes]()
 
     async def update(identity: bytes) -> None:
         with _logged("a mirror", mirrors.task_part(identity), recurring.MIRRORS):

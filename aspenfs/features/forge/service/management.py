@@ -48,7 +48,8 @@ async def _described(requester: Requester, repository: Repository) -> Mapping[st
 
 
 async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    name, settings = _name(given), {field: given[field] for field in given if field != "name"}
+    name = _name(given)
+    settings = {field: given[field] for field in given if field != "name"}
     await _permit(requester, SecretsOperation.CREATE, name)
     if not requester.who.is_named:
         raise errors.NotPermitted(
@@ -58,7 +59,8 @@ async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
 
 
 async def _list(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
-    forge, listed = requester.service.forge, []
+    forge = requester.service.forge
+    listed = []
     for name in await forge.all_names(check_line("folder", given.get("folder", ""), empty=True)):
         with suppress(errors.NotFound, errors.Stale):  # deleted or renamed meanwhile
             if requester.may_read(repository := forge.find(name)):
@@ -72,7 +74,8 @@ async def _show(requester: Requester, given: JSON) -> Mapping[str, Any]:
 
 
 async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    name, repository = _name(given), requester.find(_name(given))
+    name = _name(given)
+    repository = requester.find(_name(given))
     await _permit(requester, SecretsOperation.UPDATE, name)
     settings = {field: given[field] for field in given if field != "name"}
     _check_stays_admin(requester, repository, {field: given[field] for field in ROLES if field in given})
@@ -82,17 +85,21 @@ async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
 
 
 async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    name, repository = _name(given), requester.find(_name(given))
+    name = _name(given)
+    repository = requester.find(_name(given))
     if "text" in given:
         await _permit(requester, SecretsOperation.UPDATE, name)
-        text, expected = fields.text(given, "text"), fields.text(given, "expected", "") or None
+        text = fields.text(given, "text")
+        expected = fields.text(given, "expected", "") or None
         _check_stays_admin(requester, repository, policy_file.parse(text))
         await requester.service.forge.set_policy(name, requester.who, text, expected)
     return policy_file.described(repository.settings)
 
 
 async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any] | None:
-    name, new_name, forge = _name(given), _name(given, "new_name"), requester.service.forge
+    name = _name(given)
+    new_name = _name(given, "new_name")
+    forge = requester.service.forge
     requester.find(name)
     await _permit(requester, SecretsOperation.DELETE, name)
     await _permit(requester, SecretsOperation.CREATE, new_name)
@@ -102,7 +109,8 @@ async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any] | None
 
 
 async def _delete(requester: Requester, given: JSON) -> None:
-    name, forge = _name(given), requester.service.forge
+    name = _name(given)
+    forge = requester.service.forge
     requester.find(name)
     await _permit(requester, SecretsOperation.DELETE, name)
     await forge.delete(name, requester.who)

@@ -36,7 +36,9 @@ _ENDS_WITH_TRAILERS: Final = re.compile(r"\n\n(?:[\w-]+: .*\n)+\Z")
 
 class GitMerger:
     def __init__(self, host: GitHost, clock: Clock) -> None:
-        self._host, self._clock, self._turns = host, clock, ConcurrencyLimit(MERGES_MAX, "merges")
+        self._host = host
+        self._clock = clock
+        self._turns = ConcurrencyLimit(MERGES_MAX, "merges")
         self._trials = ConcurrencyLimit(MERGES_MAX, "trial merges")
         self._missing = Lru[Hashable, Sequence[Pointer]].of_bytes(4 * MIB)  # LFS objects, at the last check
 

@@ -87,7 +87,8 @@ def due_mirrors(forge: Forge) -> list[bytes]:
     """Returns the ids of the repositories whose mirror this node has to update now, the longest waiting
     first.
     """
-    now_ns, found = forge.clock.time_ns(), []
+    now_ns = forge.clock.time_ns()
+    found = []
     for identity, mirror in all_mirrors(forge).items():
         if mirror.node == forge.store.node_id and 0 < mirror.every_s * SECOND_NS <= abs(
             now_ns - mirror.tried_ns
@@ -137,10 +138,14 @@ async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
 
 class _Update:
     def __init__(self, forge: Forge, host: GitHost, repository: Repository, mirror: Mirror) -> None:
-        self._forge, self._host, self._repository, self._mirror = forge, host, repository, mirror
+        self._forge = forge
+        self._host = host
+        self._repository = repository
+        self._mirror = mirror
         self._transfer = ("--quiet", "--prune" if mirror.prune else "--no-prune", "--", mirror.address)
         self._lfs = LfsMirror(repository, mirror.address, host.directory, _git)
-        self.has_copied_lfs, self.not_copied = mirror.has_copied_lfs, ""
+        self.has_copied_lfs = mirror.has_copied_lfs
+        self.not_copied = ""
         self.since_ns = mirror.since_ns or mirror.tried_ns or forge.clock.time_ns()
 
     async def run(self) -> int:
@@ -151,7 +156,8 @@ class _Update:
         forward, or those commits would be lost. If refs were refused, it raises NotPermitted after changing
         the others.
         """
-        repository, mirror = self._repository, self._mirror
+        repository = self._repository
+        mirror = self._mirror
         async with scratch_in(self._host.directory) as empty:
             theirs = await _list(empty.path, mirror.address)
         ours = {
@@ -170,7 +176,8 @@ class _Update:
         pushed = await pushed_since(repository, [one.name for one in changes if one.old], self.since_ns)
         kept = {one.name for one in changes if one.name in pushed and not await self._is_fast_forward(one)}
         refusals = [f"{printable_ref(name)} {_PUSHED_HERE}" for name in sorted(kept)]
-        allowed, former_head = [one for one in changes if one.name not in kept], repository.refs.get(b"HEAD")
+        allowed = [one for one in changes if one.name not in kept]
+        former_head = repository.refs.get(b"HEAD")
         for start in range(0, len(allowed), _BATCH):
             refusals += await self._change(allowed[start : start + _BATCH])
         head = repository.refs.get(b"HEAD")  # only now: the first branch may have moved it
@@ -231,7 +238,8 @@ class _Update:
                 raise errors.NotSupported(remotes.SHALLOW)
             for pack in set((path / "objects/pack").glob("*.pack")) - known:
                 await self._host.take_pack(self._repository, pack, copied_ns)
-            wanted, self.has_copied_lfs = (await _list(path, ".")).refs, False
+            wanted = (await _list(path, ".")).refs
+            self.has_copied_lfs = False
             named = await self._new_pointers(path, wanted, ours)
         self.not_copied = await self._lfs.fetch(named, self._forge.clock)
         self.has_copied_lfs = not self.not_copied

@@ -21,7 +21,8 @@ class MirrorMonitor:
         self._forge = forge
 
     def warnings(self) -> list[conditions.Finding]:
-        known, found = mirrors.all_mirrors(self._forge), []
+        known = mirrors.all_mirrors(self._forge)
+        found = []
         members = self._resources.view().members if known else {}
         for identity, mirror in known.items():
             host = members.get(mirror.node)
@@ -40,7 +41,8 @@ class MirrorMonitor:
 
 def _finding(name: str, mirror: mirrors.Mirror, host: str) -> conditions.Finding:
     command = f"aspen forge mirror {name}"
-    why, advice = mirror.error, f"fix that, and run `{command}` on {host}"
+    why = mirror.error
+    advice = f"fix that, and run `{command}` on {host}"
     if not host:
         why = "its host is no longer a member"
         advice = f"set it up on another one with `{command} ADDRESS{' --push' if mirror.push else ''}`"

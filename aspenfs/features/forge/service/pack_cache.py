@@ -69,7 +69,8 @@ _Key = tuple[bytes, int, int]  # row, when it was made, start
 
 class PackCache:
     def __init__(self, directory: Path, bytes_max: int = BYTES_MAX) -> None:
-        self._directory, self._bytes_max = directory, bytes_max
+        self._directory = directory
+        self._bytes_max = bytes_max
         self._entries: OrderedDict[_Key, _Entry] = OrderedDict()  # the least recently used one first
         self.size = 0
 
@@ -95,7 +96,8 @@ class PackCache:
         finally:
             now_s = trio.current_time()
             for entry in entries:
-                entry.users, entry.used_s = entry.users - 1, now_s
+                entry.users = entry.users - 1
+                entry.used_s = now_s
 
     async def tidy(self) -> None:
         """Evicts the files of deleted repositories and retired packs, idle files, and files beyond the size

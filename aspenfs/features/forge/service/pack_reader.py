@@ -26,7 +26,9 @@ def _check_layout(file: BinaryIO, count: int) -> None:
         entry = read_entry(file.read(ENTRY_HEAD_BYTES))
         _check_size(entry.size)
         file.seek(offset + entry.length)
-        stream, left, delta = zlib.decompressobj(), entry.size, []
+        stream = zlib.decompressobj()
+        left = entry.size
+        delta = []
         while not stream.eof:
             data = file.read(4096)
             plain = stream.decompress(data)

@@ -143,13 +143,15 @@ def _parts(repository: Repository) -> list[RepositoryFile]:
     parts = []
     for name, stored in repository.packs.items():
         if not stored.retired_ns:
-            row, content = rows.PACK + repository.id + name, repository.git_objects.content(name, stored)
+            row = rows.PACK + repository.id + name
+            content = repository.git_objects.content(name, stored)
             stem = f"objects/pack/pack-{name.hex()}"
             parts.append(RepositoryFile(row, content, 0, stored.size, f"{stem}.pack"))
             parts.append(RepositoryFile(row, content, stored.size, stored.index_size, f"{stem}.idx"))
     start = rows.LOOSE + repository.id
     for row, record in repository.store.range(start, prefix_end(start)):
-        name, stored = row[len(start) :], rows.read_storage_record(record.value)
+        name = row[len(start) :]
+        stored = rows.read_storage_record(record.value)
         place = f"objects/{name[:1].hex()}/{name[1:].hex()}"
         parts.append(RepositoryFile(row, repository.git_objects.content(name, stored), 0, stored.size, place))
     return parts

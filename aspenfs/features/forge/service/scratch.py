@@ -37,7 +37,8 @@ _CONFIG: Final = """\
 
 class ScratchRepository:
     def __init__(self, path: Path) -> None:
-        self.path, self.packs = path, path / "objects/pack"
+        self.path = path
+        self.packs = path / "objects/pack"
 
     def pack_path(self, name: bytes) -> Path:
         return self.packs / f"pack-{name.hex()}.pack"

@@ -81,7 +81,8 @@ class FileSpool:
             except BaseException:
                 os.close(handle)
                 raise
-            self._file, self._bytes = handle, bytearray()
+            self._file = handle
+            self._bytes = bytearray()
         return self._file
 
     def close(self) -> None:
@@ -135,4 +136,5 @@ def _write(file: int, offset: int, data: bytes | bytearray) -> None:
     with disk_errors():
         while view:
             written = os.pwrite(file, view, offset)
-            view, offset = view[written:], offset + written
+            view = view[written:]
+            offset = offset + written

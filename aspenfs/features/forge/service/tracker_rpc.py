@@ -67,8 +67,12 @@ class _Request:
     """
 
     def __init__(self, requester: Requester, params: JSON, sink: ItemSink, *, is_privileged: bool) -> None:
-        self.requester, self.params, self.is_privileged = requester, params, is_privileged
-        self.forge, self.send_item, host = requester.service.forge, sink, requester.service.host
+        self.requester = requester
+        self.params = params
+        self.is_privileged = is_privileged
+        self.forge = requester.service.forge
+        self.send_item = sink
+        host = requester.service.host
         self._git: GitRunner = host.git if is_privileged else host.page_git
 
     @cached_property
@@ -161,7 +165,8 @@ def _listed(repository: Repository, item: TrackerItem) -> dict[str, Any]:
 
 
 async def _details(request: _Request) -> dict[str, Any]:
-    tracker, item = request.tracker, request.item()
+    tracker = request.tracker
+    item = request.item()
     found = _summary(item) | {"body": tracker.body(item.number)}
     if item.kind == PATCH:
         counting = tracker.counting(item)
@@ -180,14 +185,17 @@ async def _details(request: _Request) -> dict[str, Any]:
 async def _list(request: _Request) -> None:
     kind = check_choice("kind", request.get("kind", ""), KINDS)
     filters = {name: request.get(name, "") for name in ("label", "assignee", "author", "search")}
-    state, before, left = request.optional("state", str), request.get("before", 0), request.get("limit", 50)
+    state = request.optional("state", str)
+    before = request.get("before", 0)
+    left = request.get("limit", 50)
     if left > PAGE_ITEMS_MAX and not request.is_privileged:
         raise errors.InvalidArgument(f"limit: at most {PAGE_ITEMS_MAX}; `before` gives the next page")
     while left > 0 and (
         page := await request.tracker.items(kind, state, before=before, limit=left, **filters)
     ):
         await request.send(_listed(request.repository, item) for item in page)
-        before, left = page[-1].number, left - len(page)
+        before = page[-1].number
+        left = left - len(page)
 
 
 async def _show(request: _Request) -> dict[str, Any]:
@@ -200,8 +208,10 @@ async def _show(request: _Request) -> dict[str, Any]:
 
 
 async def _open(request: _Request) -> dict[str, Any]:
-    title, body = request.get("title", ""), request.get("body", "")
-    labels, assignees = request.names("labels"), request.names("assignees")
+    title = request.get("title", "")
+    body = request.get("body", "")
+    labels = request.names("labels")
+    assignees = request.names("assignees")
     item = await request.tracker.open_issue(request.author, title, body, labels, assignees)
     return _summary(item) | _warnings(request, item.assignees)
 
@@ -225,7 +235,8 @@ async def _open_patch(request: _Request) -> dict[str, Any]:
 
 async def _edit(request: _Request) -> dict[str, Any]:
     fields = {name: request.optional(name, str) for name in ("title", "body", "state", "target")}
-    expected, draft = request.optional("expected", dict), request.optional("draft", bool)
+    expected = request.optional("expected", dict)
+    draft = request.optional("draft", bool)
     return _summary(
         await request.tracker.edit(
             request.item().number, request.author, expected=expected, draft=draft, **fields
@@ -239,7 +250,9 @@ async def _triage(change: Callable[..., Awaitable[TrackerItem]], request: _Reque
 
 
 async def _comment(request: _Request) -> dict[str, Any]:
-    number, text, replaced = request.item().number, request.get("text", ""), request.optional("replace", int)
+    number = request.item().number
+    text = request.get("text", "")
+    replaced = request.optional("replace", int)
     if replaced is None:
         return (await request.tracker.add_comment(number, request.author, text))._asdict()
     return (await request.tracker.edit_comment(number, replaced, request.author, text))._asdict()
@@ -250,14 +263,17 @@ def _position(position: LinePosition) -> dict[str, Any]:
 
 
 def _thread(thread: ReviewThread) -> dict[str, Any]:
-    anchor, names = thread.anchor, ("number", "state", "resolved_by", "author", "created_ns")
+    anchor = thread.anchor
+    names = ("number", "state", "resolved_by", "author", "created_ns")
     origin = {"revision": anchor.revision, "commit": anchor.commit, "context": anchor.context}
     return {name: getattr(thread, name) for name in names} | {"origin": _position(anchor.position) | origin}
 
 
 async def _threads(request: _Request) -> None:
     """Sends each thread, followed by its comments."""
-    revision, number, state = request.revision(), request.item().number, request.optional("state", str)
+    revision = request.revision()
+    number = request.item().number
+    state = request.optional("state", str)
     threads = [one for one in request.tracker.threads(number) if state in (None, one.state)]
     comments = request.tracker.thread_comments(number)
     positions = await request.changes.positions_in_diff(threads, revision)
@@ -272,23 +288,30 @@ async def _open_thread(request: _Request) -> dict[str, Any]:
     anchor = await request.changes.anchor_in_diff(
         request.revision(), parse_position(request.get("position", ""))
     )
-    number, text = request.item().number, request.get("text", "")
+    number = request.item().number
+    text = request.get("text", "")
     return (await request.tracker.open_thread(number, who, anchor, text))._asdict()
 
 
 async def _reply(request: _Request) -> dict[str, Any]:
-    number, text, thread = request.item().number, request.get("text", ""), request.get("thread", 0)
+    number = request.item().number
+    text = request.get("text", "")
+    thread = request.get("thread", 0)
     return (await request.tracker.add_comment(number, request.author, text, thread))._asdict()
 
 
 async def _thread_state(request: _Request) -> dict[str, Any]:
-    number, thread = request.item().number, request.get("thread", 0)
-    state, text = request.get("state", ""), request.get("text", "")
+    number = request.item().number
+    thread = request.get("thread", 0)
+    state = request.get("state", "")
+    text = request.get("text", "")
     return _thread(await request.tracker.set_thread_state(number, thread, request.author, state, text))
 
 
 async def _review(request: _Request) -> dict[str, Any]:
-    verdict, head, text = request.get("verdict", ""), request.optional("head", str), request.get("text", "")
+    verdict = request.get("verdict", "")
+    head = request.optional("head", str)
+    text = request.get("text", "")
     target = request.optional("target", str)
     await request.tracker.review(request.item().number, request.author, verdict, head, text, target=target)
     return await _details(request)
@@ -338,7 +361,8 @@ async def _policy(request: _Request) -> dict[str, Any]:
 
 
 async def _reflog(request: _Request) -> None:
-    ref, limit = request.get("ref", b""), max(1, min(request.get("limit", 50), reflog.CHANGES_KEPT))
+    ref = request.get("ref", b"")
+    limit = max(1, min(request.get("limit", 50), reflog.CHANGES_KEPT))
     for entry in await reflog.read(request.repository, [ref, HEADS + ref, TAGS + ref] if ref else [], limit):
         found = entry._asdict()
         values = [None if value is None else printable_ref(value) for value in found.pop("change")]
@@ -387,7 +411,8 @@ class TrackerMethod(NamedTuple):
         request = _Request(requester, given, sink, is_privileged=False)
         if not self.has_items:
             return await self.run(request)
-        host, share = requester.service.host, ConcurrencyLimit(ANSWERS_MAX, "of your commands")
+        host = requester.service.host
+        share = ConcurrencyLimit(ANSWERS_MAX, "of your commands")
         share = host.tracker_shares.setdefault(requester.who.name, share)
         with trio.move_on_after(ANSWER_S):
             async with share.take(), host.tracker_answers.take():

@@ -25,7 +25,8 @@ _GIT_CONFIG: Final = b"[core]\n\trepositoryformatversion = 0\n\tbare = true\n"
 
 class BareRepositories:
     def __init__(self, state: BackupState) -> None:
-        self._directory, self._attr = state.directory, state.attr
+        self._directory = state.directory
+        self._attr = state.attr
         self._forge = Forge(state.store, state.chunks, state.clock, SystemEntropy(), str)
 
     def root(self) -> Entry:
@@ -45,7 +46,8 @@ class BareRepositories:
     def _bare(self, name: str) -> Iterator[Entry]:
         """Returns the entries of a bare repository (gitrepository-layout(5))."""
         repository = self._forge.find(name)
-        refs, description = repository.refs, repository.settings.description.encode()
+        refs = repository.refs
+        description = repository.settings.description.encode()
         texts = {b"config": _GIT_CONFIG, b"description": description + b"\n", b"packed-refs": refs.packed}
         texts |= {ref: refs.known[ref] + b"\n" for ref in {b"HEAD", *refs.symbolic}}
         files: dict[bytes, list[Extent]] = {path: [inline_extent(text)] for path, text in texts.items()}
@@ -54,7 +56,9 @@ class BareRepositories:
     def _pijul(self, name: str) -> Iterator[Entry]:
         """Returns the entries that the mount has for a Pijul repository."""
         repository = self._forge.find(name)
-        pijul, start, files = PijulRepository(repository), forge_rows.PIJUL_CHANGE + repository.id, {}
+        pijul = PijulRepository(repository)
+        start = forge_rows.PIJUL_CHANGE + repository.id
+        files = {}
         for key, record in repository.store.range(start, prefix_end(start)):
             change = read_change(record.value)
             files[b"changes/" + file_name(key[len(start) :])] = _chunk_extents(change.digests, 0, change.size)

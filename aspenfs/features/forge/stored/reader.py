@@ -54,11 +54,15 @@ class OldRepositories:
     """The `Part` for forge/. A node's key is its path below forge/, with a slash before each name."""
 
     def __init__(self, snapshot: Snapshot, live: ForgeTree, barrier: Callable[[], Awaitable[None]]) -> None:
-        self.forge, self._live, self._barrier = old_forge(live.forge, snapshot), live, barrier
+        self.forge = old_forge(live.forge, snapshot)
+        self._live = live
+        self._barrier = barrier
         self._areas: dict[bytes, MountedRepository] = {}
 
     def _area(self, name: str) -> MountedRepository:
-        forge, live, identity = self.forge, self._live, self.forge.find(name).id
+        forge = self.forge
+        live = self._live
+        identity = self.forge.find(name).id
         if identity not in self._areas:
             owner = ApparentOwner(forge.clock.monotonic_ns, lambda: None, UserIds(0, 0))
             local = LocalFileTable(identity, {})
@@ -94,10 +98,8 @@ class OldRepositories:
     def record(self, identity: bytes, caller: Caller | None, error: type[Exception] | None = None) -> None:
         """Audits a read, under the name that the repository had in the snapshot."""
         if identity and caller is not None:
-            name, who = (
-                self.forge.by_id(identity).settings.name,
-                self._live.people.who(caller.uid, caller.gid),
-            )
+            name = self.forge.by_id(identity).settings.name
+            who = self._live.people.who(caller.uid, caller.gid)
             record_read(name, who, error, act="git.read_snapshot", pid=caller.pid)
 
 
@@ -105,7 +107,9 @@ class RepositoryNode(Node):
     """Wraps a node of forge/. `identity` is the id of its repository, and empty for a folder of them."""
 
     def __init__(self, part: OldRepositories, inner: ForgeNode, path: bytes, identity: bytes) -> None:
-        self._part, self._inner, self._identity = part, inner, identity
+        self._part = part
+        self._inner = inner
+        self._identity = identity
         self.place, self.attr = (part.forge.store.revision, KIND, path), self._attr(None)
         self._names: Sequence[bytes] = ()
         if identity and (stat.S_ISDIR(self.attr.mode) or not inner.kept.attr_timeout_s):
@@ -127,7 +131,8 @@ class RepositoryNode(Node):
         await self._part.admit(self._identity, caller)
         if caller is None:  # a page of a listing may have hundreds of names
             await self._part.forge.chunks.yield_to_loop()
-        inner, identity = await self._inner.find(name, None), self._identity
+        inner = await self._inner.find(name, None)
+        identity = self._identity
         if isinstance(inner, GitDirectory):
             identity = inner.area.id
         elif isinstance(inner, BrowseRoot):

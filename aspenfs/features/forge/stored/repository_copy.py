@@ -39,7 +39,10 @@ def keeps_chunks(job: Restore) -> Compare:
 
 class RepositoryCopy:
     def __init__(self, job: Restore, forge: Forge, source: Repository) -> None:
-        self._job, self._forge, self._source, self._id = job, forge, source, forge.new_id()
+        self._job = job
+        self._forge = forge
+        self._source = source
+        self._id = forge.new_id()
         self._unchanged = absent(rows.SETTINGS + self._id)
         self._batch: list[Operation] = []
         self._digests: list[bytes] = []
@@ -47,7 +50,8 @@ class RepositoryCopy:
 
     async def run(self, name: str) -> None:
         """Makes the repository. Raises AlreadyExists if its name is taken meanwhile."""
-        job, old_id = self._job, self._source.id
+        job = self._job
+        old_id = self._source.id
         for kind in (rows.PACK, rows.LOOSE):
             async for rest, row in rows_below(job.old, kind + old_id, job.report, _PAGE_ROWS):
                 if not (stored := rows.read_storage_record(row.value)).retired_ns:
@@ -80,7 +84,8 @@ class RepositoryCopy:
         """Copies an item's events and comments. They are shown in the order of their transactions, and within
         one the events first.
         """
-        job, former = self._job, rows.EVENT
+        job = self._job
+        former = rows.EVENT
         timeline = [
             (kind, number + rest, row)
             for kind in (rows.EVENT, rows.COMMENT)
@@ -96,7 +101,8 @@ class RepositoryCopy:
 
     async def _add(self, kind: bytes, rest: bytes, row: Record) -> None:
         key = kind + self._id + rest
-        digests, size = list(rows.chunks_of(key, row)), len(key) + len(row.value) + _ROW_BYTES
+        digests = list(rows.chunks_of(key, row))
+        size = len(key) + len(row.value) + _ROW_BYTES
         operations = len(self._batch) + len(self._digests) + len(digests) + 2  # this row, and the settings
         if operations > TXN_OPS_MAX or self._batch_bytes + size > VALUE_BYTES_MAX:
             await self._commit()
@@ -105,14 +111,18 @@ class RepositoryCopy:
         self._batch_bytes += size
 
     async def _commit(self) -> None:
-        forge, key = self._forge, rows.SETTINGS + self._id
+        forge = self._forge
+        key = rows.SETTINGS + self._id
         nameless = pack_settings(RepositorySettings("", created_ns=forge.clock.time_ns(), deleted=True))
-        operations, named = [put(key, nameless), *self._batch], rows.refcount_changes(self._digests, 1)
+        operations = [put(key, nameless), *self._batch]
+        named = rows.refcount_changes(self._digests, 1)
         if not (
             await forge.chunks.txn([self._unchanged, keeps_chunks(self._job)], operations, named)
         ).succeeded:
             self._job.old.check()
             raise errors.Stale("the copy has stood still for too long, and was removed: restore it again")
         self._unchanged = compare_value(key, EQUAL, nameless)
-        self._batch, self._digests, self._batch_bytes = [], [], 0
+        self._batch = []
+        self._digests = []
+        self._batch_bytes = 0
         await self._job.report.pause()

@@ -61,8 +61,12 @@ class RepositoriesRestore:
     """One restore. It acts as root, whom the rules of refs bind too."""
 
     def __init__(self, job: Restore, forge: Forge, host: GitHost) -> None:
-        self._job, self._report, self._forge, self._host = job, job.report, forge, host
-        self._old, self._who = old_forge(forge, job.snapshot), ROOT_USER._replace(host=forge.host())
+        self._job = job
+        self._report = job.report
+        self._forge = forge
+        self._host = host
+        self._old = old_forge(forge, job.snapshot)
+        self._who = ROOT_USER._replace(host=forge.host())
 
     async def run(self) -> None:
         job = self._job
@@ -116,7 +120,8 @@ class RepositoriesRestore:
     # --- whole repositories ---
 
     async def _restore_all(self, sources: Mapping[bytes, bytes], now: dict[bytes, bytes]) -> None:
-        job, forge = self._job, self._forge
+        job = self._job
+        forge = self._forge
         top, to = (b"/".join(names).removesuffix(SUFFIX.encode()) for names in (job.names, job.to))
         targets = {}
         for name, identity in sources.items():
@@ -125,7 +130,8 @@ class RepositoriesRestore:
         if job.deletes and top not in sources:
             await self._rename_back(to, targets, now)
         for name, identity in targets.items():
-            old, path = self._old.by_id(identity), path_of(name)
+            old = self._old.by_id(identity)
+            path = path_of(name)
             if name not in now:
                 if reason := forge.obstacle(name.decode()):
                     await self._report.note(SKIPPED, path, reason=f"{reason}: choose another name with --to")
@@ -151,7 +157,8 @@ class RepositoriesRestore:
         """Gives the renamed repositories of a folder their names back. The others that are no targets stay:
         deleting a repository cannot be undone, so it needs the confirmation of its own command.
         """
-        forge, names = self._forge, {identity: name for name, identity in targets.items()}
+        forge = self._forge
+        names = {identity: name for name, identity in targets.items()}
         others = [name for name in now if name not in targets and name != folder and is_within(name, folder)]
         for name in others:
             if (former := names.get(now[name])) is None:
@@ -165,8 +172,10 @@ class RepositoriesRestore:
     # --- parts of a repository that exists ---
 
     async def _restore_part(self, old: Repository, subject: bytes, now: Mapping[bytes, bytes]) -> None:
-        job, source = self._job, shown(KIND, self._job.names)
-        top, is_ref = shown(KIND, [old.settings.name.encode()]), is_within(subject, REFS)
+        job = self._job
+        source = shown(KIND, self._job.names)
+        top = shown(KIND, [old.settings.name.encode()])
+        is_ref = is_within(subject, REFS)
         is_channel = is_within(subject, CHANNELS)
         if subject not in (POLICY, DESCRIPTION):
             old.settings.check_kind(PIJUL if is_channel else GIT)
@@ -183,7 +192,8 @@ class RepositoriesRestore:
                 f"{shown(KIND, job.to)} is in no repository that exists now: restore {top} as a whole, or "
                 "name a path in another repository with --to"
             )
-        live, to = self._forge.by_id(now[found[0][0]]), found[0][1]
+        live = self._forge.by_id(now[found[0][0]])
+        to = found[0][1]
         if (
             to != subject
             and not (is_ref and is_within(to, REFS))
@@ -202,7 +212,9 @@ class RepositoriesRestore:
 
     async def _restore_channels(self, old: Repository, subject: bytes, live: Repository, to: bytes) -> None:
         """Restores one channel of Pijul, or all. Each gets a new id, so that clients list it anew."""
-        job, source, target = self._job, PijulRepository(old), PijulRepository(live)
+        job = self._job
+        source = PijulRepository(old)
+        target = PijulRepository(live)
         if subject == CHANNELS:
             titles = {
                 one: one
@@ -224,7 +236,8 @@ class RepositoriesRestore:
             await target.set_channel(title, channel, self._who, is_new=is_new)
 
         for title, former in titles.items():
-            wanted, present = source.find_channel(former), target.find_channel(title)
+            wanted = source.find_channel(former)
+            present = target.find_channel(title)
             path = path_of(live.settings.name.encode(), b"%b/%b/" % (CHANNELS, os.fsencode(title)))
             if wanted and present and wanted.log == present.log:
                 await self._report.note(UNCHANGED, path)
@@ -237,7 +250,9 @@ class RepositoriesRestore:
     async def _restore_setting(
         self, old: Repository, live: Repository, subject: bytes, overwrites: bool
     ) -> None:
-        forge, name, settings = self._forge, live.settings.name, (old.settings, live.settings)
+        forge = self._forge
+        name = live.settings.name
+        settings = (old.settings, live.settings)
         path = path_of(name.encode(), subject)
         change: Callable[[], Awaitable[object]]
         if subject == POLICY:
@@ -260,7 +275,8 @@ class RepositoriesRestore:
         It first decides about each ref, then brings back the objects that the new values need, and then
         changes the refs one by one. A restore of all of refs/ leaves out those of patches.
         """
-        job, path = self._job, partial(path_of, live.settings.name.encode())
+        job = self._job
+        path = partial(path_of, live.settings.name.encode())
         wanted = {
             to + name.removeprefix(subject): value for name, value in _refs_within(old, subject).items()
         }
@@ -292,7 +308,9 @@ class RepositoriesRestore:
 
         The snapshot's own packs would also bring back other objects, which may have been dropped on purpose.
         """
-        host, began_ns, missing = self._host, self._forge.clock.time_ns(), list[bytes]()
+        host = self._host
+        began_ns = self._forge.clock.time_ns()
+        missing = list[bytes]()
         for value in values:
             try:
                 await check_complete(live, [value])
@@ -304,7 +322,8 @@ class RepositoriesRestore:
         async with host.git.of(old) as source, host.git.of(live) as path:
             (path / "objects/info").mkdir()
             (path / "objects/info/alternates").write_bytes(bytes(source.absolute() / "objects"))
-            both, packs = ScratchRepository(path), list[Path]()
+            both = ScratchRepository(path)
+            packs = list[Path]()
             tips = b"".join(missing) + await both.git("for-each-ref", "--format=^%(objectname)")
 
             async def pack() -> None:

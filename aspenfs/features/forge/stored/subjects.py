@@ -15,7 +15,10 @@ from aspenfs.features.forge.pijul.tree import CHANNELS
 from aspenfs.features.forge.stored.reader import KIND
 from aspenfs.stored.job import PagedRows, Report, rows_below, shown
 
-HEAD, REFS, POLICY, DESCRIPTION = b"HEAD", b"refs", b"policy.toml", b"description"
+HEAD = b"HEAD"
+REFS = b"refs"
+POLICY = b"policy.toml"
+DESCRIPTION = b"description"
 ITEM_FOLDERS: Final = {"issue": b"issues", "patch": b"patches"}
 REF_FOLDERS: Final = {b"branches": b"refs/heads", b"tags": b"refs/tags"}
 _SUFFIX: Final = SUFFIX.encode()
@@ -34,7 +37,8 @@ def subject_of(repository: bytes, names: Sequence[bytes]) -> bytes | None:
     in it that is no subject.
     """
     count = repository.count(b"/") + 1
-    top, rest = b"/".join(names[:count]), list(names[count:])
+    top = b"/".join(names[:count])
+    rest = list(names[count:])
     if not rest:
         return b"" if is_within(repository, top) or top == repository + _SUFFIX else None
     if top == repository + _SUFFIX:

@@ -43,8 +43,12 @@ class RepositoryFolder(ForgeNode):
         fresh: Callable[[], Awaitable[None]],
         path: str = "",
     ) -> None:
-        self._forge, self._area, self._fresh, self.path = forge, area, fresh, path
-        self.key, self.below = ("folder", path), f"{path}/" if path else ""
+        self._forge = forge
+        self._area = area
+        self._fresh = fresh
+        self.path = path
+        self.key = ("folder", path)
+        self.below = f"{path}/" if path else ""
         self._made_ns = forge.clock.time_ns()
         self._listed: tuple[int, Sequence[bytes]] = -1, ()  # each page of a listing asks for all names
         if not path:
@@ -119,7 +123,9 @@ class WritableFolder(RepositoryFolder):
         path: str,
     ) -> None:
         super().__init__(forge, area, fresh, path)
-        self._people, self._permit, self._empty = people, permit, empty
+        self._people = people
+        self._permit = permit
+        self._empty = empty
 
     def attr(self, ino: int) -> Attr:
         return directory_attr(ino, 0o777, 0, 0, self._made_ns)  # the policies decide
@@ -170,7 +176,8 @@ class WritableFolder(RepositoryFolder):
         """Makes a folder or a repository. The repository is private unless `mode` lets others read. A folder
         protects nothing, so it is refused unless `mode` lets everybody read and enter it.
         """
-        path, who = self.path_of(name), self._people.who(caller.uid, caller.gid)
+        path = self.path_of(name)
+        who = self._people.who(caller.uid, caller.gid)
         if name.endswith(SUFFIX.encode()):
             settings = {} if mode & stat.S_IROTH else {"readers": [who.name]}
             with self._audited(caller, "forge.create", name=path, **settings):
@@ -190,7 +197,8 @@ class WritableFolder(RepositoryFolder):
         return self._find(os.fsdecode(name))
 
     async def rmdir(self, name: bytes, caller: Caller) -> None:
-        found, path = self._find(os.fsdecode(name)), self.path_of(name)
+        found = self._find(os.fsdecode(name))
+        path = self.path_of(name)
         if isinstance(found, RepositoryFolder):
             if await found.names():
                 raise errors.DirectoryNotEmpty(path)
@@ -207,13 +215,16 @@ class WritableFolder(RepositoryFolder):
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
     ) -> None:
         """Renames a repository, or those of a folder once all of them are checked."""
-        suffix, forge, who = SUFFIX.encode(), self._forge, self._people.who(caller.uid, caller.gid)
+        suffix = SUFFIX.encode()
+        forge = self._forge
+        who = self._people.who(caller.uid, caller.gid)
         if not isinstance(target, WritableFolder) or name.endswith(suffix) != new_name.endswith(suffix):
             raise self.refusal()
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         await self._fresh()
-        path, new_path = self.path_of(name), target.path_of(new_name)
+        path = self.path_of(name)
+        new_path = target.path_of(new_name)
         if obstacle := forge.obstacle(new_path):
             raise errors.AlreadyExists(obstacle)
 
@@ -221,7 +232,8 @@ class WritableFolder(RepositoryFolder):
             return {one: check_repository(new_path + one.removeprefix(path)) for one in names}
 
         is_folder = isinstance(self._find(os.fsdecode(name)), RepositoryFolder)
-        repositories, folders = moved(forge.names(path) if is_folder else [path]), moved(self._empty_at(path))
+        repositories = moved(forge.names(path) if is_folder else [path])
+        folders = moved(self._empty_at(path))
         audited = self._audited(caller, "forge.rename", name=path, new_name=new_path)
         with logging_refusal(caller.uid, name), audited:
             for folder in (*folders, *folders.values()):
@@ -242,7 +254,8 @@ class WritableFolder(RepositoryFolder):
 
     async def _move(self, names: list[tuple[str, str]], caller: Caller) -> None:
         """Renames repositories, as many at once as a transaction holds."""
-        who, count = self._people.who(caller.uid, caller.gid), RENAMES_MAX
+        who = self._people.who(caller.uid, caller.gid)
+        count = RENAMES_MAX
         while some := dict(names[:count]):
             try:
                 with ExitStack() as records:

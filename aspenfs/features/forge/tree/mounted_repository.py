@@ -44,7 +44,8 @@ class ApparentOwner:
     """
 
     def __init__(self, monotonic_ns: Callable[[], int], changed: Callable[[], None], user: UserIds) -> None:
-        self._now, self._changed = monotonic_ns, changed
+        self._now = monotonic_ns
+        self._changed = changed
         self.user = user
         self.is_shared = False
         self._visit_ns = self._other_ns = monotonic_ns() - RECENT_VISIT_NS
@@ -52,7 +53,8 @@ class ApparentOwner:
     def visit(self, user: UserIds) -> None:
         now_ns = self._now()
         if user.uid != self.user.uid:
-            self.user, self._other_ns = user, self._visit_ns
+            self.user = user
+            self._other_ns = self._visit_ns
             if not self.is_shared:
                 self._changed()
         self._visit_ns = now_ns
@@ -82,8 +84,13 @@ class MountedRepository:
         recent: RevisionCache[Hashable, int] | None = None,
     ) -> None:
         self._recent = recent
-        self.forge, self.id, self.host, self.people = forge, identity, host, people
-        self.fresh, self.owner, self.local = fresh, owner, local
+        self.forge = forge
+        self.id = identity
+        self.host = host
+        self.people = people
+        self.fresh = fresh
+        self.owner = owner
+        self.local = local
         self.creation = Creation(forge, identity, host, makers or Makers({}))
         self.work = WorkFiles(forge, identity, host)
         # The changes that the update hook has accepted, by uid, push and ref.
@@ -116,7 +123,8 @@ class MountedRepository:
         """Raises AccessDenied if the user may not read the repository, and Stale if it was deleted."""
         if self._is_recent(key := (self.id, uid, gid)):
             return
-        settings, who = self.repository.settings, self.people.who(uid, gid)
+        settings = self.repository.settings
+        who = self.people.who(uid, gid)
         if not settings.may_read(who):
             record_read(settings.name, who, errors.AccessDenied)
             raise errors.AccessDenied(f"{settings.name}: not a reader")

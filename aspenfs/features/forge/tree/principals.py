@@ -24,7 +24,9 @@ class PrincipalResolver:
         subjects: SubjectOfUser = unrestricted,
     ) -> None:
         self._subjects = subjects
-        self._now, self._host, self._identities = monotonic_ns, host, identities
+        self._now = monotonic_ns
+        self._host = host
+        self._identities = identities
         self.former_names = FormerNames(identities) if identities else None
         self._known = Lru[Hashable, tuple[int, int, Principal]](USERS_MAX)
 
@@ -60,7 +62,8 @@ class PrincipalResolver:
         """Whether a user or @group is an identity, a token's holder, or one of this host's. Names with a
         colon, such as approle:ci, cannot be looked up and count as known.
         """
-        index, group = self._identities, name.removeprefix("@")
+        index = self._identities
+        group = name.removeprefix("@")
         if ":" in name or group.isdecimal():
             return True
         if group != name:
@@ -69,7 +72,8 @@ class PrincipalResolver:
         return (bool(is_holder) and name == name.lower()) or find_account(name) is not None
 
     def _cached(self, key: Hashable, make: Callable[[], Principal]) -> Principal:
-        now, revision = self._now(), self._identities.revision if self._identities else 0
+        now = self._now()
+        revision = self._identities.revision if self._identities else 0
         known = self._known.get(key)
         if known is None or known[0] < now or known[1] != revision:
             known = self._known.keep(key, (now + CACHE_NS, revision, make()))
@@ -97,7 +101,8 @@ class PrincipalResolver:
         if index.is_disabled(entity):
             return user._replace(names=frozenset())
         groups = index.group_names(entity, (name[1:] for name in user.names if name.startswith("@")))
-        names, name = user.names | {f"@{group}" for group in groups}, index.name_of(entity).lower()
+        names = user.names | {f"@{group}" for group in groups}
+        name = index.name_of(entity).lower()
         names |= {*FormerNames(index).host_groups(user.names)}
         ids = frozenset({entity, *(index.named("group", group) for group in groups)} - {""})
         user = user._replace(signature=index.signature_of(entity), ids=ids, former_names=self.former_names)

@@ -85,7 +85,9 @@ class InheritedNode(ForgeNode):
     def __init__(self, description: tuple[Any, ...]) -> None:
         self.description = description
         record = decode(NodeRecord, description)
-        self.key, self.repository, self._kind = record.key or object(), record.repository, record.kind
+        self.key = record.key or object()
+        self.repository = record.repository
+        self._kind = record.kind
 
     def attr(self, ino: int) -> Attr:
         raise errors.Stale(f"inode {ino} is not restored")
@@ -97,7 +99,8 @@ class InheritedNode(ForgeNode):
         caller: Caller | None,
     ) -> ForgeNode:
         """Returns the real node. Raises Stale if it exists no more, and Lost if it was only in memory."""
-        kind, details = self._kind, self.description[len(NodeRecord._fields) :]
+        kind = self._kind
+        details = self.description[len(NodeRecord._fields) :]
         if kind == "lost":
             raise errors.Lost("this file was in the memory of the previous daemon")
         if kind == "folder":
@@ -168,7 +171,8 @@ class ReopenedFile(OpenFile):
     """
 
     def __init__(self, node: Callable[[], Awaitable[ForgeNode]], description: tuple[Any, ...]) -> None:
-        self._node, self._description = node, description
+        self._node = node
+        self._description = description
         self._file: OpenFile | None = None
 
     def describe(self) -> tuple[Any, ...]:
@@ -202,7 +206,9 @@ class ReopenedEdit(ValueFile):
     keep_cache = False
 
     def __init__(self, node: Callable[[Caller], Awaitable[ForgeNode]], description: dict[str, Any]) -> None:
-        self._node, self._description, self._opener = node, description, Opener(*description["opener"])
+        self._node = node
+        self._description = description
+        self._opener = Opener(*description["opener"])
         self._file: OpenFieldFile | None = None
 
     def describe(self) -> tuple[int]:

@@ -36,7 +36,8 @@ def describe(
     host: ForgeHost,
 ) -> dict[str, Any]:
     """Describes each file once. Names and inodes refer to it by its index, since it may have several."""
-    files, drafts = dict[LocalFile, int](), dict[EditorDraft, int]()
+    files = dict[LocalFile, int]()
+    drafts = dict[EditorDraft, int]()
     inodes: dict[int, tuple[Any, ...]] = {}
     for ino, node in nodes.items():
         match node:
@@ -59,7 +60,8 @@ def describe(
 
 
 def _describe_area(area: MountedRepository, files: dict[LocalFile, int]) -> dict[str, Any]:
-    local, work = area.local.files(), area.work.table.files()
+    local = area.local.files()
+    work = area.work.table.files()
     return {
         "local": [
             (path, files.setdefault(one, len(files)), bool(one.open), bool(one.at_utime))

@@ -217,7 +217,8 @@ async def _by_password(
     """Identifies a client that sends its password with each request. Only the first one logs in."""
 
     async def login() -> str:
-        caller, path = CallerCredentials(remote=peer.remote), f"{mount}/login/{name}"
+        caller = CallerCredentials(remote=peer.remote)
+        path = f"{mount}/login/{name}"
         try:
             answer = await service.secrets.request(
                 caller, SecretsOperation.UPDATE, path, {"password": password}
@@ -247,7 +248,8 @@ async def identify(
     """
     if not is_repeated:
         await service.forge.store.barrier()
-    host, again = service.forge.host(), partial(identify, service, peer, token, is_repeated=True)
+    host = service.forge.host()
+    again = partial(identify, service, peer, token, is_repeated=True)
     if token is None:
         if peer.uid is not None:
             return Visitor(service, service.people.who(peer.uid, peer.gid), again=again if peer.uid else None)
@@ -314,12 +316,14 @@ def _require_open(service: ForgeService) -> None:
 
 
 async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str) -> Visitor:
-    identity, host = authorizer.identity, service.forge.host()
+    identity = authorizer.identity
+    host = service.forge.host()
     if "root" in identity.policies:
         return Visitor(
             service, ROOT_USER._replace(host=host, token=accessor, subject=authorizer.subject), authorizer
         )
-    own, person = await _holder(service, identity), identity.person
+    own = await _holder(service, identity)
+    person = identity.person
     policies = (*identity.policies, *person.policies)
     groups = [POLICY_GROUP + policy for policy in policies]
     if ADMINISTRATORS in policies:
@@ -341,7 +345,8 @@ async def _holder(service: ForgeService, identity: CallerIdentity) -> Principal:
 
     It has no names for a token without an owner.
     """
-    person, nobody = identity.person, Principal(NO_UID, frozenset())
+    person = identity.person
+    nobody = Principal(NO_UID, frozenset())
     if person.is_linked or person.is_named:
         return service.people.of_entity(person.id)
     rule = await service.secrets.opened().users.named(identity.entity)

@@ -14,7 +14,8 @@ from aspenfs.features.forge.web.authentication import admitted
 
 class RepositoryRights(ResourceRights):
     def __init__(self, service: ForgeService) -> None:
-        self._service, self._forge = service, service.forge
+        self._service = service
+        self._forge = service.forge
 
     async def paths(self) -> Iterable[str]:
         return [f"forge/{name}" for name in self._forge.names()]
@@ -28,9 +29,11 @@ class RepositoryRights(ResourceRights):
     async def verdicts(self, credential: Credential, path: str) -> Sequence[ActionVerdict]:
         if not path.startswith("forge/"):
             return ()
-        settings, subject = self._forge.find(path.removeprefix("forge/")).settings, credential.subject
+        settings = self._forge.find(path.removeprefix("forge/")).settings
+        subject = credential.subject
         if credential.user is not None:
-            way, who = "path", self._service.people.who(credential.user.uid, credential.user.gid)
+            way = "path"
+            who = self._service.people.who(credential.user.uid, credential.user.gid)
         elif credential.kind == "user":
             return ()
         elif credential.kind == "anonymous":

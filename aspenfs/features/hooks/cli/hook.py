@@ -286,7 +286,8 @@ def dry_run(
     text = _read(file) if file else _ask(settings, "get", name=name).result
     declared = {} if file else {"name": name}
     answer = _ask(settings, "dry_run", text=text, revision=revision or 0, limit=limit, **declared)
-    events, refusal = [json.loads(item) for item in answer.items], answer.result["refusal"]
+    events = [json.loads(item) for item in answer.items]
+    refusal = answer.result["refusal"]
     if as_json:
         print_json({"events": events, "refusal": refusal})
         return

@@ -51,7 +51,8 @@ class ChatLine:
             )
 
     def body(self, event: StreamEvent) -> bytes:
-        text, envelope = _GAP_TEXT if event.type == GAP else self.text, event.envelope()
+        text = _GAP_TEXT if event.type == GAP else self.text
+        envelope = event.envelope()
 
         def shown(field: re.Match[str]) -> str:
             value = _CONTROLS.sub(" ", _value(envelope, field[1])).strip() or "-"

@@ -151,7 +151,8 @@ def parse(text: str, *, editor_files: bool = False) -> HookDeclaration:
     kinds = [kind for kind in _HANDLERS if kind in table.values]
     if len(kinds) != 1:
         raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")
-    given, usual = table.table("retry").only("attempts", "delay", "max_delay", "jitter"), RetryPolicy()
+    given = table.table("retry").only("attempts", "delay", "max_delay", "jitter")
+    usual = RetryPolicy()
     retry = RetryPolicy(
         given.count("attempts", usual.attempts, ATTEMPTS_MAX),
         given.seconds("delay", usual.delay_s, DELAY_HOURS_MAX),
@@ -216,7 +217,8 @@ def _matches_only_conditions(pattern: str) -> bool:
 
 
 def _selection(table: TomlTable) -> EventSelection:
-    patterns, prefix = table.texts("events"), table.text("prefix")
+    patterns = table.texts("events")
+    prefix = table.text("prefix")
     if not patterns:
         raise table.refusal("events", 'is missing; for example events = ["kv.*"]')
     if not any(prefix.startswith(area) or area.startswith(prefix) for area in _AREAS):
@@ -255,7 +257,8 @@ def _as_text(value: object) -> str:
 
 
 def _exec(table: TomlTable) -> Handler:
-    command, script = table.only("command", "shell").texts("command"), table.text("shell")
+    command = table.only("command", "shell").texts("command")
+    script = table.text("shell")
     if bool(command) == bool(script):
         raise errors.InvalidArgument("exec: give either command or shell")
     if command and not (command[0].startswith("/") and command[0].isprintable()):
@@ -338,7 +341,8 @@ def _headers(table: TomlTable) -> tuple[dict[str, str], dict[str, str]]:
     """Returns the values of `headers` and the paths of `secret_headers`, each keyed by lower-case header
     name.
     """
-    clear, hidden = table.table("headers"), table.table("secret_headers")
+    clear = table.table("headers")
+    hidden = table.table("secret_headers")
     seen: set[str] = set()
     for headers in (clear, hidden):
         for name in headers.values:

@@ -60,8 +60,12 @@ class DeliveryRecorder:
     """
 
     def __init__(self, registry: HookRegistry, name: str, token: int, retry: RetryPolicy, node: str) -> None:
-        self._registry, self._store = registry, registry.store
-        self._name, self._token, self._retry, self._node = name, token, retry, node
+        self._registry = registry
+        self._store = registry.store
+        self._name = name
+        self._token = token
+        self._retry = retry
+        self._node = node
         self._fence = compare_mod_revision(rows.key(OWNER, name), EQUAL, token)
 
     def delivery(self, event: StreamEvent, letter: int = 0) -> HookDelivery:
@@ -117,7 +121,9 @@ class DeliveryRecorder:
         time_ns: int,
         took_ms: int,
     ) -> tuple[HookProgress, list[Operation]]:
-        name, event, number = self._name, delivery.event, delivery.number
+        name = self._name
+        event = delivery.event
+        number = delivery.number
         error = one_line(outcome.error)
         letter = rows.numbered(DEAD, name, delivery.letter)
         others = before.dead - (self._store.get(letter) is not None)

@@ -40,7 +40,8 @@ class HookRegistry:
     """
 
     def __init__(self, store: Store, stream: EventStream) -> None:
-        self.store, self.stream = store, stream
+        self.store = store
+        self.stream = stream
 
     def names(self) -> list[str]:
         found = self.store.range(DECLARATION, prefix_end(DECLARATION), keys_only=True)
@@ -102,8 +103,10 @@ class HookRegistry:
         """Rebuilds a hook's progress row or cursor if `aspen check --repair` has dropped it. Returns whether
         one was missing.
         """
-        key, follower = rows.key(PROGRESS, name), rows.follower(name)
-        progress, cursor = self.store.get(key), self.stream.cursor(follower)
+        key = rows.key(PROGRESS, name)
+        follower = rows.follower(name)
+        progress = self.store.get(key)
+        cursor = self.stream.cursor(follower)
         if progress is not None and cursor is not None:
             return False
         declared = self.row(DECLARATION, name)
@@ -178,10 +181,12 @@ class HookRegistry:
         With `stops` it also rewrites the owner row, which stops the running handler.
         """
         await self.store.barrier()
-        progress_key, owner_key = rows.key(PROGRESS, name), rows.key(OWNER, name)
+        progress_key = rows.key(PROGRESS, name)
+        owner_key = rows.key(OWNER, name)
         retry = Retry(f"the hook {name} changes all the time: try again", error=errors.Busy)
         while retry.attempt():
-            before, owner = self.progress(name), self.store.get(owner_key)
+            before = self.progress(name)
+            owner = self.store.get(owner_key)
             same = [rows.unchanged(owner_key, owner), rows.unchanged(progress_key, self.row(PROGRESS, name))]
             stop = [put(owner_key, owner.value)] if owner else []
             then = [put(progress_key, change(before).encode()), *more, *(stop if stops else ())]

@@ -19,7 +19,8 @@ def stays_behind(hook: HookDeclaration, former: str, names: Iterable[str]) -> bo
 
 def _selected(hook: HookDeclaration, name: str) -> set[str]:
     """Returns the patterns for the rest of the subjects that the hook selects in this repository."""
-    top, prefix = f"forge/{name}", hook.selection.prefix
+    top = f"forge/{name}"
+    prefix = hook.selection.prefix
     is_within = prefix.startswith(f"{top}/") or top.startswith(prefix)
     if not is_within or not any(fnmatchcase(name, one) for one in hook.where.get("data.repository", "*")):
         return set()

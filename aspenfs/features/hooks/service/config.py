@@ -60,7 +60,8 @@ async def cluster_settings(hooks: HookService) -> list[Setting]:
 
 
 def _declared(resources: Resources, text: str) -> dict[str, Any]:
-    hook, table = declaration.parse(text), tomllib.loads(text)
+    hook = declaration.parse(text)
+    table = tomllib.loads(text)
     values = {"events": table["events"], "prefix": table.get("prefix", ""), "where": hook.where}
     values |= {"timeout_s": hook.timeout_s, "retry": asdict(hook.retry)}
     for field, value in table[hook.kind].items():

@@ -56,8 +56,10 @@ def new_identity() -> tuple[bytes, bytes]:
     """Returns a new private key and its self-signed certificate, in PEM. The expiry is in the receiver's
     ticket row instead.
     """
-    pem, serial = ca.new_key(), x509.random_serial_number()
-    key, name = ca.load_key(pem), x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"{serial:x}")])
+    pem = ca.new_key()
+    serial = x509.random_serial_number()
+    key = ca.load_key(pem)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"{serial:x}")])
     since, until = (datetime.datetime(year, 1, 1, tzinfo=datetime.UTC) for year in (1970, 9999))
     builder = x509.CertificateBuilder(name, name, key.public_key(), serial, since, until)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -104,7 +106,8 @@ class ForwardLink:
         )
         causes = {}
         for _ in range(len(self._addresses) + (self._stream is not None)):
-            address, is_sent = self._addresses[0], False
+            address = self._addresses[0]
+            is_sent = False
             try:
                 await self._exchange(address, frame)
                 is_sent = True

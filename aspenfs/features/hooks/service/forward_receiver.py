@@ -55,14 +55,13 @@ class ForwardReceiver:
     """
 
     def __init__(self, resources: Resources, handlers: HookHandlers, source: str) -> None:
-        self._resources, self._store, self._handlers, self._source = (
-            resources,
-            resources.store,
-            handlers,
-            source,
-        )
+        self._resources = resources
+        self._store = resources.store
+        self._handlers = handlers
+        self._source = source
         self.trouble = ""
-        self._listening, self._scope = "", trio.CancelScope()
+        self._listening = ""
+        self._scope = trio.CancelScope()
         self._strangers: dict[trio.CancelScope, None] = {}
         self._links: Counter[bytes] = Counter()
         self._tls: tuple[object, ssl.SSLContext] | None = None
@@ -82,7 +81,8 @@ class ForwardReceiver:
         `places` are the addresses that senders connect to. By default they are derived from this host's
         `forward.listen`.
         """
-        key, now_ns = rows.key(TICKET, check_name(name)), self._resources.clock.time_ns()
+        key = rows.key(TICKET, check_name(name))
+        now_ns = self._resources.clock.time_ns()
         await self._store.barrier()
         self._handlers.check_topic(topic)
         if len(self.tickets()) >= TICKETS_MAX:
@@ -147,7 +147,8 @@ class ForwardReceiver:
                     listeners = await addresses.listen(where, self._key_file)
                     nursery.start_soon(self._serve, listeners, self._scope)
                     log.info("hooks: receiving forwards on=%s", where)
-            self._listening, self.trouble = wanted, ""
+            self._listening = wanted
+            self.trouble = ""
         except (OSError, errors.AspenError) as error:
             self._close()
             self.trouble = str(error)
@@ -186,7 +187,8 @@ class ForwardReceiver:
         mark = trusted, own.stat().st_mtime_ns
         if self._tls is None or self._tls[0] != mark:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_3, ssl.CERT_REQUIRED
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            context.verify_mode = ssl.CERT_REQUIRED
             context.num_tickets = 0
             context.set_alpn_protocols([ALPN])
             context.load_cert_chain(own, own.with_name(identity.NODE_KEY_FILE))
@@ -250,7 +252,8 @@ def _read(request: Mapping[str, Any]) -> tuple[str, StreamEvent]:
     if request.get("forward") != forward.VERSION:
         raise errors.NotSupported(f"this address takes forwarded events of protocol {forward.VERSION} only")
     with suppress(KeyError, TypeError, ValueError, OverflowError, RecursionError):
-        series, event = request["series"], from_envelope(json.loads(request["event"]))
+        series = request["series"]
+        event = from_envelope(json.loads(request["event"]))
         event.envelope()  # its time may be out of range
         if isinstance(series, str) and len(series) <= _SERIES_CHARS_MAX:
             return series, event

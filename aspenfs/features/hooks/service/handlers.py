@@ -42,9 +42,12 @@ _SHOWN_CHARS_MAX: Final = 120
 
 class HookHandlers:
     def __init__(self, resources: Resources, secrets: AccessCore, topics: Topics) -> None:
-        self._path, self._secrets, self._topics = resources.options["hooks"], secrets, topics
+        self._path = resources.options["hooks"]
+        self._secrets = secrets
+        self._topics = topics
         self._mountpoint = str(resources.status()["mountpoint"])
-        self._threads, self._lookups = trio.CapacityLimiter(_THREADS_MAX), trio.CapacityLimiter(_THREADS_MAX)
+        self._threads = trio.CapacityLimiter(_THREADS_MAX)
+        self._lookups = trio.CapacityLimiter(_THREADS_MAX)
 
     @property
     def is_unsealed(self) -> bool:

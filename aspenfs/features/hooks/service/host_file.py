@@ -53,7 +53,9 @@ def check_local(path: str) -> None:
     mount. May raise OSError.
     """
     mounts = {mount.mountpoint for mount in aspen_mounts()}
-    reached, left, links = "/", path.split("/"), 0
+    reached = "/"
+    left = path.split("/")
+    links = 0
     while left:
         step = os.path.normpath(os.path.join(reached, left.pop(0)))
         if step in mounts:
@@ -64,4 +66,5 @@ def check_local(path: str) -> None:
         if (links := links + 1) > _LINKS_MAX:
             raise errors.NotPermitted(f"{path}: too many levels of symbolic links")
         target = os.readlink(step)
-        reached, left = "/" if target.startswith("/") else reached, target.split("/") + left
+        reached = "/" if target.startswith("/") else reached
+        left = target.split("/") + left

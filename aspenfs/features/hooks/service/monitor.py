@@ -25,7 +25,8 @@ class HooksMonitor:
         last_gap_ns: Callable[[str], int] = lambda _: 0,
     ) -> None:
         """Takes in `described` a function that returns `HookScheduler.describe` of each hook."""
-        self._described, self._recent = described, RecentLosses(clock)
+        self._described = described
+        self._recent = RecentLosses(clock)
         self._left_behind = left_behind
         self._last_gap_ns = last_gap_ns
 

@@ -62,9 +62,11 @@ class HookOwnership:
 
     def notice(self, names: list[str]) -> None:
         """Records for each hook when its owner's last heartbeat was first seen. Call it periodically."""
-        now_s, seen = trio.current_time(), {}
+        now_s = trio.current_time()
+        seen = {}
         for name in names:
-            sign, former = self._sign(name), self._seen.get(name)
+            sign = self._sign(name)
+            former = self._seen.get(name)
             seen[name] = former if former and former[0] == sign else (sign, now_s)
         self._seen = seen
 
@@ -82,12 +84,14 @@ class HookOwnership:
         return not self.owner(name) or self.is_silent(name)
 
     def _sign(self, name: str) -> object:
-        owner, beat = self._store.get(rows.key(OWNER, name)), self._store.get(rows.node_key(self.owner(name)))
+        owner = self._store.get(rows.key(OWNER, name))
+        beat = self._store.get(rows.node_key(self.owner(name)))
         return owner and owner.mod_revision, beat and beat.mod_revision
 
     async def beat(self, refusals: Mapping[str, str], waiting: Mapping[str, int], *, owns: bool) -> None:
         """Writes this node's row, if a heartbeat is due or the refusals have changed."""
-        store, began_s = self._store, trio.current_time()
+        store = self._store
+        began_s = trio.current_time()
         is_due = owns and not store.alone and began_s - self._beaten_s >= BEAT_S
         if is_due or refusals != self.refusals(store.node_id):
             row = msgpack.packb({"refusals": refusals, "waiting": waiting})
@@ -98,7 +102,8 @@ class HookOwnership:
         """Makes this node the owner of a vacant hook, unless another node is faster or the owner's heartbeat
         arrives first.
         """
-        store, key = self._store, rows.key(OWNER, name)
+        store = self._store
+        key = rows.key(OWNER, name)
         if self.is_vacant(name):
             same = [rows.unchanged(row, store.get(row)) for row in (key, rows.node_key(self.owner(name)))]
             await store.txn([exists(rows.key(DECLARATION, name)), *same], [put(key, b"%d" % store.node_id)])

@@ -31,7 +31,8 @@ class RenamedRepositories:
 
     def warnings(self) -> list[conditions.Finding]:
         """Leaves out a hook that still has other repositories, as that of a folder has."""
-        forge, registry = self._forge, self._registry
+        forge = self._forge
+        registry = self._registry
         version = forge.names_version, {name: registry.text(name) for name in registry.names()}
         if version != self._found[0]:
             formers = forge.renamed()

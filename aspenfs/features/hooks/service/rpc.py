@@ -67,10 +67,13 @@ def _name(call: Call) -> str:
 
 class HookControl:
     def __init__(self, service: HookService) -> None:
-        self._service, self._registry, self._store = service, service.registry, service.registry.store
+        self._service = service
+        self._registry = service.registry
+        self._store = service.registry.store
 
     def commands(self) -> Mapping[str, Command]:
-        registry, clock = self._registry, self._service.resources.clock
+        registry = self._registry
+        clock = self._service.resources.clock
         return {
             "hook.put": Command(
                 lambda call: registry.declare(_name(call), _param(call, "text", str), clock.time_ns())
@@ -109,11 +112,14 @@ class HookControl:
             await call.item(entry)
 
     async def _dry_run(self, call: Call) -> dict[str, Any]:
-        running, stream = await self._service.running(), self._registry.stream
+        running = await self._service.running()
+        stream = self._registry.stream
         from aspenfs.features.hooks.service.forward import ForwardLink
 
-        hook, left = declaration.parse(_param(call, "text", str)), _param(call, "limit", int, 0)
-        start, newest = _param(call, "revision", int, 0), await self._store.barrier()
+        hook = declaration.parse(_param(call, "text", str))
+        left = _param(call, "limit", int, 0)
+        start = _param(call, "revision", int, 0)
+        newest = await self._store.barrier()
         if "name" in call.params:  # the age of a declared hook decides a default
             hook = self._registry.hook(_name(call))
         position = StreamPosition(start)
@@ -124,7 +130,8 @@ class HookControl:
                 await call.item(json.dumps(event.envelope()))
             if page.following == position:
                 break
-            position, left = page.following, left - len(events)
+            position = page.following
+            left = left - len(events)
             await trio.lowlevel.checkpoint()
         try:
             await running.handlers.prepare(hook, ForwardLink())
@@ -135,10 +142,8 @@ class HookControl:
     async def _create_ticket(self, call: Call) -> dict[str, Any]:
         if not 0 < (ttl_s := duration_s(call.params, "ttl")) <= _TICKET_YEARS_MAX * 366 * 86_400:
             raise errors.InvalidArgument(f"ttl: a ticket is valid for 1 s to {_TICKET_YEARS_MAX} years")
-        forward_receiver, places = (
-            (await self._service.running()).forward_receiver,
-            _param(call, "addresses", list, []),
-        )
+        forward_receiver = (await self._service.running()).forward_receiver
+        places = _param(call, "addresses", list, [])
         ticket = await forward_receiver.create(
             _name(call), _param(call, "topic", str), [*map(str, places)], ttl_s
         )

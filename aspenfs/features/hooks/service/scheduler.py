@@ -35,9 +35,11 @@ _RECEIVER_S: Final = 1.0
 
 class HookScheduler:
     def __init__(self, resources: Resources, registry: HookRegistry, handlers: HookHandlers) -> None:
-        self.registry, self.handlers = registry, handlers
+        self.registry = registry
+        self.handlers = handlers
         self.forward_receiver = ForwardReceiver(resources, handlers, registry.stream.source)
-        self._resources, self._store = resources, resources.store
+        self._resources = resources
+        self._store = resources.store
         self._ownership = HookOwnership(resources.store)
         self._tasks: dict[str, trio.CancelScope] = {}
         self._working: dict[str, tuple[int, trio.CancelScope]] = {}  # with the owner's token
@@ -127,7 +129,8 @@ class HookScheduler:
     async def _work(self, name: str, token: int) -> None:
         if self._ownership.trusted_until_s <= trio.current_time():
             return
-        hook, node = self.hook(name), self._name_of(self._store.node_id)
+        hook = self.hook(name)
+        node = self._name_of(self._store.node_id)
         with closing(ForwardLink()) as link, trio.move_on_at(self._ownership.trusted_until_s) as scope:
             self._working[name] = token, scope
             try:
@@ -156,7 +159,8 @@ class HookScheduler:
 
     def describe(self, name: str) -> dict[str, Any]:
         """Returns a hook's state and counters as this node sees them. Raises NotFound."""
-        now, ownership = self.registry.progress(name), self._ownership
+        now = self.registry.progress(name)
+        ownership = self._ownership
         members = list(self._resources.node_names()) or [self._store.node_id]
         owner = 0 if now.paused or ownership.is_vacant(name) else ownership.owner(name)
         refusals = {

@@ -26,7 +26,8 @@ _COUNTERS: Final = ("delivered", "failed", "gaps", "busy_ms")
 
 class HookService:
     def __init__(self, resources: Resources, registry: HookRegistry) -> None:
-        self.resources, self.registry = resources, registry
+        self.resources = resources
+        self.registry = registry
         self._running: HookScheduler | None = None
 
     async def running(self) -> "HookScheduler":

@@ -123,7 +123,8 @@ def resolve(
 
     Raises NotPermitted if there are none; the message names `path`, the host's file.
     """
-    shown, is_named = _HIDDEN if is_secret else url.host, allowance.names(url.host, url.port)
+    shown = _HIDDEN if is_secret else url.host
+    is_named = allowance.names(url.host, url.port)
     if not url.has_tls and not is_named:
         raise errors.NotPermitted(f"{shown} is reached without TLS, and is not in webhook.allow of {path}")
     if by_proxy and is_named:
@@ -140,7 +141,9 @@ def resolve(
 
 
 async def post(endpoint: WebhookEndpoint, delivery: HookDelivery) -> DeliveryOutcome:
-    route, proxy, answer = endpoint.route, endpoint.proxy, None
+    route = endpoint.route
+    proxy = endpoint.proxy
+    answer = None
     body = endpoint.text.body(delivery.event) if endpoint.text else delivery.body
     try:
         async with request(
@@ -163,7 +166,8 @@ def _without_host(text: str, url: Url) -> str:
 
 def _headers(endpoint: WebhookEndpoint, delivery: HookDelivery, body: bytes) -> dict[str, str]:
     named = f"{delivery.event.source} {delivery.series} {delivery.event.id}"
-    identity, now_s = f"msg_{hashlib.sha256(named.encode()).hexdigest()[:32]}", int(time.time())
+    identity = f"msg_{hashlib.sha256(named.encode()).hexdigest()[:32]}"
+    now_s = int(time.time())
     signatures = " ".join(signature(key, identity, now_s, body) for key in endpoint.keys)
     return {
         "content-type": "application/json" if endpoint.text else "application/cloudevents+json",
@@ -175,7 +179,8 @@ def _headers(endpoint: WebhookEndpoint, delivery: HookDelivery, body: bytes) -> 
 
 
 def _outcome(endpoint: WebhookEndpoint, answer: Response) -> DeliveryOutcome:
-    status, headers = answer.status, answer.headers
+    status = answer.status
+    headers = answer.headers
     if status < 300:
         return DeliveryOutcome()
     refusal = DeliveryOutcome(

@@ -37,8 +37,11 @@ class HookWorker:
         recorder: DeliveryRecorder,
         prepare: Prepare,
     ) -> None:
-        self._name, self._hook, self._stream = name, hook, stream
-        self._recorder, self._prepare = recorder, prepare
+        self._name = name
+        self._hook = hook
+        self._stream = stream
+        self._recorder = recorder
+        self._prepare = prepare
         self.waiting_from = 0  # the revision from which on events wait for a delivery under way; else 0
 
     async def run(self) -> None:

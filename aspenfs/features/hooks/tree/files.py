@@ -68,13 +68,12 @@ class HookFiles:
         *,
         subjects: SubjectOfUser = unrestricted,
     ) -> None:
-        self._registry, self._store, self._time_ns, self._owner = (
-            registry,
-            registry.store,
-            time_ns,
-            (uid, gid),
-        )
-        self._mount, self._subjects = mount or Mount(), subjects
+        self._registry = registry
+        self._store = registry.store
+        self._time_ns = time_ns
+        self._owner = (uid, gid)
+        self._mount = mount or Mount()
+        self._subjects = subjects
         self._last_inherited = SUBDIRECTORY  # the numbers up to this one are those of earlier daemons
         self._numbers = itertools.count(SUBDIRECTORY + 1)
         self._inos: dict[bytes, int] = {}
@@ -232,7 +231,8 @@ class HookFiles:
         self._drafts.pop(name, None)
         self.forgotten(ino)
         self.forgotten(self._inos.get(new_name, 0))
-        self._inos[new_name], self._names[ino] = ino, new_name
+        self._inos[new_name] = ino
+        self._names[ino] = new_name
         self._mount.inode_changed(ino)
 
     def keep_refused(self, ino: int, buffer: Buffer) -> None:
@@ -286,7 +286,9 @@ class OpenHookFile(DraftFile):
         *,
         by: Sequence[int] = (),
     ) -> None:
-        self._files, self.ino, self._by = files, ino, by
+        self._files = files
+        self.ino = ino
+        self._by = by
         self._writes = flags & os.O_ACCMODE != os.O_RDONLY
         too_large = f"the file of a hook has {FILE_BYTES_MAX} bytes at most"
         buffer = Buffer(content or b"", _BYTES_MAX, too_large)

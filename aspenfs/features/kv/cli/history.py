@@ -42,7 +42,8 @@ def history(
     watches from an older revision fail for all keys, but other keys keep their earlier values.
     """
     start = key_bytes(key, key_base64)
-    end, count = prefix_end(start) if prefix else start + b"\0", 0
+    end = prefix_end(start) if prefix else start + b"\0"
+    count = 0
     with failures(), settings.client() as client:
         if erase:
             if not any(last_values(client, start, end)):  # a typo must not look like success

@@ -62,7 +62,8 @@ class _Number(click.IntRange):
         return number
 
 
-NATURAL, POSITIVE = _Number(min=0), _Number(min=1)
+NATURAL = _Number(min=0)
+POSITIVE = _Number(min=1)
 
 _HERE = "aspenfs.features.kv.cli.kv"
 COMMANDS = {
@@ -144,7 +145,8 @@ def _warn_of_leftovers(key: bytes) -> None:
 
 def _advice_for_missing(client: ControlClient, key: bytes) -> str:
     """Returns advice that names what may have been meant: a key with another beginning, or a directory."""
-    bare, directory = key.lstrip(b"/"), key.rstrip(b"/") + b"/"
+    bare = key.lstrip(b"/")
+    directory = key.rstrip(b"/") + b"/"
     with suppress(errors.AspenError):
         for other in (bare, bare.removeprefix(b"kv/"), b"/" + bare):
             if other and other != key and client.get(other) is not None:
@@ -337,7 +339,8 @@ def delete(
     if prefix and b"" in names and not yes:
         raise click.UsageError("An empty prefix is every key there is. Add --yes if that is what you want.")
     with failures(), settings.client() as client:
-        deleted, missing = 0, list[bytes]()
+        deleted = 0
+        missing = list[bytes]()
         if prefix:
             for name in names:
                 count = _delete_prefix(client, name)
@@ -428,7 +431,8 @@ def cas(
     name = key_bytes(key, key_base64)
     compare: dict[str, Any]
     if absent:
-        compare, wanted = {"target": "absent", "key": name}, "absent"
+        compare = {"target": "absent", "key": name}
+        wanted = "absent"
     elif revision:
         compare = {"target": "mod", "operator": "=", "key": name, "operand": revision}
         wanted = f"of revision {revision}"

@@ -52,7 +52,9 @@ class LockRunner:
     """
 
     def __init__(self, claim: LockClaim, title: str) -> None:
-        self._claim, self._title, self._holder = claim, title, os.getpid()
+        self._claim = claim
+        self._title = title
+        self._holder = os.getpid()
 
     def __enter__(self) -> "LockRunner":
         self._signals = BlockedSignals()
@@ -68,7 +70,8 @@ class LockRunner:
         """Waits until the claim is first in the queue, and returns its record. Raises Failure at the timeout
         or if the claim is lost.
         """
-        claim, begun_s = self._claim, now_s()
+        claim = self._claim
+        begun_s = now_s()
         announces = sys.stderr.isatty()
         while True:
             if isinstance(claim.failure, errors.LockLost | errors.LeaseNotFound):
@@ -80,10 +83,12 @@ class LockRunner:
                 )
             if claim.failure is not None:
                 raise claim.failure
-            holder, wait_s = claim.holder, FIRST_ANSWER_S
+            holder = claim.holder
+            wait_s = FIRST_ANSWER_S
             cause = "the cluster does not answer"
             if holder is not None and holder.key != claim.key:
-                cause, wait_s = f"it is held by {escape_bytes(holder.value or b'', limit=200)}", 0
+                cause = f"it is held by {escape_bytes(holder.value or b'', limit=200)}"
+                wait_s = 0
             elif holder is not None and claim.spent < START_BEFORE:
                 return holder
             if timeout_s is not None and now_s() - begun_s >= max(timeout_s, wait_s):
@@ -156,7 +161,8 @@ class LockRunner:
         """Forwards signals to the command until it ends, then ends the processes that it left behind. Returns
         its exit code.
         """
-        is_stopped, events = False, supervisor.events(self._signals.numbers)
+        is_stopped = False
+        events = supervisor.events(self._signals.numbers)
         while isinstance(event := next(events), Signalled):
             is_stopped |= event.number in STOPPING
             descendants.send([command], event.number)

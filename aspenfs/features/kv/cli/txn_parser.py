@@ -50,7 +50,9 @@ def parse(source: bytes) -> Transaction:
         if any("\udc80" <= character <= "\udcff" for character in text):
             raise ValueError("JSON that is not in UTF-8: save it as UTF-8, or write such values as base64")
         return _parse_json(text)
-    compares, then, else_ = list[Body](), list[Body](), list[Body]()
+    compares = list[Body]()
+    then = list[Body]()
+    else_ = list[Body]()
     for number, line in enumerate(_lines(text), 1):
         try:
             words = list(_Words(line.lstrip(_BYTE_ORDER_MARK)))  # files that were joined have several
@@ -89,7 +91,8 @@ def _lines(text: str) -> Iterator[str]:
     word.
     """
     for line in text.split("\n"):
-        line, start = line.rstrip("\r"), 0
+        line = line.rstrip("\r")
+        start = 0
         if "\r" in line:
             for found in _QUOTED_OR_RETURN.finditer(line):
                 if found[0] == "\r":
@@ -198,7 +201,8 @@ def _parse_json(text: str) -> Transaction:
     def operation(body: Mapping[str, Any]) -> Body:
         return _json_clause(body, "op", _OPERATIONS)
 
-    then, else_ = clauses("then", operation), clauses("else", operation)
+    then = clauses("then", operation)
+    else_ = clauses("else", operation)
     return clauses("compare", compare), then, else_
 
 

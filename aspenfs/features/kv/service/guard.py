@@ -22,7 +22,8 @@ async def guard(space: KeySpace, call: Call) -> Mapping[str, Any]:
     """Closes the directory `prefix`, or with `remove` opens it. Returns its `path` in a mount, and `warnings`
     about what its mode does not decide.
     """
-    store, opens = space.store, param(call.params, "remove", bool, False)
+    store = space.store
+    opens = param(call.params, "remove", bool, False)
     await store.barrier()
     keys = KeyDirectories(
         space.uid,

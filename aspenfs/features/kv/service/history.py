@@ -57,7 +57,8 @@ async def _history(store: Store, rights: KeyRights | None, call: Call) -> Any:
     which to go on, or nothing. Of several keys, it leaves out those that have no earlier value.
     """
     start, end = _range(call)
-    is_one_key, sent_bytes = end == start + b"\0", 0
+    is_one_key = end == start + b"\0"
+    sent_bytes = 0
     named = start[len(KEYS) :], call.params.get("end", b"")
     await store.barrier(REVISION)
     if rights is not None:

@@ -20,7 +20,8 @@ async def inode_numbers(space: KeySpace, locked: Set[int]) -> Mapping[int, int]:
     if not (wanted := {number for number in locked if number >> INO_BITS == locks.KEYS >> INO_BITS}):
         return {}
     files = (one for one in space.inodes.by_ino.values() if isinstance(one, FileInode))
-    found, start = {one.locked_as: one.ino for one in files if one.locked_as in wanted}, KEYS
+    found = {one.locked_as: one.ino for one in files if one.locked_as in wanted}
+    start = KEYS
     while len(found) < len(wanted) and (
         page := space.store.range(start, prefix_end(KEYS), limit=_KEYS_A_STEP, keys_only=True)
     ):

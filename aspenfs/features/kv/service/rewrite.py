@@ -73,7 +73,10 @@ class Rewriter:
         mountpoint: Callable[[], bytes] = lambda: SOME_MOUNT,
     ) -> None:
         self._mountpoint = mountpoint
-        self._rights, self._space, self._user, self._is_dry_run = rights, rights.space, user, is_dry_run
+        self._rights = rights
+        self._space = rights.space
+        self._user = user
+        self._is_dry_run = is_dry_run
         self._made: set[bytes] = set()  # the directories that it has brought back
 
     async def write(self, key: bytes, value: PastValue, now: Record | None) -> Rewritten:
@@ -83,7 +86,8 @@ class Rewriter:
         root. Then it takes from the mode the read bits that the value lacked, collects the commands that
         would open the key again, and commits if the key is still `now`.
         """
-        space, then = self._space, value.record
+        space = self._space
+        then = value.record
         # The present key is updated in place, unless either side is a symbolic link: then it is made anew.
         kept = None if now is None or is_symlink(now) or is_symlink(then) else now
         directories = self._directories(key, value.ended - 1) if now is None else {}
@@ -199,7 +203,9 @@ class Rewriter:
 
     def _directories(self, key: bytes, revision: int) -> dict[bytes, Ownership | None]:
         """Returns the directories of a key as they were, or None from the first one that is unknown."""
-        rights, found, is_known = self._rights, dict[bytes, Ownership | None](), True
+        rights = self._rights
+        found = dict[bytes, Ownership | None]()
+        is_known = True
         path = directories_of(place_of(key)[0])
         if rights.may_have_been_directory(key + b"/", revision, if_compacted=False):
             path.append(key + b"/")
@@ -212,14 +218,16 @@ class Rewriter:
         is_exact = value.ended > self._rights.known_from or self._rights.marker_at(prefix, value.ended - 1)
         if prefix in self._made or (then is not None and is_exact):
             return ""
-        name, mode = prefix.decode(errors="backslashreplace"), "0755" if then else "0700"
+        name = prefix.decode(errors="backslashreplace")
+        mode = "0755" if then else "0700"
         return f"the owner and mode of {name} are no longer known, so it gets mode {mode}"
 
     def _limits(
         self, key: bytes, value: PastValue, directories: dict[bytes, Ownership | None]
     ) -> list[Ownership]:
         """Returns the modes beyond whose readers a value must not go."""
-        space, limits = self._space, [self._owner(value.record.attributes)]
+        space = self._space
+        limits = [self._owner(value.record.attributes)]
         for prefix, then in directories.items():
             is_other = prefix not in self._made and space.is_stored(prefix) and then != self._now(prefix)
             if is_other and (then is None or then.mode & _SEARCHABLE != _SEARCHABLE):
@@ -263,7 +271,8 @@ class Rewriter:
     def _as_root(
         self, change: list[Operation], missing: dict[bytes, Ownership | None]
     ) -> tuple[list[Compare], list[Operation]]:
-        space, markers = self._space, []
+        space = self._space
+        markers = []
         for prefix, then in missing.items():
             if then != self._rights.ownership(None):
                 mode, uid, gid = then or (stat.S_IRWXU, space.uid, space.gid)

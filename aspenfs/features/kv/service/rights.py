@@ -23,12 +23,14 @@ class LocalKeyRights(ResourceRights):
     """`rights` is None if the mount admits only `owner`, who runs the daemon."""
 
     def __init__(self, rights: KeyRights | None, owner: int) -> None:
-        self._rights, self._owner = rights, owner
+        self._rights = rights
+        self._owner = owner
 
     def users(self, path: str) -> Iterable[str]:
         if self._rights is None or not path.startswith("kv/"):
             return ()
-        space, key = self._rights.space, path.removeprefix("kv/").encode()
+        space = self._rights.space
+        key = path.removeprefix("kv/").encode()
         owners = [self._rights.ownership(space.marker(place_of(key)[0]))]
         if record := space.store.get(KEYS + key):
             owners.append(file_ownership(record.attributes, space.uid, space.gid))

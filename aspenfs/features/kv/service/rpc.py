@@ -55,7 +55,8 @@ WireRecord = list[Any]
 
 def kv_commands(store: Store, clock: Clock, mode: int | None = None) -> dict[str, Command]:
     """Returns the methods. With `mode`, each key that they write gets these permission bits."""
-    keys, leases = KeyMethods(store, clock, mode), _Leases(store)
+    keys = KeyMethods(store, clock, mode)
+    leases = _Leases(store)
     return {
         "kv.range": Command(keys.range),
         "kv.txn": Command(keys.txn, ordered=True, fast_path=keys.start_txn),
@@ -214,14 +215,16 @@ def pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[li
         size += len(key) + (0 if record is None or keys_only else len(record.value))
         if len(page) == CONTROL_PAGE_KEYS or size >= CONTROL_PAGE_BYTES:
             yield page
-            page, size = [], 0
+            page = []
+            size = 0
     if page:
         yield page
 
 
 class KeyMethods:
     def __init__(self, store: Store, clock: Clock, mode: int | None = None) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self._forced = {} if mode is None else {MODE: mode}
 
     async def range(self, call: Call) -> Any:
@@ -232,14 +235,17 @@ class KeyMethods:
         """
         params = call.params
         start, end = key_range(params)
-        limit, asked = int_param(params, "limit", 0), int_param(params, "revision", 0)
+        limit = int_param(params, "limit", 0)
+        asked = int_param(params, "revision", 0)
         keys_only = param(params, "keys_only", bool, False)
         sizes_only = param(params, "sizes_only", bool, False)
         is_bare = keys_only or sizes_only
         revision = await self._store.barrier(REVISION)
         if asked > revision:
             raise errors.FutureRevision(f"revision {asked} is not there yet; the newest is {revision}")
-        revision, is_one_revision, count = asked or revision, True, 0
+        revision = asked or revision
+        is_one_revision = True
+        count = 0
         while True:
             room = min(limit - count, CONTROL_PAGE_KEYS) if limit else CONTROL_PAGE_KEYS
             if not room:
@@ -349,7 +355,8 @@ class KeyMethods:
         self, params: Mapping[str, Any]
     ) -> tuple[list[Compare], list[Operation], list[Operation]]:
         compares = _several(params, "compares", _compare)
-        then, else_ = _several(params, "then", _operation), _several(params, "else", _operation)
+        then = _several(params, "then", _operation)
+        else_ = _several(params, "else", _operation)
         return compares, self._stamped(then), else_ and self._stamped(else_)
 
     def _stamped(self, operations: Sequence[Operation]) -> list[Operation]:
@@ -378,9 +385,13 @@ class KeyMethods:
         """
         start, end = key_range(call.params)
         await self._store.barrier(REVISION)
-        first, stop, size = start, start, 0
+        first = start
+        stop = start
+        size = 0
         for key, record in islice(self._store.scan(start, end), CONTROL_DELETE_KEYS):
-            first, stop, size = first if size else key, key + b"\0", size + len(key) + len(record.value)
+            first = first if size else key
+            stop = key + b"\0"
+            size = size + len(key) + len(record.value)
             if size >= CONTROL_DELETE_BYTES:
                 break
         began = self._store.revision
@@ -402,7 +413,8 @@ class KeyMethods:
         """Discards the history below `revision`, or all of it for 0. Returns {revision}, the oldest
         one left.
         """
-        store, revision = self._store, int_param(call.params, "revision", 0)
+        store = self._store
+        revision = int_param(call.params, "revision", 0)
         newest = await store.barrier(REVISION)
         if revision > newest:
             raise errors.FutureRevision(f"revision {revision} is not there yet; the newest is {newest}")
@@ -443,7 +455,9 @@ class KeyChanges:
     def __init__(
         self, store: Store, start: bytes, end: bytes, *, reports: bool, is_periodic: bool = True
     ) -> None:
-        self._store, self._range, self._reports = store, (start, end), reports
+        self._store = store
+        self._range = (start, end)
+        self._reports = reports
         self._is_periodic = is_periodic
         self.selection: Hashable = start, end, reports
 
@@ -474,7 +488,8 @@ class KeyChanges:
                 is_last = sent == len(events)
                 following = (revision + 1, 0) if is_last else (revision, sent)
                 yield self._item(revision, page, is_last), following
-            sent, is_quiet = 0, False
+            sent = 0
+            is_quiet = False
         if is_quiet and self._reports:
             unread = batches.next_revision
             yield self._item(unread - 1, [], True), (unread, 0)

@@ -38,15 +38,18 @@ def require_own(store: Store, uid: int, lease: int) -> bytes:
 
 class UserLeases:
     def __init__(self, store: Store, view: MountView) -> None:
-        self._store, self._view = store, view
+        self._store = store
+        self._view = view
         self._granting = Counter[int]()
 
     def _count(self, prefix: bytes) -> int:
         return len(self._store.range(prefix, prefix_end(prefix), limit=LEASES_MAX, keys_only=True))
 
     async def grant(self, call: Call) -> Any:
-        store, uid = self._store, call.uid
-        ttl_ms, lease = int_param(call.params, "ttl_ms"), int_param(call.params, "lease", 0)
+        store = self._store
+        uid = call.uid
+        ttl_ms = int_param(call.params, "ttl_ms")
+        lease = int_param(call.params, "lease", 0)
         if lease == NO_LEASE:
             raise errors.InvalidArgument(f"the lease id {lease} is reserved")
         if self._view.is_read_only:

@@ -39,14 +39,16 @@ _DELETE_KEYS: Final = 32  # in one step of a deletion by prefix
 _EVENTS_PER_TURN: Final = 256  # that a watch judges before other tasks run
 _NO_KEY: Final = LEASE_OWNERS + b"-"
 # The first operation of a proposal. Its response, None or 0, tells a repeated request which branch had run.
-_THEN, _ELSE = types.get(_NO_KEY), types.delete(_NO_KEY)
+_THEN = types.get(_NO_KEY)
+_ELSE = types.delete(_NO_KEY)
 # Runs if a guard fails. It raises LeaseNotFound, and an error is not remembered as the request's result.
 _ABORT: Final = types.put(_NO_KEY + b"-", b"", NO_LEASE)
 
 
 def with_users(commands: Mapping[str, Command], rights: KeyRights) -> dict[str, Command]:
     """Returns `commands` with the handlers for the users' socket. `kv.compact` gets none."""
-    keys, leases = _UserKeys(rights), UserLeases(rights.space.store, rights.view)
+    keys = _UserKeys(rights)
+    leases = UserLeases(rights.space.store, rights.view)
 
     def if_enabled(handler: Handler) -> Handler:
         async def handle(call: Call) -> Any:
@@ -105,7 +107,8 @@ async def _check_changes(rights: KeyRights, access: Callable[[], UserAccess], fi
     if first > rights.known_from:
         return
     for prefix in list(access().unknown_directories(first - 1)):
-        base, batch = KEYS + prefix, None
+        base = KEYS + prefix
+        batch = None
         changes = rights.space.store.watch(base, types.prefix_end(base), from_revision=first)
         async with aclosing(changes):
             last = min(rights.known_from, await rights.space.store.committed(0))
@@ -121,7 +124,8 @@ class _Enough(Exception):
 
 class _UserKeys:
     def __init__(self, rights: KeyRights) -> None:
-        self._rights, self._store = rights, rights.space.store
+        self._rights = rights
+        self._store = rights.space.store
         self._keys = rpc.KeyMethods(self._store, rights.space.clock)
 
     async def _open_range(self, call: Call) -> Callable[[], UserAccess]:
@@ -143,11 +147,13 @@ class _UserKeys:
                 raise errors.Compacted(self._rights.known_from + 1)
 
     async def range(self, call: Call) -> Any:
-        access, limit = await self._open_range(call), rpc.int_param(call.params, "limit", 0)
+        access = await self._open_range(call)
+        limit = rpc.int_param(call.params, "limit", 0)
         result = {"revision": 0, "count": 0, "more": True, "snapshot": True}
 
         async def send(item: Any) -> None:
-            judge, revision = access(), item["revision"]
+            judge = access()
+            revision = item["revision"]
             self._check_past(judge, revision)
             shown = [one for one in item["records"] if judge.reads_at(one[0], one[7], max(revision, one[4]))]
             page = shown[: limit - result["count"]] if limit else shown
@@ -172,7 +178,8 @@ class _UserKeys:
         self, call: Call, compares: Sequence[Compare], then: Sequence[Operation], else_: Sequence[Operation]
     ) -> TxnResult:
         """Checks both branches, and runs one. A transaction that only reads does not reach the log."""
-        store, retry = self._store, Retry()
+        store = self._store
+        retry = Retry()
         # The id includes the uid, so that nobody gets the remembered result of another user.
         client = hashlib.blake2b(call.uid.to_bytes(4) + call.client, digest_size=CLIENT_ID_BYTES).digest()
         dedup = rpc.dedup_of(call.params, client)
@@ -204,13 +211,16 @@ class _UserKeys:
         """
         access = await self._open_range(call)
         position, end = rpc.key_range(call.params)
-        following, began, size = position, self._store.revision, 0
+        following = position
+        began = self._store.revision
+        size = 0
         found: list[bytes] = []
         more = True
         while more and not found:
             await call.wait_room()
             page = self._store.range(position, end, limit=CONTROL_PAGE_KEYS, keys_only=True)
-            judge, more = access(), bool(page)
+            judge = access()
+            more = bool(page)
             for key, _ in page:
                 position = key + b"\0"
                 if judge.finds(key[len(KEYS) :]) and (record := self._store.get(key)):
@@ -264,15 +274,20 @@ class _ReadableChanges:
         reports: bool,
         tracks_rights: bool,
     ) -> None:
-        self._store, self._range = rights.space.store, rpc.key_range(call.params)
-        self._access, self._reports, self._wait_turn = access, reports, call.wait_room
-        self._rights, self._tracks_rights = rights, tracks_rights
+        self._store = rights.space.store
+        self._range = rpc.key_range(call.params)
+        self._access = access
+        self._reports = reports
+        self._wait_turn = call.wait_room
+        self._rights = rights
+        self._tracks_rights = tracks_rights
         self.selection: Hashable = (call.user, *self._range, reports, tracks_rights)
 
     def _check_directories(self, first: int) -> None:
         if not self._tracks_rights:
             return
-        judge, (start, end) = self._access(), self._range
+        judge = self._access()
+        start, end = self._range
         for revision, prefix in self._rights.changes_from(first):
             overlaps = KEYS + prefix < end and start < types.prefix_end(KEYS + prefix)
             if overlaps and judge.is_affected(prefix, revision):
@@ -323,13 +338,16 @@ class _ReadableChanges:
     def _items(self, first: int, passed: int) -> Iterator[tuple[object, Cursor]]:
         self._check_directories(first)
         batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
-        judge, is_quiet, judged = self._access(), True, 0
+        judge = self._access()
+        is_quiet = True
+        judged = 0
         while judged < _EVENTS_PER_TURN and (batch := batches.poll()) is not None:
             revision, events = batch
             part = list(islice(enumerate(events), passed, passed + _EVENTS_PER_TURN))
             shown = [(number, event) for number, event in part if self._shows(judge, event, revision)]
             judged += len(part)
-            is_rest, sent = passed + len(part) == len(events), 0
+            is_rest = passed + len(part) == len(events)
+            sent = 0
             # A revision that was begun must end, also if the rest of it is hidden.
             pages = (
                 rpc.pages((event.key, event.record) for _, event in shown) if shown else [[]][: passed > 0]

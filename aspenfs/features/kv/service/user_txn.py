@@ -30,7 +30,9 @@ class UserTransaction:
     """Checks the parts of one transaction, and collects their guards. It must not be used across an await."""
 
     def __init__(self, rights: KeyRights, user: LocalUser) -> None:
-        self._space, self._store, self._user = rights.space, rights.space.store, user
+        self._space = rights.space
+        self._store = rights.space.store
+        self._user = user
         self._access = UserAccess(rights, user)
         self.guards: dict[Compare, None] = {}
         self._read_bytes = self._levels = 0
@@ -55,7 +57,8 @@ class UserTransaction:
             code, key = operation[:2]
             if code in (types.RANGE, types.DELETE_RANGE):
                 raise errors.NotSupported(_NO_RANGES)
-            name, record = key[len(KEYS) :], self._pin(key)
+            name = key[len(KEYS) :]
+            record = self._pin(key)
             if code == types.GET:
                 self._access.require_read(name)
             elif code == types.DELETE:
@@ -97,7 +100,8 @@ class UserTransaction:
         """Checks the creation of a key, and returns its attributes. Adds to `markers` the directories that
         `mkdir -p` would make.
         """
-        space, access = self._space, self._access
+        space = self._space
+        access = self._access
         path = [b"", *(level.directory for level in levels(access.parent(name)))]
         missing = []
         while not space.is_stored(path[-1]):

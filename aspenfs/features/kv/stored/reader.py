@@ -24,7 +24,9 @@ _LARGE_BYTES: Final = 32 * 1024  # other tasks run after such a value: a listing
 
 class KeysReader:
     def __init__(self, space: KeySpace, pause: Callable[[], Awaitable[None]] = no_pause) -> None:
-        self.space, self.rows, self._pause = space, space.store, pause
+        self.space = space
+        self.rows = space.store
+        self._pause = pause
 
     async def whole(self, read: Callable[[], Node]) -> Node:
         """Repeats a read of a snapshot's rows until it finishes."""
@@ -68,7 +70,9 @@ def _xattrs(record: Record | None) -> Mapping[bytes, bytes]:
 
 class KeyFile(Node):
     def __init__(self, keys: KeysReader, key: bytes) -> None:
-        self._rows, self._key, self.place = keys.rows, key, (keys.rows.revision, KIND, key)
+        self._rows = keys.rows
+        self._key = key
+        self.place = (keys.rows.revision, KIND, key)
         self.attr = attributes.file_attr(0, self._record(), keys.space.uid, keys.space.gid)
 
     def _record(self) -> Record:
@@ -94,7 +98,8 @@ class KeyFile(Node):
 
 class KeyDirectory(Node):
     def __init__(self, keys: KeysReader, prefix: bytes) -> None:
-        self._keys, self.place = keys, (keys.rows.revision, KIND, MARKERS + prefix)
+        self._keys = keys
+        self.place = (keys.rows.revision, KIND, MARKERS + prefix)
         self._inode = DirectoryInode(0, prefix, name_bytes_min(prefix))
         self.attr = keys.space.directory_attr(self._inode)
 

@@ -94,7 +94,9 @@ class KeysRestore:
 
     def __init__(self, job: Restore, store: Store, clock: Clock | None = None) -> None:
         self._clock = clock
-        self._job, self._report, self._store = job, job.report, store
+        self._job = job
+        self._report = job.report
+        self._store = store
         self._batch: list[_Change] = []
         self._batch_bytes = 0
 
@@ -104,7 +106,8 @@ class KeysRestore:
         Markers hold the modes of directories, so they come before the keys that they guard: first the missing
         ones above the path, then those below it. Surplus markers are deleted last.
         """
-        job, store = self._job, self._store
+        job = self._job
+        store = self._store
         (key, prefix), (new_key, new_prefix) = _target(job.names), _target(job.to)
         if not await self._exists(key, prefix):
             raise errors.NotFound(f"the snapshot {job.snapshot.name} has no {shown(KIND, job.names)}")
@@ -152,7 +155,8 @@ class KeysRestore:
         left alone. A restored row has the snapshot's value and attributes, except for those that belong to
         the present: its lock, the time of its change, and the identity and age of a directory's mode.
         """
-        job, revision = self._job, 0 if target is None else target.mod_revision
+        job = self._job
+        revision = 0 if target is None else target.mod_revision
         if source is None and (target is None or not job.deletes):
             return
         if any(row is not None and row.lease for row in (source, target)):
@@ -189,7 +193,9 @@ class KeysRestore:
         self._batch_bytes += size
 
     async def _commit(self) -> None:
-        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        batch = self._batch
+        self._batch = []
+        self._batch_bytes = 0
         await self._apply(batch)
 
     async def _apply(self, batch: Sequence[_Change]) -> None:

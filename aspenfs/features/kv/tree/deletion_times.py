@@ -17,7 +17,8 @@ from aspenfs.state_machine.types import Event
 
 class DeletionTimes:
     def __init__(self, store: Store, clock: Clock) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self._times_ns: Lru[int, int] = Lru(2 * HISTORY_REVISIONS)  # its first compaction raises the level
         if store.level < VALUE_ENDINGS:
             store.observe(self._observe, (KEYS,))

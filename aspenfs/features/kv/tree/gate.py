@@ -46,7 +46,9 @@ class KeyGate:
 
         A directory lasts as long as its marker or a key that is read, so its other keys do not matter then.
         """
-        space, scope, stored = self._space, list[int](), list[bytes]()
+        space = self._space
+        scope = list[int]()
+        stored = list[bytes]()
         for ino in reads:
             if (path := self._path_of(ino)) is None:
                 return None

@@ -59,7 +59,10 @@ class HistoryTree(Tree):
     keeps_numbers = True
 
     def __init__(self, space: KeySpace, rights: KeyRights | None, mount: Mount) -> None:
-        self._space, self._store, self._rights, self._mount = space, space.store, rights, mount
+        self._space = space
+        self._store = space.store
+        self._rights = rights
+        self._mount = mount
         self._nodes: dict[int, _Node] = {}
         self._numbers: dict[_Node, int] = {}
         self._last_ino = self.root
@@ -67,7 +70,8 @@ class HistoryTree(Tree):
     # --- nodes ---
 
     def _owners(self, prefix: bytes) -> dict[bytes, Ownership]:
-        space, found = self._space, {}
+        space = self._space
+        found = {}
         for each in directories_of(prefix):
             marker = space.marker(each)
             attributes = marker.attributes if marker else NO_ATTRIBUTES
@@ -88,7 +92,9 @@ class HistoryTree(Tree):
         space = self._space
         mode, uid, gid = file_ownership(value.record.attributes, space.uid, space.gid)
         if is_for_root(key, value) or not self._was_open(key, value):
-            mode, uid, gid = 0o600, space.uid, space.gid
+            mode = 0o600
+            uid = space.uid
+            gid = space.gid
         return Ownership(stat.S_IFREG | (0o644 if stat.S_ISLNK(mode) else stat.S_IMODE(mode)), uid, gid)
 
     def _newest(self, key: bytes) -> PastValue | None:
@@ -106,9 +112,11 @@ class HistoryTree(Tree):
 
     def _values(self, above: _Node) -> dict[bytes, tuple[_Node, bytes]]:
         """Returns the files in a key's directory by name, each with its content."""
-        key, found = above.path, {}
+        key = above.path
+        found = {}
         for value in reversed(self._store.past_values(KEYS + key)):
-            record, owners = value.record, (*above.owners, self._owner_of(key, value))
+            record = value.record
+            owners = (*above.owners, self._owner_of(key, value))
             node = _Node(_VALUE, key, owners, record.mod_revision, len(record.value), times(record)[1])
             found[b"%d" % node.revision] = node, record.value
         return found
@@ -149,7 +157,8 @@ class HistoryTree(Tree):
     def _attr(self, node: _Node, ino: int = 0) -> Attr:
         if not (ino := ino or self._numbers.get(node, 0)):
             ino = self._last_ino = self._last_ino + 1
-            self._nodes[ino], self._numbers[node] = node, ino
+            self._nodes[ino] = node
+            self._numbers[node] = ino
         (mode, uid, gid), time_ns = node.owners[-1], node.mtime_ns or self._space.started_ns
         return Attr(ino, mode, 1, uid, gid, 0, node.size, (node.size + 511) >> 9, time_ns, time_ns, time_ns)
 
@@ -208,7 +217,8 @@ class HistoryTree(Tree):
         self._last_ino = max(self._last_ino, last_ino)
         for ino, (kind, path, owners, *rest) in described.items():
             node = _Node(kind, path, tuple(map(Ownership._make, owners)), *rest)
-            self._nodes[ino], self._numbers[node] = node, ino
+            self._nodes[ino] = node
+            self._numbers[node] = ino
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
         node = self._node(ino)

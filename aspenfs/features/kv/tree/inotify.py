@@ -19,7 +19,8 @@ _REPORTED_MAX: Final = 1024  # directories whose creation or removal is reported
 
 class KeyChanges(ChangeSource):
     def __init__(self, space: KeySpace) -> None:
-        self._space, self._inodes = space, space.inodes
+        self._space = space
+        self._inodes = space.inodes
         self._reported: Lru[bytes, int] = Lru(_REPORTED_MAX)  # by prefix: the store's revision then
 
     def _file(self, record: Record | None) -> Entry | None:
@@ -104,13 +105,17 @@ class KeyChanges(ChangeSource):
     def changes(self, revision: int, event: Event, watched: Container[int]) -> Iterator[Change]:
         key, record, previous = event
         if key.startswith(KEYS):
-            path, old, new = key[len(KEYS) :], self._file(previous), self._file(record)
+            path = key[len(KEYS) :]
+            old = self._file(previous)
+            new = self._file(record)
             prefix = place_of(path)[0]
             yield Change(*self._place(path), old, new)
             if record and (inode := self._inodes.files.get(key)) and inode.matches(record):
                 yield Change(inode.ino, ITSELF, old, new)
         elif key.startswith(MARKERS):
-            prefix, old, new = key[len(MARKERS) :], self._directory(previous), self._directory(record)
+            prefix = key[len(MARKERS) :]
+            old = self._directory(previous)
+            new = self._directory(record)
             yield Change(self._ino(prefix), ITSELF, old, record and new)
             for parent, name, _ in list(levels(prefix))[-1:] if record else ():
                 yield Change(self._ino(parent), name, old, new)

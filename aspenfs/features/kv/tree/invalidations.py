@@ -22,8 +22,11 @@ def condensed(space: KeySpace, events: Sequence[Event]) -> Sequence[Event]:
     """Drops most deletions of keys that have no inode. No cache has the name of such a key, so one deletion
     stands for all that have the same nearest directory with an inode.
     """
-    files, directories = space.inodes.files, space.inodes.directories
-    kept, seen, last = list[Event](), set[tuple[bytes, bool]](), b""
+    files = space.inodes.files
+    directories = space.inodes.directories
+    kept = list[Event]()
+    seen = set[tuple[bytes, bool]]()
+    last = b""
     if any(map(is_continuation, directories)):
         return events
     for event in events:
@@ -31,7 +34,8 @@ def condensed(space: KeySpace, events: Sequence[Event]) -> Sequence[Event]:
         if event[1] is not None or key[:2] != KEYS or key in files or key[2:] + b"/" in directories:
             kept.append(event)
         elif (parent := key[: key.rfind(b"/") + 1]) != last:
-            last, nearest = parent, parent[2:]
+            last = parent
+            nearest = parent[2:]
             while nearest not in directories:
                 nearest = nearest[: nearest.rfind(b"/", 0, -1) + 1]
             if (place := (nearest, nearest == parent[2:])) not in seen:

@@ -29,7 +29,9 @@ from aspenfs.vfs.values.paths import (
 STEP_BYTES = 8 * MIB  # of the rows that one call of `list_names` passes
 _LISTED_MAX = 2048  # files in `KeySpace.listed`, whose values have 8 KiB at most
 Position = tuple[bytes, int]  # component and one of:
-_VALUE, _WHOLE, _CONTINUED = -1, 0, 1
+_VALUE = -1
+_WHOLE = 0
+_CONTINUED = 1
 
 
 def entries(
@@ -106,7 +108,8 @@ def list_names(
         rows = MeteredRows(space.store)
         state = directory.ino, space.changes, space.store.revision
         if space.listed_at != state or len(space.listed) > _LISTED_MAX:
-            space.listed, space.listed_at = {}, state
+            space.listed = {}
+            space.listed_at = state
         for position, record in entries(space, directory, behind, rows):
             raw, stage = behind = position
             names.append(escape(raw) + CONTINUED if stage == _CONTINUED else escape(raw))

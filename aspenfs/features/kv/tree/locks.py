@@ -34,7 +34,8 @@ def lock_number(record: Record) -> int:
 
 class KeyLocks:
     def __init__(self, locks: Locks, mount: Mount) -> None:
-        self.locks, self._mount = locks, mount
+        self.locks = locks
+        self._mount = mount
         # By inode: the numbers before `locked_as` under which it may still have locks.
         self.former: dict[int, tuple[int, ...]] = mount.table("kv.former locks", tuple)
         # A new journal has no lock number yet, so `HostLocks.databases` also has it as its negative inode.

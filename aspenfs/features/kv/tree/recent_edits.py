@@ -25,7 +25,9 @@ class RecentEdits:
     """The last edits of keys, in a table of the ledger that is used as a ring."""
 
     def __init__(self, store: Store, ring: dict[int, KeyEdit]) -> None:
-        self._store, self._ring, self._count = store, ring, 0
+        self._store = store
+        self._ring = ring
+        self._count = 0
         # The previous daemon's, by request.
         self.inherited = {
             edit.request: edit for edit in sorted(ring.values(), key=lambda edit: edit.revision)
@@ -43,11 +45,13 @@ class RecentEdits:
         """
         store = self._store
         edit = self.inherited[request]
-        key, before = edit.key, edit.revision
+        key = edit.key
+        before = edit.revision
         if not store.alone:
             await store.txn([], [])  # a node's proposals are decided in their order
         try:
-            first, record = store.get(key, revision=before), store.get(key)
+            first = store.get(key, revision=before)
+            record = store.get(key)
             while record is not None and record.mod_revision > before:
                 if _time(record.attributes) == edit.time_ns:
                     return record.mod_revision

@@ -54,7 +54,9 @@ class KeyRights:
     """
 
     def __init__(self, space: KeySpace, view: MountView, subjects: SubjectOfUser = unrestricted) -> None:
-        self.space, self.view, self.subjects = space, view, subjects
+        self.space = space
+        self.view = view
+        self.subjects = subjects
         self._former: dict[bytes, deque[tuple[int, Record | None]]] = {}  # marker, and its end's revision
         self._order = deque[tuple[int, bytes]]()  # revision and prefix of each change
         self._listeners: set[Callable[[], None]] = set()
@@ -143,7 +145,8 @@ class KeyRights:
             return True
         if removed_at(prefix, self.space.store) > revision:
             return False
-        marker, base = self.marker_at(prefix, revision), KEYS + prefix
+        marker = self.marker_at(prefix, revision)
+        base = KEYS + prefix
         if marker is not None:
             if (since := mode_since(marker)) <= revision:
                 return True
@@ -157,7 +160,8 @@ class KeyRights:
 
     def may_have_been_directory(self, prefix: bytes, revision: int, *, if_compacted: bool = True) -> bool:
         """Whether there is a trace of a directory at a revision before the known past."""
-        store, base = self.space.store, KEYS + prefix
+        store = self.space.store
+        base = KEYS + prefix
         if self.marker_at(prefix, revision) or removed_at(prefix, store) > revision:
             return True
         try:
@@ -169,7 +173,8 @@ class KeyRights:
         """Returns the directories that a key was in at a revision, which may be compacted, by prefix. Returns
         None if their modes and owners are no longer known.
         """
-        path, own = directories_of(place_of(key)[0]), key + b"/"
+        path = directories_of(place_of(key)[0])
+        own = key + b"/"
         if self.may_have_been_directory(own, revision, if_compacted=False):
             path.append(own)
         if not all(self.is_known(prefix, revision) for prefix in path):
@@ -215,7 +220,10 @@ class UserAccess:
         keys: tuple[bytes, bytes] | None = None,
         subject: Subject | None = None,
     ) -> None:
-        self._rights, self._view, self._space, self._user = rights, rights.view, rights.space, user
+        self._rights = rights
+        self._view = rights.view
+        self._space = rights.space
+        self._user = user
         self._named = None if keys is None else _named_directory(*keys)
         self._keys = keys or (b"", b"")
         self._verdicts: dict[tuple[bytes, int], bool] = {}
@@ -334,7 +342,8 @@ class UserAccess:
 
     def is_affected(self, prefix: bytes, revision: int) -> bool:
         """Whether `revision` has opened or closed a directory for the user, who can reach its parent."""
-        rights, wanted = self._rights, self._wanted(prefix)
+        rights = self._rights
+        wanted = self._wanted(prefix)
         before, after = (
             self._view.allows(self._user, wanted, rights.ownership(rights.marker_at(prefix, one)))
             for one in (revision - 1, revision)

@@ -26,13 +26,16 @@ class KvScope:
     """
 
     def __init__(self, tree: KVTree, fronts: Fronts) -> None:
-        self.tree, self._space, self._fronts = tree, tree.space, fronts
+        self.tree = tree
+        self._space = tree.space
+        self._fronts = fronts
         self._prefixes: dict[bytes, bytes] = {}  # by exported path
         self._unparked: dict[int, tuple[bytes, Record]] = {}  # by inode: its description, and that content
 
     async def root(self, path: ExportedPath) -> int:
         """A prefix without keys counts as an empty directory, unless a key has one of its names."""
-        space, directory = self._space, self._space.inodes.root
+        space = self._space
+        directory = self._space.inodes.root
         for name in path.names:
             self._fronts.hold(self, self.tree, directory.ino)
             key, prefix = space.try_child(directory, name) or (None, None)
@@ -52,7 +55,8 @@ class KvScope:
 
     async def make_if_empty(self, path: ExportedPath, ino: int) -> None:
         """Makes the directory `ino` if it is that of `path`, and has vanished with its last key."""
-        space, prefix = self._space, self._prefix(path)
+        space = self._space
+        prefix = self._prefix(path)
         if space.directory_inode(prefix).ino == ino and not space.is_stored(prefix):
             await space.make_marker(prefix)
 
@@ -71,7 +75,8 @@ class KvScope:
         return self._prefixes[path.path]
 
     def contains(self, path: ExportedPath, ino: int) -> bool:
-        inode, prefix = self._space.inodes.by_ino.get(ino), self._prefix(path)
+        inode = self._space.inodes.by_ino.get(ino)
+        prefix = self._prefix(path)
         if isinstance(inode, DirectoryInode):
             return inode.prefix.startswith(prefix)
         # The key `a` is the file %value in the directory a/.
@@ -94,7 +99,8 @@ class KvScope:
 
     def maker_of(self, ino: int) -> bytes:
         """Returns the record of the client's user who has made an inode, or nothing."""
-        space, inode = self._space, self._space.inodes.by_ino.get(ino)
+        space = self._space
+        inode = self._space.inodes.by_ino.get(ino)
         if isinstance(inode, FileInode):
             record = space.record(inode) or inode.orphan
         else:
@@ -111,7 +117,8 @@ class KvScope:
             target = b"" if inode.target is None else b"l" + inode.target
             return b"f" + inode.created.to_bytes(8, "big") + hashlib.sha256(target).digest()[:8] + inode.key
         if isinstance(inode, FileInode) and inode.plan is not None and inode.orphan is not None:
-            plan, attributes = inode.plan, inode.orphan.attributes.items()
+            plan = inode.plan
+            attributes = inode.orphan.attributes.items()
             kept = {name: value for name, value in attributes if isinstance(value, int) or name == MAKER}
             return b"p" + bytes(msgpack.packb((plan[1:], kept)))  # its place gives the key
         description, record = self._unparked.get(ino, (b"", None))

@@ -46,4 +46,5 @@ class Steps:
 
     def note(self, origin: int, former: bytes | None = None) -> None:
         """Notes a change. `former` is the value that it has replaced, if it had no marks."""
-        self._origin, self._former = origin, former
+        self._origin = origin
+        self._former = former

@@ -46,7 +46,8 @@ def adopt(
 
 def _replay_deletions(space: KeySpace, files: set[FileInode]) -> None:
     """Moves or unlinks the files whose keys are gone, in the order of the revisions that deleted those."""
-    store, inodes = space.store, space.inodes
+    store = space.store
+    inodes = space.inodes
     inodes.writers.update(files)  # which of them are written is not known yet
     try:
         left = {file: revision for file in files if (revision := _deleted_at(store, file))}

@@ -27,7 +27,8 @@ class WatchedDirectories:
                 del self.below[prefix]
         self.inodes.pop(inode.ino, None)
         if (count := self._counts.pop(inode, 0) + change) > 0:
-            self.inodes[inode.ino], self._counts[inode] = inode, count
+            self.inodes[inode.ino] = inode
+            self._counts[inode] = count
             self._prefixes[inode] = [level.directory for level in levels(inode.prefix)]
             for prefix in self._prefixes[inode]:
                 self.below.setdefault(prefix, set()).add(inode)

@@ -99,9 +99,11 @@ def _require_unwrapped(name: str, fields: dict[str, Any]) -> None:
         return isinstance(fields.get(outer), dict) and inner in fields[outer]
 
     if "sops_mac" in fields or has("sops", "mac"):
-        cause, source = "is encrypted by SOPS", "`aspen secrets sops decrypt FILE`"
+        cause = "is encrypted by SOPS"
+        source = "`aspen secrets sops decrypt FILE`"
     elif "data" in fields and ("lease_duration" in fields or has("metadata", "deletion_time")):
-        cause, source = "is the whole answer of a read", "only the fields below `data`"
+        cause = "is the whole answer of a read"
+        source = "only the fields below `data`"
     else:
         return
     advice = f"nothing was written; pipe {source} into --from-file -"

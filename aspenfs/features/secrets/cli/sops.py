@@ -28,7 +28,8 @@ from aspenfs.features.secrets.cli.sops_keys import PLACES_HELP, identities, unwr
 from aspenfs.host import user_files
 from aspenfs.host.system import SystemClock, SystemEntropy
 
-_ENTROPY, _CLOCK = SystemEntropy(), SystemClock()
+_ENTROPY = SystemEntropy()
+_CLOCK = SystemClock()
 _BYTES_MAX: Final = 64 << 20  # of a file: it takes up to fifteen times as much memory
 _PART: Final = re.compile(r"""\[\s*("(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[0-9]+)\s*\]""")
 
@@ -76,7 +77,8 @@ class _File:
         return user_files.read_bytes(self.name, _BYTES_MAX)
 
     def open(self, keys: Sequence[str]) -> file.DecryptedSopsFile:
-        data, found = self.read(), identities(keys, os.environ)
+        data = self.read()
+        found = identities(keys, os.environ)
         with _named(self.name):
             return file.open_file(data, self.format, found, unwrap)
 
@@ -186,7 +188,8 @@ def encrypt(
     with failures():
         source = _File.of(name, input_type, called)
         metadata = _metadata(called or name, **choices)
-        plain, format = source.read(), output_type or source.format
+        plain = source.read()
+        format = output_type or source.format
         with _named(name):
             if format != source.format:
                 sheet = formats.read_plain(source.format, plain)
@@ -377,7 +380,8 @@ def edit(name: str, keys: Sequence[str], input_type: str | None, **choices: Any)
             raise click.UsageError("stdin can not be edited")
         former = source.read() if os.path.lexists(name) else None
         if former is None:
-            metadata, plain = _metadata(name, **choices), b""
+            metadata = _metadata(name, **choices)
+            plain = b""
         else:
             found = identities(keys, os.environ)
             with _named(name):

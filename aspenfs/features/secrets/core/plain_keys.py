@@ -59,7 +59,8 @@ class PlainKeys:
     """The `SecretsEngine` that reads and writes the unencrypted keys of `kv/`."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self._departures: dict[int | None, Departures] = {}  # by uid, since any reader can try a rename
 
     def get(self, path: str) -> Record | None:
@@ -137,7 +138,8 @@ class PlainKeys:
 
     async def mark_departure(self, uid: int | None, path: str) -> None:
         """Precedes a deletion through the mount, which may be the end of this user's mv(1)."""
-        key, departures = _key(path), self._departures.get(uid)
+        key = _key(path)
+        departures = self._departures.get(uid)
         if departures and (record := self.get(path)) and (mark := departures.mark_for(key, record)):
             await self._store.txn([compare_mod_revision(key, EQUAL, record.mod_revision)], [mark])
 

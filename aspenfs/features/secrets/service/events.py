@@ -26,8 +26,10 @@ def decoder(core: AccessCore) -> EventDecoder:
             row = change.key[_PATH_AT:].decode()
             if not row.startswith(METADATA):  # which every change of a secret rewrites
                 continue
-            storage, path = change.key[len(ENTRIES) : _PATH_AT].hex(), row.removeprefix(METADATA)
-            mount, accessor = await _mount_path(core, storage), EngineMount("", "kv", storage).accessor
+            storage = change.key[len(ENTRIES) : _PATH_AT].hex()
+            path = row.removeprefix(METADATA)
+            mount = await _mount_path(core, storage)
+            accessor = EngineMount("", "kv", storage).accessor
             subject = subject_of(f"secrets/{mount or accessor}/{path}".encode())
             below = () if mount else ("secrets/",)  # one event too many does less harm than a missed one
             for action, more in _actions(change, path, entry.changes):

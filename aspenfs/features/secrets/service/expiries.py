@@ -35,7 +35,8 @@ class ExpiryMonitor:
     """The feature's `Monitor`. It runs the `renewer` too, and includes what that reports."""
 
     def __init__(self, core: AccessCore, renewer: CertificateRenewer) -> None:
-        self._core, self._renewer = core, renewer
+        self._core = core
+        self._renewer = renewer
         self._ending: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
         self._ignored: set[str] = set()  # IDs of tokens that need not be decrypted again
         self._logged: set[tuple[str, float]] = set()
@@ -61,7 +62,9 @@ class ExpiryMonitor:
                     log.info("expiry: %s %s", name, one.describe(now_s))
 
     async def _tokens(self, now_s: float) -> dict[str, ValidityPeriod]:
-        rows, found, ignored = self._core.opened().tokens.rows, {}, set()
+        rows = self._core.opened().tokens.rows
+        found = {}
+        ignored = set()
         for id_ in rows.expiring(int(now_s + NOTICE_S_MAX)):
             await trio.lowlevel.checkpoint()
             if id_ not in self._ignored and (stored := await rows.valid(id_)):
@@ -77,7 +80,8 @@ class ExpiryMonitor:
         return found
 
     async def _issuers(self) -> dict[str, ValidityPeriod]:
-        mounts, found = self._core.opened().mounts, {}
+        mounts = self._core.opened().mounts
+        found = {}
         for mount in list((await mounts.table()).values()):
             if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine):
                 authority = await engine.mount.authority()
@@ -90,7 +94,8 @@ class ExpiryMonitor:
         return found
 
     def warnings(self) -> Sequence[ClusterProblem]:
-        found, now_s = [*self._renewer.warnings()], self._core.clock.time_ns() / 1e9
+        found = [*self._renewer.warnings()]
+        now_s = self._core.clock.time_ns() / 1e9
         for kind, periods in self._ending.items():
             if first := min(periods.values(), key=lambda one: one.end_s, default=None):
                 cause = f"{kind} are about to expire ({len(periods)}): the first {first.describe(now_s)}"

@@ -92,7 +92,8 @@ def _mapping(
 ) -> tuple[dict[str, Any], yaml.Event]:
     fields: dict[str, Any] = {}
     while not isinstance(key := next(events), yaml.MappingEndEvent):
-        name, line = _node(key, events, text)[0], _line(key)
+        name = _node(key, events, text)[0]
+        line = _line(key)
         if not isinstance(name, str):
             raise _error(line, "a name must be text; quote a value that begins with { or [")
         if not text[key.start_mark.index : key.end_mark.index].isprintable():

@@ -30,7 +30,8 @@ async def send_leftovers(core: AccessCore, call: Call) -> None:
     for mount in (await mounts.table()).values():
         if not isinstance(engine := mounts.engine(mount), KvEngine):
             continue
-        versions, rows = engine.versions, engine.versions.storage.walk(METADATA)
+        versions = engine.versions
+        rows = engine.versions.storage.walk(METADATA)
         while paths := [row.removeprefix(METADATA) for row in islice(rows, _ROWS_A_STEP)]:
             found = []
             with suppress(errors.Corrupt):  # `secrets.check` reports those rows

@@ -65,7 +65,8 @@ class CertificateRenewer:
     """The renewals of one node, and their warnings. `nodes` returns the ids of the members."""
 
     def __init__(self, core: AccessCore, nodes: Callable[[], Collection[int]]) -> None:
-        self._core, self._nodes = core, nodes
+        self._core = core
+        self._nodes = nodes
         self._outlooks: dict[str, Outlook] = {}  # by mount and row: pki/files/UID/ROLE/NAME
         self._outdated: set[str] = set()
         self._logged: set[tuple[str, str, str, float]] = set()
@@ -91,7 +92,8 @@ class CertificateRenewer:
         await recurring.RENEWALS.repeat_unbounded(PAUSE_S, self._renew_and_wait)
 
     async def _renew_and_wait(self) -> None:
-        self._changed, next_s = trio.Event(), math.inf
+        self._changed = trio.Event()
+        next_s = math.inf
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
             next_s = await self.renew_due()
             recurring.RENEWALS.succeeded()  # the wait may last for ever
@@ -126,7 +128,9 @@ class CertificateRenewer:
 
     async def _review(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
         """Computes the outlook of a certificate, unless the last one still holds."""
-        last, row, now_s = self._outlooks.get(path), mount.storage.stat(name.row), self._now_s()
+        last = self._outlooks.get(path)
+        row = mount.storage.stat(name.row)
+        now_s = self._now_s()
         is_current = last and row and last.revision == row.revision and path not in self._outdated
         if last and is_current and (not last.refusal or abs(now_s - last.checked_s) < RECHECK_S):
             return
@@ -136,17 +140,21 @@ class CertificateRenewer:
         self._outdated.discard(path)
 
     async def _outlook(self, renewal: Renewal, uid: int, last: Outlook | None) -> Outlook:
-        owned, store = renewal.owned, self._core.store
+        owned = renewal.owned
+        store = self._core.store
         lifetime_s = owned.expiration - owned.time_ns / 1e9
-        attempt_s, overdue_s = owned.expiration - lifetime_s / 2, owned.expiration - lifetime_s / 3
+        attempt_s = owned.expiration - lifetime_s / 2
+        overdue_s = owned.expiration - lifetime_s / 3
         is_first = owned.host == self._core.host() or store.is_only_member
         if not is_first:
             nodes = sorted({*self._nodes(), store.node_id})
             attempt_s += min(lifetime_s / 10, STAND_IN_S_MAX) * (nodes.index(store.node_id) + 1) / len(nodes)
-        warnings, refusal = [(overdue_s, _OVERDUE)], ""
+        warnings = [(overdue_s, _OVERDUE)]
+        refusal = ""
         try:
             issuer = (await renewal.check()).issuer
-            start_s, end_s = issuer.not_valid_before_utc.timestamp(), expiry_s(issuer)
+            start_s = issuer.not_valid_before_utc.timestamp()
+            end_s = expiry_s(issuer)
             notice_s = min((end_s - start_s) / 3, ISSUER_NOTICE_S_MAX)
             warnings.append((end_s - notice_s, f"its issuer expires at {rfc3339(end_s)}"))
         except (errors.AccessDenied, errors.InvalidArgument) as error:
@@ -189,8 +197,11 @@ class CertificateRenewer:
 
         Every user can read status and metrics, so only the log gets paths, and refusals that quote names.
         """
-        now_s, outlooks = self._now_s(), self._outlooks if self._core.seal.is_open else {}
-        found, logged, self._logged = [], self._logged, set()
+        now_s = self._now_s()
+        outlooks = self._outlooks if self._core.seal.is_open else {}
+        found = []
+        logged = self._logged
+        self._logged = set()
         for path, one in outlooks.items():
             if causes := [cause for from_s, cause in one.warnings if from_s <= now_s]:
                 found.append((one, causes[0]))

@@ -42,7 +42,8 @@ class SecretRights(ResourceRights):
         mounts = self._core.opened().mounts
         if (found := await mounts.find(path)) is None:
             raise errors.NotFound(f"no secrets engine is mounted at {path}")
-        (mount, name), verdicts = found, []
+        mount, name = found
+        verdicts = []
         is_versioned = mount.type == "kv" and not is_unversioned(mount)
         if (
             is_versioned
@@ -51,10 +52,8 @@ class SecretRights(ResourceRights):
         ):
             name = name.partition("/")[2]  # it is written as in a policy
         for action, verb, kind in _VERSIONED if is_versioned else _PLAIN:
-            operation, asked = (
-                SecretsOperation(verb),
-                f"{mount.path}/{kind}{name}".rstrip("/") if kind else path,
-            )
+            operation = SecretsOperation(verb)
+            asked = f"{mount.path}/{kind}{name}".rstrip("/") if kind else path
             asked = asked.removesuffix("/*") if verb == "list" else asked
             target = RequestTarget(mounts, await mounts.find(asked), asked, operation)
             if credential.kind in ("ssh-key", "anonymous") and not target.is_open:

@@ -29,7 +29,8 @@ class EmptyDirectories:
     """
 
     def __init__(self, shown: dict[str, bool | None], removed: dict[str, None], *, is_client: bool) -> None:
-        self.shown, self.removed = shown, removed
+        self.shown = shown
+        self.removed = removed
         self._count_max = CLIENT_EMPTY_MAX if is_client else EMPTY_MAX
 
     def below(self, path: str) -> list[str]:

@@ -62,7 +62,8 @@ class SecretChanges(ChangeSource):
         return ENTRIES[:2] in keyspaces or (is_plain and KEYS in keyspaces)
 
     def before(self, events: Iterable[Event], ino: int, now: dict[bytes, Entry]) -> dict[bytes, Entry]:
-        former, here = dict(now), self._path(ino)
+        former = dict(now)
+        here = self._path(ino)
         if here.startswith("."):  # such as .metadata/, which has the same names
             here = here.partition("/")[2]
         for path, event in reversed(list(self._paths(events))):

@@ -56,12 +56,18 @@ class KvSecretsView(EngineView, WrittenView):
 
     def __init__(self, place: ViewContext, *, shows_fields: bool = True) -> None:
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
-        self._mount, self._versions = place.mount, place.engine.versions
-        self._folders, self._has_below = place.engine.folders, place.engine.folders.has_below
+        self._mount = place.mount
+        self._versions = place.engine.versions
+        self._folders = place.engine.folders
+        self._has_below = place.engine.folders.has_below
         self._is_versioned = isinstance(place.engine, KvEngine)
-        self._directories, self._empty = place.directories, place.directories.shown
-        self._writers, self._shows_fields = place.writers, shows_fields
-        self._fence, self._core, self._stored = place.fence, place.core, self._versions.directories
+        self._directories = place.directories
+        self._empty = place.directories.shown
+        self._writers = place.writers
+        self._shows_fields = shows_fields
+        self._fence = place.fence
+        self._core = place.core
+        self._stored = self._versions.directories
         self._moves = deque[tuple[str, str]](maxlen=_MOVES_MAX)  # the old and the new path of each
         self._copies: Lru[str, tuple[Source, Source]] = Lru(_COPIES_MAX)  # original and copy, by old path
 
@@ -198,7 +204,8 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def _keep_above(self, path: str) -> None:
         """Keeps the directories above a removed name on this mount, unless they are files again."""
-        above, gone = path, set()
+        above = path
+        gone = set()
         while (above := above.rpartition("/")[0]) and not (
             await self._stays(above) or await self.exists(above)
         ):
@@ -239,7 +246,8 @@ class KvSecretsView(EngineView, WrittenView):
         own = self._writers.of(self._mount, secret, who)
         if not (reads or writes or own or who.may(SecretsOperation.LIST, self._directory(_parent(secret)))):
             raise who.hide(self._data(secret))
-        metadata, now_ns = await self._versions.metadata(secret), self._versions.clock.time_ns()
+        metadata = await self._versions.metadata(secret)
+        now_ns = self._versions.clock.time_ns()
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
         if metadata is not None and newest is not None and newest.is_readable(now_ns):
             size = self._versions.size(secret, metadata.current)
@@ -322,13 +330,15 @@ class KvSecretsView(EngineView, WrittenView):
     # --- open files ---
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
-        secret, access = secret_of(path), flags & os.O_ACCMODE
+        secret = secret_of(path)
+        access = flags & os.O_ACCMODE
         field = await self._field(path)
         if field is not None:
             if access != os.O_RDONLY:
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
             return await self._open_field(who, *field[:2])
-        path, writes = self._data(secret), access != os.O_RDONLY
+        path = self._data(secret)
+        writes = access != os.O_RDONLY
         if (draft := await self._writers.draft_for(self, self._mount, secret, who, flags)) is not None:
             await who.check(SecretsOperation.READ, path)
             return VersionFile(draft, 0)
@@ -424,7 +434,8 @@ class KvSecretsView(EngineView, WrittenView):
         ).join(flags, newest)
 
     async def _create_exclusively(self, who: Authorizer, secret: str, flags: int) -> OpenFile:
-        reservations, handle = self._writers.reservations, 0
+        reservations = self._writers.reservations
+        handle = 0
         if reservations is not None:
             handle = await reservations.reserve(await self._reserved_number(secret), who.identity.pid or 0)
         try:
@@ -549,7 +560,8 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def _finish_move(self, who: Authorizer, source: Source, copy: Source) -> None:
         """Open files follow to the copy, or what they write would be lost with the original."""
-        (secret, stamp), (target, new_stamp) = source, copy
+        secret, stamp = source
+        target, new_stamp = copy
         if self._is_versioned:
             with who.record(SecretsOperation.DELETE, self._data(secret)):
                 await self._versions.finish_move(source, copy)
@@ -562,7 +574,8 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
         await self._keep_fields(new_path)
-        secret, target = await self._changeable(who, path), await self._changeable(who, new_path)
+        secret = await self._changeable(who, path)
+        target = await self._changeable(who, new_path)
         async with self._writers.adding(self, self._mount, target, who) as seen:
             await self.write(who, target, (await self.read(who, secret))[0], seen)
 
@@ -572,7 +585,8 @@ class KvSecretsView(EngineView, WrittenView):
         """
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
-        secret, target = secret_of(path), secret_of(new_path)
+        secret = secret_of(path)
+        target = secret_of(new_path)
         if await self._is_directory(path):
             if not who.may_create_below(self._data(target)):
                 self.check_write(who, target)

@@ -33,7 +33,8 @@ class EnvironmentView(EngineView):
         return await self._secrets.names(who, path)
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
-        found, size = await self._secrets.find(who, path), 0
+        found = await self._secrets.find(who, path)
+        size = 0
         if stat.S_ISDIR(found.mode):
             return found
         stored = await self._versions.read(secret_of(path)) if found.mode & stat.S_IRUSR else None

@@ -42,7 +42,9 @@ class _HistoryView(EngineView):
 
     def __init__(self, place: ViewContext) -> None:
         assert isinstance(place.engine, KvEngine)
-        self.mount, self.engine, self.versions = place.mount, place.engine, place.engine.versions
+        self.mount = place.mount
+        self.engine = place.engine
+        self.versions = place.engine.versions
 
     def is_directory(self, path: str) -> bool:
         return not path or bool(self.versions.storage.names(f"{METADATA}{path}/", limit=1))
@@ -124,10 +126,8 @@ class MetadataView(_HistoryView):
         if self.is_directory(path):
             return self.directory(who, path)
         policy_path = f"{self.mount}/metadata/{path}"
-        reads, writes = (
-            who.may(SecretsOperation.READ, policy_path),
-            who.may(SecretsOperation.UPDATE, policy_path),
-        )
+        reads = who.may(SecretsOperation.READ, policy_path)
+        writes = who.may(SecretsOperation.UPDATE, policy_path)
         metadata = await self.versions.metadata(path)
         if metadata is None or not (reads or writes):
             raise errors.NotFound(path)

@@ -67,7 +67,10 @@ class SecretLocks:
         mount: Mount | None = None,
         of_key: Callable[[bytes], int | None] = lambda _: None,
     ) -> None:
-        self.manager, self.files, self._mount, self._of_key = manager, files, mount or Mount(), of_key
+        self.manager = manager
+        self.files = files
+        self._mount = mount or Mount()
+        self._of_key = of_key
         self.renames: dict[str, Signal] = {}  # that are under way, by both of their paths
 
     def key_number(self, path: str) -> int | None:
@@ -161,7 +164,8 @@ class SecretLocks:
         """Returns the number that a key's rename must give its target so that its locks follow, or 0 and the
         compares for that rename.
         """
-        store, number = self.manager.store, self.key_number(path)
+        store = self.manager.store
+        number = self.key_number(path)
         if number is None or not self.manager.is_in_use(number):
             return 0, [] if number is None else self.manager.while_unused(number)
         if store.is_only_member:
@@ -181,7 +185,8 @@ class SecretLocks:
         if the rename was refused. After an error of the cluster it keeps both.
         """
         await self._wait_for_renames(lambda: (path, new_path))
-        manager, fence = self.manager, self._check(path)
+        manager = self.manager
+        fence = self._check(path)
         if self.is_asked_for(path):
             check_right()
             fence()
@@ -190,7 +195,8 @@ class SecretLocks:
             for handle, one in self._at(path).items()
             if not manager.host.has_lost_since(one.number, one.times_lost)
         }
-        before, new = {handle: self.files[handle] for handle in old}, dict[int, LockedFile]()
+        before = {handle: self.files[handle] for handle in old}
+        new = dict[int, LockedFile]()
         for handle, one in old.items():
             new[handle] = LockedFile(one.ino, new_path, number or one.number, manager.host.times_lost)
             self.files[handle] = tuple(dict.fromkeys((*before[handle], new[handle])))
@@ -221,7 +227,8 @@ class SecretLocks:
 
     def _check(self, path: str) -> LockCheck:
         """Takes the fence for a write. Each user has other inodes, so a journal's database goes by path."""
-        numbers, stem = [one.number for one in self._at(path).values()], database_of(as_bytes(path))
+        numbers = [one.number for one in self._at(path).values()]
+        stem = database_of(as_bytes(path))
         databases = [file.number for file in self.all() if as_bytes(file.path) == stem]
         return self.manager.fences.check(*numbers, self.key_number(path) or 0, databases=databases)
 

@@ -55,7 +55,8 @@ class PkiView(EngineView):
     def __init__(self, place: ViewContext) -> None:
         self._mount, self._engine, self._storage, self._clock, *_ = place
         assert isinstance(place.engine, PkiEngine)
-        self._pki, self._core = place.engine.mount, place.core
+        self._pki = place.engine.mount
+        self._core = place.core
 
     async def _ask(
         self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]
@@ -255,7 +256,8 @@ class ClientPkiView(PkiView):
 
     def __init__(self, owner: ExportOwner, place: ViewContext) -> None:
         super().__init__(place)
-        self._owner, self._policy = owner, owner.policy
+        self._owner = owner
+        self._policy = owner.policy
 
     def _row(self, who: Authorizer, role: str, name: str = "") -> str:
         if not self._may_use(who, role):
@@ -285,7 +287,8 @@ def _public(name: str, response: SecretsResponse) -> bytes:
 
 def _file(issued: OwnedCertificate, name: str) -> bytes:
     chain = "".join(f"{part.strip()}\n" for part in issued.chain if part.strip())
-    certificate, key = issued.certificate.strip() + "\n", issued.key.strip() + "\n"
+    certificate = issued.certificate.strip() + "\n"
+    key = issued.key.strip() + "\n"
     texts = {
         "cert.pem": certificate,
         "chain.pem": chain,

@@ -78,9 +78,13 @@ class PlainKeysView(EngineView, WrittenView):
         # stores the name again.
         self._vacated: dict[int | None, tuple[int | None, str]] = {}
         assert isinstance(place.engine, PlainKeys)
-        self.mount, self.keys = place.mount, place.engine
-        self._writers, self._directories, self._fence = place.writers, place.directories, place.fence
-        self._moving_number, self._core = place.moving_number, place.core
+        self.mount = place.mount
+        self.keys = place.engine
+        self._writers = place.writers
+        self._directories = place.directories
+        self._fence = place.fence
+        self._moving_number = place.moving_number
+        self._core = place.core
         self._stored = StoredDirectories(place.storage)
 
     def _policy_path(self, path: str) -> str:
@@ -178,11 +182,13 @@ class PlainKeysView(EngineView, WrittenView):
         return listed
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
-        key, access = key_of(path), flags & os.O_ACCMODE
+        key = key_of(path)
+        access = flags & os.O_ACCMODE
         if (draft := await self._writers.draft_for(self, self.mount, key, who, flags)) is not None:
             await who.check(SecretsOperation.READ, self._policy_path(key))
             return FrozenFile(draft)
-        value, seen = b"", await self.newest(key)
+        value = b""
+        seen = await self.newest(key)
         if access != os.O_RDONLY:
             await who.check(SecretsOperation.UPDATE, self._policy_path(key))
         if access == os.O_WRONLY and self._writers.of(self.mount, key, who) and self.keys.get(key) is None:
@@ -223,7 +229,8 @@ class PlainKeysView(EngineView, WrittenView):
         O_TRUNC, if the policies allow `update` too.
         """
         key = key_of(path)
-        exists, empty = self.keys.get(key) is not None, SecretValue(RAW, b"").fields()
+        exists = self.keys.get(key) is not None
+        empty = SecretValue(RAW, b"").fields()
         if exists and flags & os.O_EXCL:
             who.require(SecretsOperation.CREATE, self._policy_path(key))
             raise errors.AlreadyExists(path)
@@ -320,7 +327,8 @@ class PlainKeysView(EngineView, WrittenView):
             # Unlike a request of the API, the editor's own write leaves its swap file marked.
             return swap_mark(as_bytes(name)) if SWAP in replaced.attributes else {}
 
-        fields, fence = SecretValue(RAW, content).fields(), self._fence(f"{self.mount}/{name}")
+        fields = SecretValue(RAW, content).fields()
+        fence = self._fence(f"{self.mount}/{name}")
         unlocked = list[Compare]()
         if source is not None and self._moving_number is not None:
             fields.lock_number, unlocked = await self._moving_number(f"{self.mount}/{source[0]}")
@@ -378,7 +386,8 @@ class PlainKeysView(EngineView, WrittenView):
         self._directories.shown.pop(path, None)
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
-        key, target = key_of(path), key_of(new_path)
+        key = key_of(path)
+        target = key_of(new_path)
         async with self._writers.adding(self, self.mount, target, who) as seen:
             carried = self._carried(who, key)
             await self.store(who, target, await self.content(who, key), seen, new=carried)
@@ -402,12 +411,15 @@ class PlainKeysView(EngineView, WrittenView):
         if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
             self.check_write(who, key_of(new_path))  # or the error would confirm a guessed name
             raise errors.NotSupported("directories of keys are renamed in kv/")
-        key, target = key_of(path), key_of(new_path)
+        key = key_of(path)
+        target = key_of(new_path)
         who.require(SecretsOperation.DELETE, self._policy_path(key))
         if key == target:
             return
         async with self._writers.changing(self.mount, key, target):
-            record, revision, value = self.keys.get(key), await self.newest(key), b""
+            record = self.keys.get(key)
+            revision = await self.newest(key)
+            value = b""
             carried = self._carried(who, key)
             creator = who if record is None and self._writers.is_creating(self.mount, key, who) else None
             if creator is None:

@@ -44,7 +44,8 @@ class VersionFile(FrozenFile):
 
     def __init__(self, content: bytes, version: int, repetition: Repetition | None = None) -> None:
         super().__init__(content)
-        self.version, self.repetition = version, repetition
+        self.version = version
+        self.repetition = repetition
 
 
 class Reader(FrozenFile, ValueFile):
@@ -66,7 +67,8 @@ class Reader(FrozenFile, ValueFile):
         return None if isinstance(self._record, bytes) else self._record
 
     def go_on(self, record: ReaderRecord, content: bytes) -> None:
-        self._record, self.content = record, content
+        self._record = record
+        self.content = content
 
     async def load(self) -> Value:
         return Value(self.content)
@@ -81,7 +83,9 @@ class InheritedReader(ValueFile):
         load: Callable[[], Awaitable[tuple[bytes, bytes]]],
         kept: bytes | None = None,
     ) -> None:
-        self._record, self._load, self._kept = record, load, kept
+        self._record = record
+        self._load = load
+        self._kept = kept
         self._content: bytes | None = None
 
     def describe(self) -> ReaderRecord:
@@ -95,7 +99,8 @@ class InheritedReader(ValueFile):
         return self._record
 
     def go_on(self, record: ReaderRecord, content: bytes) -> None:
-        self._record, self._content = record, content
+        self._record = record
+        self._content = content
 
     async def read(self, offset: int, size: int) -> bytes:
         return (await self.load()).content[offset : offset + size]
@@ -108,7 +113,8 @@ class InheritedReader(ValueFile):
             try:
                 content, digest = await self._load()
             except errors.NotFound:
-                content, digest = b"", b""
+                content = b""
+                digest = b""
             except (errors.AccessDenied, errors.InvalidArgument) as error:
                 raise errors.Lost(f"this open file cannot be read again: {error}") from None
             self._content = content if digest == self._record.digest else self._kept

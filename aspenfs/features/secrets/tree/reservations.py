@@ -32,7 +32,9 @@ class Reservations:
     client_id = tag = 0  # of a client's tree: the same at each member
 
     def __init__(self, manager: Locks, held: dict[int, Reservation], new_handle: Callable[[], int]) -> None:
-        self._manager, self.held, self._new_handle = manager, held, new_handle
+        self._manager = manager
+        self.held = held
+        self._new_handle = new_handle
 
     def for_client(self) -> "Reservations":
         return Reservations(self._manager, {}, self._new_handle)

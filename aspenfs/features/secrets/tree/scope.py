@@ -13,7 +13,9 @@ class SecretsScope:
     """An inode of secrets/ is described by its path. `tree` belongs to one session, and has its token."""
 
     def __init__(self, tree: SecretsTree, export: Exported, caller: Caller) -> None:
-        self.tree, self._export, self._caller = tree, export, caller
+        self.tree = tree
+        self._export = export
+        self._caller = caller
 
     async def root(self, path: ExportedPath) -> int:
         """An exported path may be a single secret. If it is writable and has no secret yet, it is shown as an

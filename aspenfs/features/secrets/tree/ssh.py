@@ -53,7 +53,9 @@ class SshView(EngineView):
 
     def __init__(self, place: ViewContext) -> None:
         assert isinstance(place.engine, SshEngine)
-        self._mount, self._engine, self._storage = place.mount, place.engine, place.storage
+        self._mount = place.mount
+        self._engine = place.engine
+        self._storage = place.storage
         self._clock = place.clock
 
     def _row(self, who: Authorizer, path: str) -> str:

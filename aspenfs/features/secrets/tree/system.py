@@ -59,7 +59,8 @@ class UnsealFile(OpenFile):
     direct_io = True
 
     def __init__(self, core: AccessCore, caller: CallerCredentials) -> None:
-        self._core, self._caller = core, caller
+        self._core = core
+        self._caller = caller
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None

@@ -52,7 +52,9 @@ class TransitView(EngineView):
     """Shows one transit mount: a directory for each key, with a file for each operation."""
 
     def __init__(self, place: ViewContext) -> None:
-        self._mount, self._engine, self._storage = place.mount, place.engine, place.storage
+        self._mount = place.mount
+        self._engine = place.engine
+        self._storage = place.storage
 
     async def _ask(
         self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]

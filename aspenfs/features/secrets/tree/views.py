@@ -66,8 +66,12 @@ class Views:
         writers: OpenWriters,
         locks: SecretLocks | None,
     ) -> None:
-        self.core, self.makes, self.client = core, makes, client
-        self._table, self._writers, self._locks = table, writers, locks
+        self.core = core
+        self.makes = makes
+        self.client = client
+        self._table = table
+        self._writers = writers
+        self._locks = locks
         self.system = SystemView(core)
         self._wait_for_login: LoginWait | None = None
         self._field_prefixes: tuple[str, ...] = ()
@@ -136,7 +140,8 @@ class Views:
             self._routes.clear()
             self._areas.clear()  # with engines that may have keys
             raise errors.Sealed
-        known, revision = self._routes.get(path), self.core.store.revision
+        known = self._routes.get(path)
+        revision = self.core.store.revision
         if known is not None:
             return known
         opened = self.core.opened()

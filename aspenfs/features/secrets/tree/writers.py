@@ -104,7 +104,9 @@ class OpenWriters(list["SecretWriter"]):
     ) -> None:
         """`check_locks` is `SecretLocks.check`, and `barrier` is the store's."""
         self.barrier = barrier
-        self.new_event, self.check_locks, self.reservations = new_event, check_locks, reservations
+        self.new_event = new_event
+        self.check_locks = check_locks
+        self.reservations = reservations
         self._changing: dict[tuple[str, str], Signal] = {}
 
     def at(self, mount: str, name: str) -> list["SecretWriter"]:
@@ -192,19 +194,23 @@ class SecretWriter(DraftFile):
 
     def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
         super().__init__(DraftBuffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
-        self._writers, self.writing = writers, writing
+        self._writers = writers
+        self.writing = writing
         writers.append(self)
 
     def attach(self, place: Any, opener: Opener) -> "SecretWriter":
         """Gives it the way to its view and to its user's policies, which may change while it is open."""
-        self._place, self._opener = place, opener
+        self._place = place
+        self._opener = opener
         return self
 
     def join(self, flags: int, version: int) -> "SecretWriter":
         """Shares one buffer with the files that its thread has opened on the same version, if either appends.
         With a copy each, `>s 2>>s` would not keep the order of its lines.
         """
-        own, self.is_appender, self.version = self.writing, bool(flags & os.O_APPEND), version
+        own = self.writing
+        self.is_appender = bool(flags & os.O_APPEND)
+        self.version = version
         self._is_changed &= bool(flags & (os.O_TRUNC | os.O_CREAT))  # or its creator will store a new one
         if flags & (os.O_TRUNC | os.O_EXCL):
             self.tail = b""
@@ -224,7 +230,8 @@ class SecretWriter(DraftFile):
         return self
 
     def share(self, other: "SecretWriter") -> None:
-        self.buffer, self.writing = other.buffer, other.writing
+        self.buffer = other.buffer
+        self.writing = other.writing
         self.tail = other.tail
         self.is_shared = other.is_shared = True
 
@@ -316,7 +323,8 @@ class SecretWriter(DraftFile):
                     return await self._store_buffer(*await self._opener())
 
     async def _store_buffer(self, view: WrittenView, who: Authorizer) -> None:
-        content, start = self.buffer.whole(), self.buffer.appended_from
+        content = self.buffer.whole()
+        start = self.buffer.appended_from
         if start == len(content) and not self.writing.is_new:
             return  # another file has stored this buffer
         self.buffer.appended_from = len(content)
@@ -347,9 +355,12 @@ class SecretWriter(DraftFile):
 
     async def _append(self, view: WrittenView, who: Authorizer, known: bytes, added: bytes) -> None:
         """Stores `added` after the newest version. `known` precedes it in the buffer."""
-        mount, name, retry = self.writing.mount, self.writing.name, Retry()
+        mount = self.writing.mount
+        name = self.writing.name
+        retry = Retry()
         while retry.attempt():
-            base, before = await view.newest(name), b""
+            base = await view.newest(name)
+            before = b""
             if await view.exists(name):
                 is_own = base == self.version and not self.tail and not view.may_read(who, name)
                 with suppress(errors.NotFound):
@@ -371,7 +382,8 @@ class SecretWriter(DraftFile):
                 one.writing = one.writing._replace(seen=None)
         for one in self._sharers():
             seen = None if one.writing.seen is None and not one.is_appender else max(version, 0)
-            one.writing, one.version = one.writing._replace(seen=seen, emptied_at=None, is_new=False), version
+            one.writing = one.writing._replace(seen=seen, emptied_at=None, is_new=False)
+            one.version = version
 
     def keep_append(self, added: bytes, base: int, version: int) -> None:
         """Notes that another file has made `version` by appending to the version `base`."""
@@ -416,14 +428,17 @@ class SecretWriter(DraftFile):
     def restore(self, copy: DraftCopy) -> None:
         seen = self.writing.seen if copy.seen is None else copy.seen
         self.writing = self.writing._replace(seen=seen, emptied_at=copy.emptied_at, is_new=copy.is_new)
-        self.buffer, self._is_changed = DraftBuffer(copy.content, self.writing.bytes_max), copy.is_changed
-        self.buffer.appended_from, self.tail = copy.appended_from, b"" if seen is None else None
+        self.buffer = DraftBuffer(copy.content, self.writing.bytes_max)
+        self._is_changed = copy.is_changed
+        self.buffer.appended_from = copy.appended_from
+        self.tail = b"" if seen is None else None
         self.version = -1 if copy.seen is None else copy.seen
 
     def note_stored_by(self, version: int) -> None:
         """Notes that an fsync(2) whose answer was lost has stored the buffer as `version`."""
         self._note_stored(version if self.buffer.appended_from is None else -1)
-        self.buffer.appended_from, self._is_changed = len(self.buffer), False
+        self.buffer.appended_from = len(self.buffer)
+        self._is_changed = False
 
     # --- takeover ---
 
@@ -451,7 +466,9 @@ class SecretWriter(DraftFile):
         writer.buffer.appended_from, writer.tail = description.get("appended", (None, None))
         for other in writers:
             if other is not writer and other.former_buffer == writer.former_buffer != 0:
-                writer.buffer, writer.is_shared, other.is_shared = other.buffer, True, True
+                writer.buffer = other.buffer
+                writer.is_shared = True
+                other.is_shared = True
         if description["content"] is None:
             writer.buffer.refuse(errors.Lost("a write to this file has failed: write it again"))
         return writer

@@ -21,8 +21,10 @@ _BATCH: Final = 50  # decrypted and parsed in one step of the loop
 
 async def expiring(core: AccessCore, visit: Visit, caller: Authorizer) -> Mapping[str, Any] | None:
     """Leaves out a certificate that is revoked, or has a successor with the same names."""
-    mounts, now_s = core.opened().mounts, core.clock.time_ns() // 10**9
-    rows, is_complete = list[dict[str, Any]](), dict[str, bool]()
+    mounts = core.opened().mounts
+    now_s = core.clock.time_ns() // 10**9
+    rows = list[dict[str, Any]]()
+    is_complete = dict[str, bool]()
     for mount in list((await mounts.table()).values()):
         needed = SecretsOperation.LIST, f"{mount.path}/certs"
         if (
@@ -41,12 +43,14 @@ async def expiring(core: AccessCore, visit: Visit, caller: Authorizer) -> Mappin
 
 async def _valid(engine: PkiEngine, now_s: int) -> tuple[list[dict[str, Any]], bool]:
     """Returns the issuers and the valid certificates, and whether these are all."""
-    storage, after = engine.mount.storage, f"{now_s:010x}"
+    storage = engine.mount.storage
+    after = f"{now_s:010x}"
     found = [_described(one, now_s) for one in await engine.issuer_certificates()]
     for _ in range(EXAMINED_MAX // _BATCH):
         if not (names := storage.names("expiry/", after=after, limit=_BATCH)):
             return found, True
-        after, serials = names[-1], [name.partition(".")[2] for name in names]
+        after = names[-1]
+        serials = [name.partition(".")[2] for name in names]
         entries = await storage.get_many(
             [f"cert/{one}" for one in serials if not storage.stat(f"revoked/{one}")]
         )

@@ -30,7 +30,9 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
     Details are shown only for values that the visitor may read. One name more than fits is fetched, to learn
     whether another page follows.
     """
-    who, folder, words = place.who, place.name, visit.query.get("q", "").casefold().split()
+    who = place.who
+    folder = place.name
+    words = visit.query.get("q", "").casefold().split()
     if name := visit.query.get("open", "").strip():
         return redirect(address_of(place.top + folder + name, visit.section))
     listing = place.listing(folder)
@@ -41,7 +43,8 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
     are_deleted = False
     if isinstance(place, KeyPlace) and visit.query.get("deleted"):
         with who.record(SecretsOperation.LIST, listing):
-            names, are_deleted = await place.deleted(words, after, ROWS + 1), True
+            names = await place.deleted(words, after, ROWS + 1)
+            are_deleted = True
     elif words:
         with who.record(SecretsOperation.LIST, listing):
             names = await _search(place, words, after)
@@ -71,7 +74,8 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
 
 def _way(place: Place, folder: str) -> list[str]:
     """Returns the entries that the visitor's own rules spell out, for a folder that it may not list."""
-    acl, found = place.who.subject.acl, []
+    acl = place.who.subject.acl
+    found = []
     for name in {*acl.named_in(place.path(folder)), *acl.named_in(place.listing(folder))}:
         with suppress(errors.InvalidArgument, errors.NameTooLong):  # a rule can name any text
             may_read = place.who.may(SecretsOperation.READ, place.path(folder + name))
@@ -89,7 +93,8 @@ async def _search(place: Place, words: list[str], after: str) -> list[str]:
         return None if may_list else frozenset(_way(place, folder))
 
     def is_shown(name: str) -> bool:
-        folder, (*above, last) = place.name, name.split("/")
+        folder = place.name
+        *above, last = name.split("/")
         for entry in (*(f"{one}/" for one in above), last):
             if (shown := shown_in(folder)) is not None and entry not in shown:
                 return False

@@ -35,8 +35,13 @@ class KeyPage:
     """Answers one request. A form's `seen` is the revision that it has shown, or 0 for an absent key."""
 
     def __init__(self, visit: Visit, place: KeyPlace, tree: KVTree) -> None:
-        self._visit, self._who, self._name, self._path = visit, place.who, place.name, place.path(place.name)
-        self._tree, self._store, self._key = tree, tree.space.store, KEYS + as_bytes(place.name)
+        self._visit = visit
+        self._who = place.who
+        self._name = place.name
+        self._path = place.path(place.name)
+        self._tree = tree
+        self._store = tree.space.store
+        self._key = KEYS + as_bytes(place.name)
         self._may_read = partial(place.may_read, place.name)
 
     async def answer(self) -> WebPage | Response:
@@ -66,7 +71,8 @@ class KeyPage:
         raise errors.NotFound("this value is no longer kept")
 
     def _page(self, *, is_overtaken: bool = False) -> WebPage:
-        now, form = self._store.get(self._key), self._visit.form
+        now = self._store.get(self._key)
+        form = self._visit.form
         revision = now.mod_revision if now else 0
         may_write = self._who.may(SecretsOperation.UPDATE if now else SecretsOperation.CREATE, self._path)
         values: dict[str, Any] = {"path": self._name, "revision": revision, "may_write": may_write}
@@ -94,7 +100,8 @@ class KeyPage:
 
     async def _act(self) -> str:
         """Returns what it has done, as the template names it."""
-        form, now = self._visit.form, self._store.get(self._key)
+        form = self._visit.form
+        now = self._store.get(self._key)
         revision = now.mod_revision if now else 0
         if number(form, "seen", revision) != revision:
             advice = (
@@ -134,7 +141,8 @@ class KeyPage:
 
 def _shown(record: Record, time_ns: int) -> dict[str, Any]:
     """`text` is None for a value that is only downloaded."""
-    text, value = None, record.value
+    text = None
+    value = record.value
     if len(value) <= EDITED_BYTES_MAX and not _BINARY.search(value):
         with suppress(UnicodeDecodeError):
             text = value.decode()
@@ -143,7 +151,8 @@ def _shown(record: Record, time_ns: int) -> dict[str, Any]:
 
 def with_line_ends(typed: bytes, former: bytes) -> bytes:
     """Undoes a browser's changes: a line gets the end that it had, and a new one the most common end."""
-    parts, ends = re.split(rb"(\r\n?|\n)", former), defaultdict(list)
+    parts = re.split(rb"(\r\n?|\n)", former)
+    ends = defaultdict(list)
     for line, end in reversed(list(zip(parts[::2], parts[1::2], strict=False))):
         ends[line].append(end)
     ((usual, _),) = Counter(parts[1::2] or [b"\n"]).most_common(1)

@@ -38,8 +38,12 @@ class SecretPlace:
             raise no_page()
         if name:
             check_path(name.removesuffix("/"))
-        self.who, self.mount, self.name, self.top = who, mount, name, f"{mount}/"
-        self.versions, self.folders = engine.versions, engine.folders
+        self.who = who
+        self.mount = mount
+        self.name = name
+        self.top = f"{mount}/"
+        self.versions = engine.versions
+        self.folders = engine.folders
         self.has_versions = isinstance(engine, KvEngine)
         self.is_folder = not name or name.endswith("/")
         self.address = address_of(self.top + name, "secrets")
@@ -109,7 +113,10 @@ class KeyPlace:
     def __init__(self, who: Authorizer, name: str, keys: PlainKeys, store: Store) -> None:
         if len(as_bytes(name)) > KEY_BYTES_MAX:
             raise errors.NameTooLong(f"a key has at most {KEY_BYTES_MAX} bytes")
-        self.who, self.name, self._keys, self._store = who, name, keys, store
+        self.who = who
+        self.name = name
+        self._keys = keys
+        self._store = store
 
     def path(self, name: str) -> str:
         return ExactPath(f"keys/{name}")
@@ -154,11 +161,13 @@ class KeyPlace:
         """Returns the deleted keys below this folder whose last value the visitor may read, and whose own
         folder it may list. Like a folder's rollback, it omits leased and renamed keys and editors' files.
         """
-        begin, found = KEYS + as_bytes(self.name), list[str]()
+        begin = KEYS + as_bytes(self.name)
+        found = list[str]()
         start = begin + as_bytes(after) + b"\0"
         while len(found) < limit and (key := self._store.first_with_history(start, prefix_end(begin))):
             await trio.lowlevel.checkpoint()
-            start, below = key + b"\0", as_text(key[len(begin) :])
+            start = key + b"\0"
+            below = as_text(key[len(begin) :])
             if all(map(below.casefold().__contains__, words)) and self._can_return(self.name + below):
                 found.append(below)
         return found

@@ -81,7 +81,8 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
         )
     except (errors.NotFound, errors.AccessDenied) as error:
         return visit.paged([]) | {"notes": [str(error)] if isinstance(error, errors.AccessDenied) else []}
-    records, last = list[dict[str, Any]](), dict[tuple[str, bool], dict[str, Any]]()
+    records = list[dict[str, Any]]()
+    last = dict[tuple[str, bool], dict[str, Any]]()
     for page in pages:
         records += map(json.loads, page)
         await trio.lowlevel.checkpoint()

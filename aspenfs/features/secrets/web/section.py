@@ -25,7 +25,8 @@ def add_to(site: Site, core: AccessCore, tree: KVTree, mountpoint: Callable[[], 
     def has_mounts(who: Authorizer) -> bool:
         return bool(_mounts(core, who))
 
-    secrets, keys = partial(_secrets, site, core, mountpoint), partial(_keys, site, core, tree)
+    secrets = partial(_secrets, site, core, mountpoint)
+    keys = partial(_keys, site, core, tree)
     site.add(SiteSection("secrets", "Secrets", _PACKAGE, secrets, shows=has_mounts, rank=30, is_private=True))
     site.add(SiteSection("keys", "Keys", _PACKAGE, keys, shows=lambda who: who.may_reach("keys"), rank=40))
 
@@ -39,12 +40,11 @@ def _mounts(core: AccessCore, who: Authorizer) -> list[str]:
 async def _secrets(
     site: Site, core: AccessCore, mountpoint: Callable[[], str], visit: Visit
 ) -> WebPage | Response:
-    who, path, mounts = (
-        await site.admit(visit),
-        name_in(visit.request.scope["raw_path"]),
-        core.opened().mounts,
-    )
-    found, usable = await mounts.find(path), _mounts(core, who)
+    who = await site.admit(visit)
+    path = name_in(visit.request.scope["raw_path"])
+    mounts = core.opened().mounts
+    found = await mounts.find(path)
+    usable = _mounts(core, who)
     if found is None or found[0].path not in usable:
         below = [f"{one}/" for one in usable if one.startswith(path)]
         if path and not below:
@@ -66,7 +66,8 @@ async def _secrets(
 
 
 async def _keys(site: Site, core: AccessCore, tree: KVTree, visit: Visit) -> WebPage | Response:
-    who, raw = await site.admit(visit), visit.request.scope["raw_path"]
+    who = await site.admit(visit)
+    raw = visit.request.scope["raw_path"]
     place = KeyPlace(who, name_in(raw), PlainKeys(core.store, core.clock), core.store)
     if not place.name or raw.endswith(b"/"):  # a key, too, can end with a slash
         return await folders.answer(visit, place)

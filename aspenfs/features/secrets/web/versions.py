@@ -52,7 +52,8 @@ async def _page(visit: Visit, place: SecretPlace) -> WebPage:
         metadata = await place.request(SecretsOperation.READ, "metadata")
     except errors.NotFound:
         metadata = {"versions": {}, "current_version": 0}
-    page, rows = visit.paged(sorted(map(int, metadata["versions"]), reverse=True)), []
+    page = visit.paged(sorted(map(int, metadata["versions"]), reverse=True))
+    rows = []
     for version in page["rows"]:
         if (found := await place.versions.read(place.name, version)) is None:
             continue
@@ -61,7 +62,8 @@ async def _page(visit: Visit, place: SecretPlace) -> WebPage:
             if version > 1 and may_read(version - 1)
             else None
         )
-        before, changes = older.value if older else None, None
+        before = older.value if older else None
+        changes = None
         if found.value and may_read(version) and (before or version == 1):
             changes = await trio.to_thread.run_sync(_changes, before, found.value)
         state = "destroyed" if found.version.destroyed else "" if found.value else "deleted"

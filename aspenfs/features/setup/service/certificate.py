@@ -55,7 +55,9 @@ class HostCertificate:
     """
 
     def __init__(self, core: AccessCore, directory: Path, advertised: Callable[[], Sequence[str]]) -> None:
-        self._core, self._directory, self._advertised = core, directory, advertised
+        self._core = core
+        self._directory = directory
+        self._advertised = advertised
         self._failure = ""
         self._issuing = trio.Lock()
 
@@ -83,7 +85,8 @@ class HostCertificate:
             chosen = await trio.to_thread.run_sync(choices.read, self._directory)
             if chosen is None or not chosen.certificate:
                 return
-            file, short = Path(chosen.certificate), chosen.host_name.partition(".")[0]
+            file = Path(chosen.certificate)
+            short = chosen.host_name.partition(".")[0]
             hosts = *(chosen.https_names or ()), chosen.host_name, short, *self._advertised()
             own = (await trio.to_thread.run_sync(interfaces.own_addresses))[:_ADDRESSES_MAX]
             names, addresses = _split([*hosts, *own, "localhost", "127.0.0.1"])
@@ -99,7 +102,8 @@ class HostCertificate:
     def _is_current(self, file: Path, hosts: set[str]) -> bool:
         with suppress(OSError, ValueError, x509.ExtensionNotFound):
             found = x509.load_pem_x509_certificate(file.read_bytes())
-            start_s, end_s = found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
+            start_s = found.not_valid_before_utc.timestamp()
+            end_s = found.not_valid_after_utc.timestamp()
             named = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             is_young = start_s <= self._core.clock.time_ns() / 1e9 < (start_s + end_s) / 2
             return is_young and hosts <= {str(one.value).lower() for one in named}
@@ -116,7 +120,8 @@ class HostCertificate:
 
 def _split(hosts: Sequence[str]) -> tuple[list[str], list[str]]:
     """Returns the names and the IP addresses, as a certificate spells them."""
-    names, addresses = [], []
+    names = []
+    addresses = []
     for host in hosts:
         try:
             addresses.append(str(ipaddress.ip_address(host.partition("%")[0])))

@@ -9,7 +9,8 @@ from aspenfs.host.setting import Setting, settings_of
 
 
 async def host_settings(resources: Resources) -> list[Setting]:
-    chosen, file = choices.read(resources.directory), str(resources.directory / choices.FILE_NAME)
+    chosen = choices.read(resources.directory)
+    file = str(resources.directory / choices.FILE_NAME)
     names = "has_unit", "unseals", "https_port", "https_names", "host_name", "certificate"
     values = {name: getattr(chosen, name) for name in names} if chosen else {}
     return settings_of("setup", values, "aspen setup OPTIONS", source=file)

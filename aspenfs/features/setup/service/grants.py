@@ -48,7 +48,8 @@ async def redeem(core: AccessCore, ticket_hash: bytes, node: int, host: str, rec
 
     Raises Sealed, InvalidArgument or AccessDenied.
     """
-    name, recipient = ticket_hash.hex(), str(parse_recipient(recipient))
+    name = ticket_hash.hex()
+    recipient = str(parse_recipient(recipient))
 
     def reserve(grants: JSON) -> JSON:
         found = tickets.find(core.store, ticket_hash)

@@ -24,13 +24,15 @@ class LoginAddresses:
     """`advertised` returns the hosts at which other members reach this one."""
 
     def __init__(self, resources: Resources, advertised: Callable[[], Sequence[str]]) -> None:
-        self._resources, self._advertised = resources, advertised
+        self._resources = resources
+        self._advertised = advertised
         if resources.peers is not None:
             resources.peers.handle(_KIND, lambda sender, body: self.own())
 
     async def of_members(self) -> JSON:
         """Returns `cluster_id`, and in `members` the URLs by node id: None if a member does not answer."""
-        peers, own = self._resources.peers, self._resources.store.node_id
+        peers = self._resources.peers
+        own = self._resources.store.node_id
         found: dict[int, Sequence[str] | None] = {own: await self.own()}
 
         async def ask(node: int) -> None:
@@ -45,7 +47,8 @@ class LoginAddresses:
 
     async def own(self) -> list[str]:
         """Returns a URL for each name that this member may have. Only a caller can find out which works."""
-        ports, urls = self._resources.ports, list[str]()
+        ports = self._resources.ports
+        urls = list[str]()
         for scheme in ("http", "https"):
             for listener in ports.open.get(scheme, ()) if ports else ():
                 bound, _, port = listener.replace("[", "").replace("]", "").rpartition(":")

@@ -33,7 +33,10 @@ class ClusterPage:
         conditions: Callable[[], Sequence[Condition]],
         admit: Callable[[Visit], Awaitable[None]],
     ) -> None:
-        self._secrets, self._status, self._conditions, self._admit = secrets, status, conditions, admit
+        self._secrets = secrets
+        self._status = status
+        self._conditions = conditions
+        self._admit = admit
         self.panels: dict[str, Panel] = {}
 
     async def answer(self, visit: Visit) -> WebPage:

@@ -35,7 +35,8 @@ class PageLogins:
 
     async def offered(self) -> OfferedLogins:
         """Returns the mounts that this node knows of; none while it is sealed."""
-        passwords, providers = [], {}
+        passwords = []
+        providers = {}
         with suppress(errors.AspenError):
             mounts = self._secrets.opened().mounts
             for path, mount in sorted((await mounts.table()).items()):
@@ -51,7 +52,8 @@ class PageLogins:
         """Returns a new token for the form's `username` and `password`, or a challenge: for a code, or for
         the enrolment of a required second factor. Raises AccessDenied.
         """
-        mount, name = visit.form.get("mount", ""), visit.form.get("username", "").strip()
+        mount = visit.form.get("mount", "")
+        name = visit.form.get("username", "").strip()
         _require(mount in (await self.offered()).passwords)
         data = {"password": visit.form["password"]}
         try:

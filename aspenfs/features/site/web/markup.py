@@ -69,7 +69,8 @@ class CpuBudget:
         """
         if self._left_s <= 0 or hash(text) in _too_slow:
             return None
-        began_s, result = time.process_time(), None
+        began_s = time.process_time()
+        result = None
         had_enough = self._left_s > self._whole_s / 2
         signal.signal(signal.SIGPROF, self._interrupt)
         with suppress(_Spent, Exception):
@@ -194,7 +195,8 @@ def _fenced(code: str, language: str, _: str) -> str:
 def _markdown(text: str, links: LinkBases) -> str | None:
     is_file = bool(links.source)  # in a comment, a new line is meant as one, and <T> as text
     parser = _parser(not is_file, text.count("<") <= _RAW_TAGS_MAX)
-    blocks, headings = parser.parse(text), Counter[str]()
+    blocks = parser.parse(text)
+    headings = Counter[str]()
     for at, block in enumerate(blocks):
         if block.type == "heading_open":
             slug = re.sub(r"<[^<>]*>|[^\w-]", "", blocks[at + 1].content.lower().replace(" ", "-"))
@@ -233,7 +235,8 @@ def _raw(html: str, links: LinkBases) -> str:
 
     def own_image(tag: re.Match[str]) -> str:
         found = {name.lower(): unescape(value.strip("\"'")) for name, value in _RAW_ATTRIBUTE.findall(tag[0])}
-        address, words = escape(found.get("src", "")), escape(found.get("alt", ""))
+        address = escape(found.get("src", ""))
+        words = escape(found.get("alt", ""))
         if not is_absolute(found.get("src", "")):
             return tag[0]
         return words if links.source else f'<a href="{address}">{words or address}</a>'

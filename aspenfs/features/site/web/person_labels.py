@@ -17,7 +17,8 @@ _MARKED: Final = re.compile(rb'<bdi class="person">([\w.-]{1,50})</bdi>')
 
 
 async def with_labels(core: AccessCore, page: bytes) -> bytes:
-    index, labels = IdentityIndex(core.store), dict[str, str]()
+    index = IdentityIndex(core.store)
+    labels = dict[str, str]()
     if not (names := {name.decode() for name in _MARKED.findall(page)}):
         return page
     with suppress(errors.AspenError):  # it was sealed meanwhile

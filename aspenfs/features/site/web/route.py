@@ -24,7 +24,8 @@ class PagesRoute(BaseRoute):
     """
 
     def __init__(self, load: Callable[[], ASGIApp]) -> None:
-        self._load, self._loading = load, trio.Lock()
+        self._load = load
+        self._loading = trio.Lock()
         self._site: ASGIApp | None = None
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:

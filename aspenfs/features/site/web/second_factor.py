@@ -27,7 +27,9 @@ class SecondFactorPages:
     def __init__(
         self, secrets: AccessCore, logins: PageLogins, admit: Callable[[Visit], Awaitable[Authorizer]]
     ) -> None:
-        self._secrets, self._logins, self._admit = secrets, logins, admit
+        self._secrets = secrets
+        self._logins = logins
+        self._admit = admit
 
     async def sign_in(self, visit: Visit) -> tuple[str, WebPage | None]:
         """Takes a password or a code. Returns the token if there is one yet, and any page to show first.
@@ -44,7 +46,9 @@ class SecondFactorPages:
     async def answer(self, visit: Visit) -> WebPage | Response:
         if visit.path != b"second-factor":
             raise no_page()
-        who, opened, logins = (await self._admit(visit)).identity, self._secrets.opened(), {}
+        who = (await self._admit(visit)).identity
+        opened = self._secrets.opened()
+        logins = {}
         if who.person.is_linked and not who.scope:
             for login, users in (
                 await opened.logins.passwords_of(await opened.personal.get(who.person.id))
@@ -96,7 +100,8 @@ def _after(visit: Visit) -> str:
 
 
 async def _code_page(visit: Visit, id_: str) -> WebPage:
-    begun, conceal = Challenge.parse(id_), visit.concealed.add
+    begun = Challenge.parse(id_)
+    conceal = visit.concealed.add
     values: dict[str, Any] = {"proof": conceal(id_), "after": _after(visit), "key": ""}
     if begun.key:
         values |= await enrolment_values(visit, begun)

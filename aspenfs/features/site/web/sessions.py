@@ -41,11 +41,14 @@ _NONCE: Final = bytes(12)  # each key seals one text
 
 class SessionCookies:
     def __init__(self, keys: RowKeys, clock: Clock, entropy: Entropy) -> None:
-        self._keys, self._clock, self._entropy = keys, clock, entropy
+        self._keys = keys
+        self._clock = clock
+        self._entropy = entropy
 
     async def seal(self, token: str) -> str:
         """Encrypts a token into a cookie value. Raises Sealed if this node is sealed."""
-        term, salt = self._keys.term, _MARK + self._entropy.random_bytes(SALT_BYTES - len(_MARK))
+        term = self._keys.term
+        salt = _MARK + self._entropy.random_bytes(SALT_BYTES - len(_MARK))
         head = _HEAD.pack(term, salt, self._clock.time_ns() // 10**9 + SESSION_S)
         sealed = (await self._cipher(term, salt)).encrypt(_NONCE, token.encode(), head)
         return base64.urlsafe_b64encode(head + sealed).decode().rstrip("=")

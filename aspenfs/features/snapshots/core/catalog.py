@@ -47,7 +47,9 @@ class Catalog:
     """
 
     def __init__(self, store: Store, clock: Clock, settle: Callable[[], Awaitable[None]]) -> None:
-        self.store, self.clock, self.settle = store, clock, settle
+        self.store = store
+        self.clock = clock
+        self.settle = settle
 
     def all(self) -> list[Snapshot]:
         """Returns the snapshots, the oldest first."""
@@ -96,7 +98,8 @@ class Catalog:
         await self.settle()
         if len(self.all()) >= SNAPSHOTS_MAX:
             raise errors.OutOfRange(f"there are {SNAPSHOTS_MAX:,} snapshots, which is the most: delete some")
-        key, time_ns = NAMED + name.encode(), self.clock.time_ns()
+        key = NAMED + name.encode()
+        time_ns = self.clock.time_ns()
         row = put(key, msgpack.packb((time_ns, period)))
         result = await self.store.txn([absent(key), *compares], [row, *also])
         await self.store.committed(result.revision)
@@ -104,7 +107,8 @@ class Catalog:
 
     async def delete(self, snapshot: Snapshot) -> None:
         """Deletes a snapshot at once, unless it is gone already. `drop_some` then frees its space."""
-        key, revision = NAMED + snapshot.name.encode(), snapshot.revision
+        key = NAMED + snapshot.name.encode()
+        revision = snapshot.revision
         await self.store.txn(
             [compare_create_revision(key, EQUAL, revision)],
             [delete(key), put(DELETED + pack_u64(revision), list_key(revision + 1))],

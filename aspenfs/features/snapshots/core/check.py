@@ -19,7 +19,8 @@ def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
 def problems(state: Scannable) -> Iterator[Problem]:
     """Yields the snapshots that have lost rows, and the rows that no deletion will drop."""
     names = {row.create_revision: unpack(key, row).name for key, row in state.scan(NAMED, prefix_end(NAMED))}
-    revisions, lost = sorted(names), Counter[int]()
+    revisions = sorted(names)
+    lost = Counter[int]()
     is_settled = next(state.scan(DELETED, prefix_end(DELETED)), None) is None
     for key, row in state.scan(KEPT_AT, prefix_end(KEPT_AT)):
         death, entries = snapshots.unpack_list(key, row)

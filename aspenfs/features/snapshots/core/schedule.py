@@ -118,7 +118,8 @@ async def run(catalog: Catalog) -> None:
 
 
 async def _take_if_due(catalog: Catalog, period: str) -> None:
-    store, now_s = catalog.store, catalog.clock.time_ns() // 10**9
+    store = catalog.store
+    now_s = catalog.clock.time_ns() // 10**9
     schedule = _unpack(row := store.get(KEY))
     if row is None or period not in schedule.keep or not schedule.is_due(period, now_s):
         return

@@ -42,7 +42,8 @@ async def measure(chunks: RefcountedChunks, revisions: Sequence[int], pause: Pau
     """Returns the space of the snapshots with the ascending `revisions`. A chunk counts if no live row names
     it.
     """
-    store, sizes = chunks.store, Counter[int]()
+    store = chunks.store
+    sizes = Counter[int]()
     named: dict[bytes, tuple[int, int]] = {}  # by digest: how often, and by which snapshot alone
     async for death, entries in kept_between(
         store, min(revisions, default=store.revision), store.revision, pause

@@ -34,7 +34,8 @@ class SnapshotsMonitor:
     """The `Monitor` of snapshots, and their background work, which one node does for all."""
 
     def __init__(self, resources: Resources, tree: SnapshotsTree) -> None:
-        self._resources, self._catalog = resources, tree.catalog
+        self._resources = resources
+        self._catalog = tree.catalog
 
     async def run(self) -> None:
         self._resources.store.observe(self._note_garbage, (KEYSPACE,))
@@ -62,7 +63,8 @@ class SnapshotsMonitor:
 
     def warnings(self) -> Sequence[ClusterProblem]:
         try:
-            count, now_s = len(self._catalog.all()), self._catalog.clock.time_ns() // 10**9
+            count = len(self._catalog.all())
+            now_s = self._catalog.clock.time_ns() // 10**9
             missed = sorted(schedule.read(self._catalog.store).missed(now_s), key=lambda one: one[1])
             is_paused = self._catalog.store.get(PRUNING_PAUSED_KEY) is not None
         except _UNREADABLE:
@@ -92,7 +94,8 @@ class SnapshotsMonitor:
 
     def series(self) -> dict[str, float]:
         try:
-            snapshots, found = self._catalog.all(), schedule.read(self._catalog.store)
+            snapshots = self._catalog.all()
+            found = schedule.read(self._catalog.store)
         except _UNREADABLE:
             return {}
         now_ns = self._catalog.clock.time_ns()

@@ -60,12 +60,10 @@ def _described(snapshot: Snapshot) -> dict[str, Any]:
 
 class SnapshotControl:
     def __init__(self, resources: Resources, tree: SnapshotsTree) -> None:
-        self._resources, self._store, self._tree, self._catalog = (
-            resources,
-            resources.store,
-            tree,
-            tree.catalog,
-        )
+        self._resources = resources
+        self._store = resources.store
+        self._tree = tree
+        self._catalog = tree.catalog
         self._supported = supported(resources)
         self._is_restoring = False
 
@@ -123,7 +121,8 @@ class SnapshotControl:
 
     async def _delete(self, call: Call) -> Any:
         await self._store.barrier()
-        names, report = _param(call, "names", list) or (), Report(call)
+        names = _param(call, "names", list) or ()
+        report = Report(call)
         if not all(type(name) is str and not name.startswith("@") for name in names):
             raise errors.InvalidArgument("name the snapshots to delete: @TIME might lead to another one")
         found = self._catalog.all() if _param(call, "all", bool) else map(self._catalog.find, names)
@@ -138,7 +137,9 @@ class SnapshotControl:
 
     async def _diff(self, call: Call) -> Any:
         await self._catalog.settle()
-        store, report, earlier = self._store, Report(call), self._find(call)
+        store = self._store
+        report = Report(call)
+        earlier = self._find(call)
         later = None if call.params.get("later") is None else self._find(call, "later")
         if later is not None and later.revision < earlier.revision:
             raise errors.InvalidArgument(f"{later.name} is older than {earlier.name}: name it first")
@@ -147,7 +148,8 @@ class SnapshotControl:
             if call.params.get("path") is None
             else [self._path(call, "path")]
         )
-        changed, last = set[bytes](), store.revision if later is None else later.revision
+        changed = set[bytes]()
+        last = store.revision if later is None else later.revision
         async for _, entries in space.kept_between(store, earlier.revision, last, report.pause):
             changed.update(entry.key for entry in entries if entry.birth <= earlier.revision)
         old, new = earlier.reader(store), PresentRows(store) if later is None else later.reader(store)
@@ -192,7 +194,8 @@ class SnapshotControl:
         if (text := _param(call, "schedule", str)) is not None:
             await schedule.change(self._catalog, schedule.parse(text))
             await schedule.run(self._catalog)
-        found, snapshots = schedule.read(self._store), self._catalog.all()
+        found = schedule.read(self._store)
+        snapshots = self._catalog.all()
         periods = [
             {
                 "period": period,

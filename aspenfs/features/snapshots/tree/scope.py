@@ -16,7 +16,8 @@ class SnapshotsScope:
     """
 
     def __init__(self, tree: SnapshotsTree, export: Exported) -> None:
-        self.tree, self._window = tree, Window(export.in_snapshots, after=export.snapshots_after)
+        self.tree = tree
+        self._window = Window(export.in_snapshots, after=export.snapshots_after)
         shown = *export.in_snapshots, *(b"%d" % revision for revision in export.snapshots_after)
         self._digest = hashlib.sha256(b"\0".join(shown)).digest()[:16]
 

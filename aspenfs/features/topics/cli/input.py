@@ -88,7 +88,8 @@ def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[In
         for found in _records(map(text_encoding.Recoder(codec).recode, pieces), b"\n", "line"):
             yield _text_lines(found)
         return
-    oddity, last = "the input looks like UTF-16, and is published as bytes" if apparent else "", None
+    oddity = "the input looks like UTF-16, and is published as bytes" if apparent else ""
+    last = None
     for found in _records(((data, True) for data in pieces), b"\n", "line"):
         if last is None and (oddity := oddity or _oddity(found[0].content, has_keys=has_keys)):
             note(f"{oddity}; --text reads the input as text")
@@ -133,13 +134,15 @@ def _records(pieces: Iterable[tuple[bytes, bool]], end: bytes, unit: str) -> Ite
 
     Each piece comes with a flag, which is False if the input after it could not be decoded.
     """
-    rest, count = bytearray(), 0
+    rest = bytearray()
+    count = 0
     for data, is_valid in pieces:
         rest += data
         if end in data:
             *whole, last = bytes(rest).split(end)
             yield [InputRecord(content, unit, number) for number, content in enumerate(whole, count + 1)]
-            rest, count = bytearray(last), count + len(whole)
+            rest = bytearray(last)
+            count = count + len(whole)
         if not is_valid:
             raise InputRecord(b"", unit, count + 1).failure(
                 "the input begins as UTF-16 or UTF-32, but is cut off or damaged here",

@@ -39,7 +39,8 @@ def printer(*, as_json: bool, null: bool, raw: bool) -> Callable[[TopicClient, R
     """
     if as_json + null + raw > 1:
         raise click.UsageError("--json, --null and --raw exclude each other")
-    escapes, end = os.isatty(1) and not raw, b"" if raw else b"\0" if null else b"\n"
+    escapes = os.isatty(1) and not raw
+    end = b"" if raw else b"\0" if null else b"\n"
 
     def show(link: TopicClient, message: Received) -> None:
         payload = payload_of(link, message)

@@ -75,7 +75,9 @@ class _Worker:
         """Creates a worker. `name` is its member name in a partitioned group, and empty in a
         competing one.
         """
-        self._job, self._stop, self._supervisor = job, stop, supervisor
+        self._job = job
+        self._stop = stop
+        self._supervisor = supervisor
         self.consumer = GroupConsumer(job.topic, job.group, name)
 
     def run(self, connect: Callable[..., ControlClient]) -> None:
@@ -96,7 +98,8 @@ class _Worker:
 
     def _consume(self, link: TopicClient) -> None:
         job = self._job
-        left, wait_ms = job.limit or model.NUMBER_MAX, 0
+        left = job.limit or model.NUMBER_MAX
+        wait_ms = 0
         while left and not self._stop.is_set():
             messages = self.consumer.receive(link, 1 if job.command else min(left, _PRINTED_AT_ONCE), wait_ms)
             if messages:
@@ -109,7 +112,9 @@ class _Worker:
             wait_ms = link.wait_ms if job.follow else 0 if messages else link.wait_ms // 4
 
     def _handle(self, link: TopicClient, messages: list[Received]) -> None:
-        job, first, status = self._job, messages[0], 0
+        job = self._job
+        first = messages[0]
+        status = 0
         if job.command is None or self._supervisor is None:
             for message in messages:
                 job.show(link, message)

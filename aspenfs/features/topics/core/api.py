@@ -45,7 +45,9 @@ class Topics(TopicCatalog):
         self, store: Store, chunks: RefcountedChunks, clock: Clock, entropy: Entropy, host: TopicHost
     ) -> None:
         super().__init__(store, host)
-        self._chunks, self._clock, self._entropy = chunks, clock, entropy
+        self._chunks = chunks
+        self._clock = clock
+        self._entropy = entropy
         self.sequencer = Sequencer(store, chunks, clock, host)
         self.batching_client = BatchingClient(store.node_id, self.sequencer, clock, entropy, host)
         self._consumers = LongPolls(self, self.batching_client, self.sequencer.waitlist, clock)
@@ -211,7 +213,8 @@ class Topics(TopicCatalog):
             raise model.too_large()
         await self._require(topic)
         upload = upload or self._entropy.random_bytes(16)
-        key, digest = rows.UPLOAD + upload, self._chunks.put(data)
+        key = rows.UPLOAD + upload
+        digest = self._chunks.put(data)
         head = rows.UPLOAD_HEAD.pack(0, offset + len(data))
         try:
             while True:

@@ -43,8 +43,11 @@ class BatchingClient:
     def __init__(
         self, node: int, sequencer: Sequencer, clock: Clock, entropy: Entropy, host: TopicHost
     ) -> None:
-        self._node, self._sequencer, self._host = node, sequencer, host
-        self._clock, self._entropy = clock, entropy
+        self._node = node
+        self._sequencer = sequencer
+        self._host = host
+        self._clock = clock
+        self._entropy = entropy
         self._queue: deque[_QueuedRequest] = deque()
         self._queue_bytes = self._serial = self._expected = 0
         self._gathered = host.event()
@@ -91,7 +94,8 @@ class BatchingClient:
 
         If the reply has no result, `_run` sends the batch again.
         """
-        envelope, leader = self._envelope([letter]), self._host.leader()
+        envelope = self._envelope([letter])
+        leader = self._host.leader()
 
         def ended(reply: Any) -> None:
             try:

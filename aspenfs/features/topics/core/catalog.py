@@ -28,7 +28,8 @@ _group_of = lru_cache(16)(rows.unpack_group)
 
 def page(messages: Iterable[StoredMessage], limit: int) -> list[StoredMessage]:
     """Returns the first `limit` messages, or fewer once they exceed the size of a batch."""
-    found, size = [], 0
+    found = []
+    size = 0
     for message in islice(messages, limit):
         found.append(message)
         size += model.weight(message)
@@ -39,7 +40,8 @@ def page(messages: Iterable[StoredMessage], limit: int) -> list[StoredMessage]:
 
 class TopicCatalog:
     def __init__(self, store: Store, host: TopicHost) -> None:
-        self.store, self.host = store, host
+        self.store = store
+        self.host = host
         self._waiting: dict[bytes, dict[Signal, None]] = {}  # by the key of a row
         store.observe(self._wake, (rows.KEYSPACE,))
 
@@ -173,7 +175,8 @@ class TopicCatalog:
         """Waits until the topic, or the given group of it, changes. It may return earlier, so the caller must
         check again.
         """
-        keys, signal = [rows.topic_key(topic)], self.host.event()
+        keys = [rows.topic_key(topic)]
+        signal = self.host.event()
         if group:
             keys.append(rows.group_key(self.topic(topic).id, group))
         for key in keys:

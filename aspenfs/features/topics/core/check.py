@@ -25,7 +25,8 @@ def faults(state: RowReader) -> Iterator[tuple[str, str]]:
             yield f"topics/{name}", str(error)
     for key, row in rows.under(state, rows.UPLOAD):
         upload = key.removeprefix(rows.UPLOAD)
-        count, found = int.from_bytes(row.value[:8], "little"), named.pop(upload, 0)
+        count = int.from_bytes(row.value[:8], "little")
+        found = named.pop(upload, 0)
         if count != found or (state.get(rows.UNUSED + upload) is None) != bool(found):
             yield f"topics: payload {upload.hex()}", f"{found} messages name it, which its rows do not record"
     for upload in named:
@@ -36,7 +37,8 @@ def _partitions(state: RowReader, topic: TopicState, named: Counter[bytes]) -> I
     for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
         count = size = 0
         for message in rows.messages(state, span):
-            count, size = count + 1, size + message.size
+            count = count + 1
+            size = size + message.size
             if message.upload:
                 named[message.upload] += 1
         if (count, size) != (span.end - span.first, partition.size):
@@ -49,7 +51,8 @@ def _partitions(state: RowReader, topic: TopicState, named: Counter[bytes]) -> I
 def _groups(state: RowReader, topic: TopicState) -> Iterator[str]:
     prefix = rows.group_key(topic.id)
     for key, row in rows.under(state, prefix):
-        name, group = key[len(prefix) :].decode(), rows.unpack_group(row.value)
+        name = key[len(prefix) :].decode()
+        group = rows.unpack_group(row.value)
         for lane, span in zip(group.lanes, rows.lanes(topic, group, None), strict=True):
             if lane.next > span.end:
                 yield f"group {name} is beyond the end of partition {span.partition}"

@@ -141,7 +141,8 @@ class ConsumerGroup:
 
     def _fence(self, lane: Lane) -> None:
         """Gives a lane a new token, which invalidates the ids of its current deliveries."""
-        lane.token, lane.held = self._new_token(), 0
+        lane.token = self._new_token()
+        lane.held = 0
 
     # --- time and retention ---
 
@@ -154,7 +155,9 @@ class ConsumerGroup:
         for lane, first in zip(self.lanes, firsts, strict=True):
             if lane.next < first:
                 self.skipped += first - lane.next
-                lane.next, lane.failures, lane.due_ms = first, 0, 0
+                lane.next = first
+                lane.failures = 0
+                lane.due_ms = 0
             elif lane.due_ms <= now_ms:
                 lane.due_ms = 0
         for place, one in list(self.pending.items()):
@@ -284,7 +287,8 @@ class ConsumerGroup:
 
     def _ready_batch(self, limit: int, keys: Keys) -> tuple[list[tuple[int, int]], int]:
         """Returns the first messages of `_ready` that fit into one batch, and their total weight."""
-        places, size = [], 0
+        places = []
+        size = 0
         readers: dict[tuple[int, int], Iterator[tuple[int, int]]] = {}  # by the place that each reads next
         for lane, offset in islice(self._ready(), limit):
             reader = readers.pop((lane, offset), None) or keys(lane, offset)
@@ -327,7 +331,8 @@ class ConsumerGroup:
             if not key or key not in seen:
                 places.append(place)
             seen.add(key)
-        leased, due_ms = [], now_ms + self.settings.timeout_ms
+        leased = []
+        due_ms = now_ms + self.settings.timeout_ms
         for place in places:
             key, deliveries, *_ = self.pending[place]
             token = self._new_token()
@@ -374,7 +379,8 @@ class ConsumerGroup:
             return self._withdraw(receipt.token)
         if self.is_partitioned:
             lane = self.lanes[receipt.lane]
-            lane.next, lane.failures = lane.next + 1, 0
+            lane.next = lane.next + 1
+            lane.failures = 0
         else:
             del self.pending[receipt[:2]]
         return True
@@ -391,11 +397,14 @@ class ConsumerGroup:
             self.pending[place] = self.pending[place]._replace(token=0, due_ms=due_ms, waiter=0)
             return True
         lane = self.lanes[receipt.lane]
-        lane.failures, lane.due_ms = lane.failures + 1, due_ms
+        lane.failures = lane.failures + 1
+        lane.due_ms = due_ms
         self._fence(lane)
         if 0 < self.settings.max_deliveries <= lane.failures:
             self.pending[place] = PendingMessage(0, lane.failures)
-            lane.next, lane.failures, lane.due_ms = lane.next + 1, 0, 0
+            lane.next = lane.next + 1
+            lane.failures = 0
+            lane.due_ms = 0
         return True
 
     def extend(self, receipt: Receipt, now_ms: int) -> bool:
@@ -408,7 +417,8 @@ class ConsumerGroup:
         if self.is_partitioned:
             self.heartbeat(self.lanes[receipt.lane].owner, now_ms)
         else:
-            one, due_ms = self.pending[place], now_ms + self.settings.timeout_ms
+            one = self.pending[place]
+            due_ms = now_ms + self.settings.timeout_ms
             waiter = one.waiter if one.token else 0
             self.pending[place] = one._replace(token=receipt.token, due_ms=due_ms, waiter=waiter)
         return True
@@ -416,7 +426,9 @@ class ConsumerGroup:
     def seek(self, number: int, offset: int) -> None:
         """Makes `offset` the next message of a lane, and ends the lane's deliveries, delays and failures."""
         lane = self.lanes[number]
-        lane.next, lane.failures, lane.due_ms = offset, 0, 0
+        lane.next = offset
+        lane.failures = 0
+        lane.due_ms = 0
         self._fence(lane)
         self.pending = {
             place: one

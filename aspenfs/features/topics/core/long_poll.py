@@ -27,13 +27,12 @@ class LongPolls:
     def __init__(
         self, catalog: TopicCatalog, batching_client: BatchingClient, waitlist: Waitlist, clock: Clock
     ) -> None:
-        self._catalog, self._batching_client, self._waitlist, self._clock = (
-            catalog,
-            batching_client,
-            waitlist,
-            clock,
-        )
-        self._store, self._host = catalog.store, catalog.host
+        self._catalog = catalog
+        self._batching_client = batching_client
+        self._waitlist = waitlist
+        self._clock = clock
+        self._store = catalog.store
+        self._host = catalog.host
         self._calls = 0
         self._listed: dict[WaitingConsumer, int] = {}  # until which time
         self._abandoned: dict[WaitingConsumer, int] = {}  # until which time a delivery may still appear
@@ -96,7 +95,8 @@ class LongPolls:
         if not self._listed and not self._has_withdrawal:
             return
         self._has_withdrawal = False
-        now_ns, leader = self._clock.monotonic_ns(), self._host.leader()
+        now_ns = self._clock.monotonic_ns()
+        leader = self._host.leader()
         announced = [(waiter, min(until_ns - now_ns, _VALID_NS)) for waiter, until_ns in self._listed.items()]
         if leader == self._store.node_id:
             await self._waitlist.replace(leader, announced)
@@ -104,7 +104,8 @@ class LongPolls:
             await self._host.announce(leader, announced)
 
     async def _give_back(self) -> None:
-        now_ns, ids = self._clock.monotonic_ns(), {waiter.id for waiter in self._abandoned}
+        now_ns = self._clock.monotonic_ns()
+        ids = {waiter.id for waiter in self._abandoned}
         for topic, group in sorted({(waiter.topic, waiter.group) for waiter in self._abandoned}):
             with suppress(errors.AspenError):  # at worst the message is in flight until its ack deadline
                 state, _ = self._catalog.group(topic, group)

@@ -24,7 +24,9 @@ class TopicMaintenance:
         """Starts observing the rows of topics. `failed` is called with the error of a request, which is
         retried in the next round.
         """
-        self._topics, self._store, self._report = topics, topics.store, failed
+        self._topics = topics
+        self._store = topics.store
+        self._report = failed
         self._has_failed = False
         self._due_ms: dict[str, int] | None = None  # by topic; None while this node does not lead
         self._names: dict[bytes, str] = {}  # of topics, by the prefix of their groups' keys
@@ -64,7 +66,8 @@ class TopicMaintenance:
 
     async def turn(self) -> bool:
         """Sends the requests that are due. Returns whether more may be due at once."""
-        topics, store = self._topics, self._store
+        topics = self._topics
+        store = self._store
         leads = topics.host.leader() == store.node_id
         topics.sequencer.time.tick(has_leader=bool(topics.host.leader()))
         now_ms = topics.sequencer.time.now_ms(leads=leads)

@@ -38,7 +38,8 @@ DELAY_MS_MAX: Final = 7 * 86_400_000  # of timeouts and delays
 WAIT_MS_MAX: Final = 60_000  # of one request for messages
 NUMBER_MAX: Final = (1 << 62) - 1
 DEAD_SUFFIX: Final = ".dead"
-COMPETING, PARTITIONED = "competing", "partitioned"
+COMPETING = "competing"
+PARTITIONED = "partitioned"
 # A group can be moved to these places, or to an offset.
 START = "start"
 END = "end"
@@ -177,7 +178,8 @@ def batches(messages: Iterable[TopicMessage]) -> Iterator[list[TopicMessage]]:
         more = weight(message)
         if batch and (len(batch) == BATCH_MESSAGES_MAX or size + more > BATCH_BYTES_MAX):
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(message)
         size += more
     if batch:

@@ -35,7 +35,9 @@ class PendingTxn:
         is full. `notes_overdue` means that all members know withdrawn dead letters.
         """
         self.notes_overdue = notes_overdue
-        self.state, self._time_ns, self._no_space = state, time_ns, no_space
+        self.state = state
+        self._time_ns = time_ns
+        self._no_space = no_space
         self.published: set[str] = set()  # names of topics
         self.served: set[int] = set()  # ids of waiting consumers that have or had messages in flight
         clock = state.get(rows.CLOCK)
@@ -170,13 +172,16 @@ class PendingTxn:
             if value != self._read[key]:
                 operations.append(delete(key) if value is None else put(key, value))
         for place, appended in self._appended.items():
-            entries, size, last = [], 0, appended[-1][0]
+            entries = []
+            size = 0
+            last = appended[-1][0]
             for offset, more, entry in appended:
                 entries.append(entry)
                 size += more
                 if size >= SEGMENT_BYTES or offset == last:
                     segment = rows.pack(self._time_ns, self.now_ms, entries)
                     operations.append(put(rows.segment_key(*place, offset), segment))
-                    entries, size = [], 0
+                    entries = []
+                    size = 0
         compares = [compare_mod_revision(key, EQUAL, revision) for key, revision in self._relied_on.items()]
         return compares, operations + self._ranges

@@ -41,7 +41,9 @@ class Producer:
     """One producer of one topic, during one request. Without a `caller` it keeps no fingerprints."""
 
     def __init__(self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None) -> None:
-        self._draft, self._id, self._caller = draft, pack_u64(topic_id) + name, caller
+        self._draft = draft
+        self._id = pack_u64(topic_id) + name
+        self._caller = caller
         self._begin, self._places = self._get(self._id) or (0, ())
         self._end = self._begin + len(self._places)
         self._run = _Run(self._end, self._end, self._end, None)
@@ -52,7 +54,8 @@ class Producer:
         """Returns the places of the first messages, as far as they are stored already; None for those before
         the last batch. Raises Stale if a message is neither new nor a repetition.
         """
-        numbers, run = range(sequence, min(self._end, sequence + len(messages))), self._run
+        numbers = range(sequence, min(self._end, sequence + len(messages)))
+        run = self._run
         if self._caller is not None:
             doubtful_end = min(numbers.stop, run.first) if run.caller == self._caller else numbers.stop
             for block, some in groupby(range(max(sequence, run.unchecked_end), doubtful_end), self._block):
@@ -78,7 +81,8 @@ class Producer:
         self._set(self._id, sequence, places)
         if self._caller is None:
             return
-        numbers, run = range(max(sequence, self._end), sequence + len(messages)), self._run
+        numbers = range(max(sequence, self._end), sequence + len(messages))
+        run = self._run
         if sequence > self._end or run.caller != self._caller:
             run = run._replace(first=numbers.start, caller=self._caller)
         self._set(_RUN + self._id, *run._replace(end=numbers.stop))

@@ -82,7 +82,9 @@ def publish(
 
 def _append(draft: PendingTxn, topic: TopicState, fields: Sequence[Any]) -> list[tuple[int, int]]:
     draft.require_space()
-    messages, count, places = list(map(TopicMessage._make, fields)), len(topic.partitions), []
+    messages = list(map(TopicMessage._make, fields))
+    count = len(topic.partitions)
+    places = []
     if any(one.upload and draft.get(rows.UPLOAD + one.upload) is None for one in messages):
         raise errors.NotFound("the upload of a payload has expired: publish the message again")
     for message in messages:
@@ -266,7 +268,8 @@ def seek(draft: PendingTxn, topic: str, name: str, to: int | str, partition: int
                 f"partition {spans[0].partition} of {topic} begins at offset {spans[0].first} "
                 f"and ends at {spans[0].end}: name an offset in that range"
             )
-    former, moves = group.committed(), []
+    former = group.committed()
+    moves = []
     for span in spans:
         offset = to if isinstance(to, int) else span.first if to == model.START else span.end
         group.seek(span.partition, offset)
@@ -276,7 +279,8 @@ def seek(draft: PendingTxn, topic: str, name: str, to: int | str, partition: int
 
 def report_gap(draft: PendingTxn, topic: str, name: str) -> int:
     group, _ = _group(draft, topic, name)
-    count, group.reported = max(0, group.skipped - group.reported), group.skipped
+    count = max(0, group.skipped - group.reported)
+    group.reported = group.skipped
     return count
 
 

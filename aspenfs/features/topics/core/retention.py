@@ -31,7 +31,8 @@ def _expiry_ms(settings: TopicSettings, partition: Partition, oldest: StoredMess
 
 
 def trim_due_ms(state: RowReader, topic: TopicState) -> int:
-    settings, due_ms = topic.settings, NEVER
+    settings = topic.settings
+    due_ms = NEVER
     if settings.max_age_ms or settings.max_messages or settings.max_bytes:
         for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
             for oldest in islice(rows.messages(state, span), 1):
@@ -43,7 +44,8 @@ def trim(draft: PendingTxn, key: bytes) -> bool:
     """Removes the oldest messages of the topic in the row `key`, as far as they have expired. Returns whether
     more may be due.
     """
-    topic, deleted = draft.topic(key), key.startswith(rows.DELETED)
+    topic = draft.topic(key)
+    deleted = key.startswith(rows.DELETED)
     if topic is None:
         return False
     count = size = 0
@@ -52,7 +54,8 @@ def trim(draft: PendingTxn, key: bytes) -> bool:
             is_kept = not deleted and _expiry_ms(topic.settings, partition, message) > draft.now_ms
             if is_kept or count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX:
                 break
-            count, size = count + 1, size + weight(message)
+            count = count + 1
+            size = size + weight(message)
             partition.first = message.offset + 1
             partition.size -= message.size
             if message.upload:
@@ -99,7 +102,8 @@ def sweep(draft: PendingTxn) -> bool:
         draft.drop(rows.PRODUCER, old[-1][0] + b"\0")
     operations = 0
     for key, _ in islice(rows.under(draft.state, rows.UNUSED), _REMOVED_MAX):
-        mark, upload = draft.get(key), rows.UPLOAD + key.removeprefix(rows.UNUSED)
+        mark = draft.get(key)
+        upload = rows.UPLOAD + key.removeprefix(rows.UNUSED)
         if mark is not None and rows.unpack(mark)[0] <= draft.now_ms:
             digests = rows.digests(draft.get(upload) or b"")
             operations += 2 + len(digests)

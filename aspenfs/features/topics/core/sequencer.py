@@ -76,7 +76,8 @@ class LogTime:
     """
 
     def __init__(self, state: RowReader, clock: Clock) -> None:
-        self._state, self._clock = state, clock
+        self._state = state
+        self._clock = clock
         self._ahead_ms = -(clock.monotonic_ns() // 1_000_000)
         self._written_ms = 0
         self._ticked_ms = -self._ahead_ms
@@ -98,7 +99,8 @@ class LogTime:
         """Returns the current log time. A node that does not lead adopts each new time in the row, even one
         earlier than its own.
         """
-        boot_ms, written_ms = self._clock.monotonic_ns() // 1_000_000, self.written_ms()
+        boot_ms = self._clock.monotonic_ns() // 1_000_000
+        written_ms = self.written_ms()
         if (
             not written_ms
             or written_ms > boot_ms + self._ahead_ms
@@ -111,7 +113,10 @@ class LogTime:
 
 class Sequencer:
     def __init__(self, store: Store, chunks: RefcountedChunks, clock: Clock, host: TopicHost) -> None:
-        self._store, self._chunks, self._clock, self._host = store, chunks, clock, host
+        self._store = store
+        self._chunks = chunks
+        self._clock = clock
+        self._host = host
         self.time = LogTime(store, clock)
         self._waiting: dict[int, tuple[RequestBatch, Done]] = {}  # the newest of each node
         self.waitlist = Waitlist(clock)
@@ -137,7 +142,8 @@ class Sequencer:
         self._expected.discard(envelope.node)
         if not self._expected:
             self._gathered.set()
-        former, self._waiting[envelope.node] = self._waiting.get(envelope.node), (envelope, done)
+        former = self._waiting.get(envelope.node)
+        self._waiting[envelope.node] = (envelope, done)
         if former:
             former[1](errors.OutcomeUnknown(_SUPERSEDED))
         self._resume()
@@ -179,7 +185,8 @@ class Sequencer:
     async def _run(self) -> None:
         try:
             while self._waiting:
-                taken, self._waiting = list(self._waiting.values()), {}
+                taken = list(self._waiting.values())
+                self._waiting = {}
                 began_ns = self._clock.monotonic_ns()
                 self._expected = {one.node for one, _ in taken if len(one.requests) > 2}
                 while taken:
@@ -206,7 +213,8 @@ class Sequencer:
     async def _commit(self, envelopes: Sequence[RequestBatch]) -> list[BatchReply]:
         """Commits as many of the batches as fit into one transaction. Returns their replies."""
         limit = sum(len(envelope.requests) for envelope in envelopes)
-        no_space, leases_ahead = "", True
+        no_space = ""
+        leases_ahead = True
         retry = Retry("another node sequences the requests of topics", _RETRIES_MAX, errors.OutcomeUnknown)
         while True:
             draft, replies = self._draft(envelopes, limit, no_space, leases_ahead=leases_ahead)
@@ -224,7 +232,8 @@ class Sequencer:
             except (errors.TxnTooLarge, errors.TooLarge):
                 if limit == 1 and not leases_ahead:
                     raise
-                limit, leases_ahead = max(1, limit // 2), False
+                limit = max(1, limit // 2)
+                leases_ahead = False
                 continue
             if result.succeeded:
                 self.transactions += 1

@@ -39,7 +39,8 @@ class Recoder:
         self, codec: str, decoding: tuple[bytes, int] | None = None, after_return: bool = False
     ) -> None:
         self._decoder = codecs.getincrementaldecoder(codec)("surrogatepass") if codec else None
-        self._codec, self._after_return = codec, after_return
+        self._codec = codec
+        self._after_return = after_return
         if self._decoder is not None and decoding is not None:
             self._decoder.setstate(decoding)
 
@@ -56,13 +57,16 @@ class Recoder:
             try:
                 data = self._decoder.decode(data, final=not data).encode()
             except UnicodeEncodeError as error:
-                data, is_valid = error.object[: error.start].encode(), False
+                data = error.object[: error.start].encode()
+                is_valid = False
             except UnicodeDecodeError as error:
                 before = error.object[: error.start].decode(error.encoding, "replace")
-                data, is_valid = before.encode(), False
+                data = before.encode()
+                is_valid = False
         if not data:
             return data, is_valid
-        skipped, self._after_return = self._after_return and data.startswith(b"\n"), data.endswith(b"\r")
+        skipped = self._after_return and data.startswith(b"\n")
+        self._after_return = data.endswith(b"\r")
         return data[skipped:].replace(b"\r\n", b"\n").replace(b"\r", b"\n"), is_valid
 
 

@@ -60,7 +60,9 @@ class Waitlist:
         """Delivers messages to the consumers of the topics that the transaction publishes to, the longest
         waiting first.
         """
-        now_ns, attempts, drained = self._clock.monotonic_ns(), 0, set()
+        now_ns = self._clock.monotonic_ns()
+        attempts = 0
+        drained = set()
         for waiter, _, until_ns in self._listed.values():
             group = waiter.topic, waiter.group
             is_waiting = until_ns > now_ns and waiter.id not in draft.served

@@ -20,13 +20,16 @@ async def cluster_settings(topics: Topics) -> list[Setting]:
 
 
 def _of_topic(topics: Topics, name: str) -> list[Setting]:
-    topic, place, command = topics.topic(name), f"topic.{name}", f"aspen topic set {name} OPTIONS"
+    topic = topics.topic(name)
+    place = f"topic.{name}"
+    command = f"aspen topic set {name} OPTIONS"
     found = settings_of(place, topic.settings._asdict(), command, defaults=TopicSettings()._asdict())
     found.append(
         Setting(f"{place}.partitions", len(topic.partitions), CLUSTER, "fixed by aspen topic create")
     )
     for group in topics.group_names(name):
-        values, below = topics.group(name, group)[0].settings._asdict(), f"{place}.group.{group}"
+        values = topics.group(name, group)[0].settings._asdict()
+        below = f"{place}.group.{group}"
         found.append(
             Setting(f"{below}.mode", values.pop("mode"), CLUSTER, "fixed by aspen topic group create")
         )

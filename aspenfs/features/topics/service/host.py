@@ -21,7 +21,9 @@ _FIRST_ANSWER_S: Final = 1.0  # of `start_send`, whose timeout may be a second l
 
 class DaemonTopicHost:
     def __init__(self, resources: Resources) -> None:
-        self._store, self._tasks, self._peers = resources.store, resources.tasks, resources.peers
+        self._store = resources.store
+        self._tasks = resources.tasks
+        self._peers = resources.peers
 
     def event(self) -> Signal:
         return trio.Event()

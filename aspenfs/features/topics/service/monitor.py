@@ -17,7 +17,9 @@ _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # a damaged topic must not
 
 class TopicsMonitor:
     def __init__(self, catalog: TopicCatalog, clock: Clock) -> None:
-        self._catalog, self._clock, self._recent = catalog, clock, RecentLosses(clock)
+        self._catalog = catalog
+        self._clock = clock
+        self._recent = RecentLosses(clock)
 
     def warnings(self) -> list[conditions.Finding]:
         groups = {f"{topic}/{one['group']}": one for topic in self._names() for one in self._groups(topic)}

@@ -11,7 +11,9 @@ from aspenfs.features.topics.tree.tree import TopicsTree, policy_request
 
 class TopicRights(ResourceRights):
     def __init__(self, tree: TopicsTree, core: AccessCore) -> None:
-        self._tree, self._topics, self._core = tree, tree.topics, core
+        self._tree = tree
+        self._topics = tree.topics
+        self._core = core
 
     async def paths(self) -> Iterable[str]:
         return [f"topics/{name}" for name in self._topics.names()]

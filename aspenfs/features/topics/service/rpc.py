@@ -80,7 +80,8 @@ def _command(method: Callable[..., Awaitable[Any]], *, lasting: bool = False) ->
     parameter `call`.
     """
     parameters = dict(inspect.signature(method).parameters)
-    takes_call, takes_settings = parameters.pop("call", None), parameters.pop("settings", None)
+    takes_call = parameters.pop("call", None)
+    takes_settings = parameters.pop("settings", None)
     required = {name for name, one in parameters.items() if one.default is one.empty}
     known = {
         *parameters,
@@ -102,7 +103,8 @@ def _command(method: Callable[..., Awaitable[Any]], *, lasting: bool = False) ->
 
 class _Methods:
     def __init__(self, topics: Topics) -> None:
-        self._topics, self._store = topics, topics.store
+        self._topics = topics
+        self._store = topics.store
 
     async def all(self, call: Call) -> None:
         await self._store.barrier()

@@ -27,7 +27,8 @@ _FILES: Final = {
 
 def with_users(commands: Mapping[str, Command], tree: TopicsTree) -> dict[str, Command]:
     """Returns `commands` with the handlers for the users' socket. Those that administer topics get none."""
-    opened, polls = dict(commands), Allowance("waits for messages", USER_POLLS_MAX, POLLS_MAX)
+    opened = dict(commands)
+    polls = Allowance("waits for messages", USER_POLLS_MAX, POLLS_MAX)
     for name, kind in _FILES.items():
         command = commands[f"topic.{name}"]
         opened[f"topic.{name}"] = command._replace(for_users=_checked(command, tree, kind, polls))
@@ -36,7 +37,8 @@ def with_users(commands: Mapping[str, Command], tree: TopicsTree) -> dict[str, C
 
 def _checked(command: Command, tree: TopicsTree, kind: TopicPathKind, polls: Allowance) -> Handler:
     async def handle(call: Call) -> Any:
-        params, topic = dict(call.params), ""
+        params = dict(call.params)
+        topic = ""
         if kind is not TopicPathKind.ROOT:
             topic = params.get("topic", "")
             if type(topic) is not str:

@@ -43,8 +43,11 @@ class UnpublishedBudget:
 
 class MessageDraft:
     def __init__(self, serial: int, owner: tuple[int, int], budget: UnpublishedBudget, clock: Clock) -> None:
-        self.serial, self.owner, self._clock = serial, owner, clock
-        self.buffer, self.publisher = budget.new_buffer(), FilePublisher()
+        self.serial = serial
+        self.owner = owner
+        self._clock = clock
+        self.buffer = budget.new_buffer()
+        self.publisher = FilePublisher()
         self._is_gone = self.is_lost = False
         self.written_ns = clock.time_ns()
 
@@ -95,7 +98,9 @@ class MessageDrafts:
     ) -> None:
         """`records` is a table of the ledger."""
         self._records = records
-        self._budget, self._clock, self._serials = budget, clock, count(1)
+        self._budget = budget
+        self._clock = clock
+        self._serials = count(1)
         self._named: dict[tuple[int, bytes], MessageDraft] = {}  # by the id of the topic, and name
 
     def adopt(self, last_serial: int) -> None:

@@ -49,9 +49,12 @@ class LineFile(LineWriter):
         opener: Sequence[int] = (),
         check: Callable[[], None] = lambda: None,
     ) -> None:
-        self._opener, self._check = opener, check
+        self._opener = opener
+        self._check = check
         self._publisher = FilePublisher()
-        self._topics, self._place, self.opening_thread = topics, place, pid
+        self._topics = topics
+        self._place = place
+        self.opening_thread = pid
         self.needs_space = not place.group
         directory = f"{place.topic}/groups/{place.group}" if place.group else place.topic
         self.label = f"{directory}/{place.kind.name.lower().replace('_', '-')}"
@@ -59,7 +62,9 @@ class LineFile(LineWriter):
         # The lines of `publish` may begin with any bytes.
         self._may_be_marked = place.kind is not TopicPathKind.PUBLISH and not is_begun
         self._recoder: text_encoding.Recoder | None = None
-        self._changed, self._is_writing, self._is_written = changed, False, False
+        self._changed = changed
+        self._is_writing = False
+        self._is_written = False
 
     def describe(self) -> tuple[Any, ...] | None:
         """Returns the two fields that all releases read, if they describe the file completely."""
@@ -148,13 +153,16 @@ class LineFile(LineWriter):
         return lines
 
     async def _publish(self, lines: Sequence[bytes]) -> None:
-        topics, place = self._topics, self._place
+        topics = self._topics
+        place = self._place
         is_keyed = place.kind is TopicPathKind.PUBLISH_KEYED
         messages = _keyed(lines) if is_keyed else list(map(model.TopicMessage, lines))
         await self._publisher.publish(topics, place.topic, messages, lambda: place.find(topics))
 
     async def _decide(self, lines: Sequence[bytes]) -> None:
-        topics, place, refused = self._topics, self._place, []
+        topics = self._topics
+        place = self._place
+        refused = []
         for start in range(0, len(lines), model.BATCH_MESSAGES_MAX):
             verdicts = [self._verdict(line) for line in lines[start : start + model.BATCH_MESSAGES_MAX]]
             for delay_ms, alike in groupby(verdicts, key=lambda verdict: verdict[1]):

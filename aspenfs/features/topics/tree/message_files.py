@@ -28,7 +28,9 @@ class PayloadFile(OpenFile):
     direct_io = True
 
     def __init__(self, topics: Topics, chunks: RefcountedChunks, message: StoredMessage) -> None:
-        self._store, self._chunks, self._message = topics.store, chunks, message
+        self._store = topics.store
+        self._chunks = chunks
+        self._message = message
 
     def describe(self) -> tuple[()]:
         return ()  # the inode names the message
@@ -40,7 +42,8 @@ class PayloadFile(OpenFile):
         row = self._store.get(rows.UPLOAD + self._message.upload)
         if row is None:
             raise errors.Stale("the message was removed while it was read")
-        digests, parts = list(rows.digests(row.value)), []
+        digests = list(rows.digests(row.value))
+        parts = []
         while offset < end:
             index, start = divmod(offset, CHUNK_BYTES_MAX)
             length = min(end - offset, CHUNK_BYTES_MAX - start)
@@ -70,12 +73,17 @@ class NextFile(OpenFile):
     ) -> None:
         if topics.group(place.topic, place.group)[0].is_partitioned:
             raise errors.NotSupported("a partitioned group needs members: use `aspen topic consume`")
-        self._topics, self._chunks, self._place, self._check = topics, chunks, place, check
+        self._topics = topics
+        self._chunks = chunks
+        self._place = place
+        self._check = check
         self._delivery: MessageDelivery | None = None
         self._leasing: Signal | None = None
         self._failure: Exception | None = None
-        self._head, self._position = b"", 0
-        self._all_leasing, self._opener = leasing, opener
+        self._head = b""
+        self._position = 0
+        self._all_leasing = leasing
+        self._opener = opener
 
     def describe_privately(self) -> dict[str, Any]:
         return {"opener": self._opener, "delivery": self._delivery, "head": self._head, "at": self._position}
@@ -156,7 +164,8 @@ class ReceiveFile(NextFile):
         clock: Clock,
     ) -> None:
         super().__init__(topics, chunks, place, leasing, opener, check)
-        self._clock, self._deadline_ns = clock, clock.monotonic_ns() + place.number * 1_000_000
+        self._clock = clock
+        self._deadline_ns = clock.monotonic_ns() + place.number * 1_000_000
         self._is_empty = False
 
     def describe_privately(self) -> dict[str, Any]:

@@ -43,10 +43,15 @@ class TopicStreamFile(OpenFile):
         self, catalog: TopicCatalog, place: TopicPath, closed: Callable[[], object], state: Any = None
     ) -> None:
         """Begins with the newest messages, or with the `state` of the previous daemon's window."""
-        self._catalog, self._place, self._closed = catalog, place, closed
+        self._catalog = catalog
+        self._place = place
+        self._closed = closed
         offsets, text, start, furthest = state or self._first_state()
-        self._offsets, self._text = list[int](offsets), bytearray(text)
-        self._start, self._furthest, self._handles = int(start), int(furthest), 0
+        self._offsets = list[int](offsets)
+        self._text = bytearray(text)
+        self._start = int(start)
+        self._furthest = int(furthest)
+        self._handles = 0
 
     def state(self) -> tuple[Any, ...]:
         return self._offsets, self._text, self._start, self._furthest
@@ -110,7 +115,9 @@ class StreamHandle(OpenFile):
     direct_io = is_generated = True
 
     def __init__(self, window: TopicStreamFile, opener: Sequence[int], check: Callable[[], None]) -> None:
-        self._window, self._opener, self._check = window, opener, check
+        self._window = window
+        self._opener = opener
+        self._check = check
 
     def describe_privately(self) -> Sequence[int]:
         return self._opener

@@ -36,7 +36,8 @@ from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 LISTED_MESSAGES_MAX: Final = 1_000
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,17}")
 _RECEIVE: Final = re.compile(rb"receive(?:-(0|[1-9][0-9]?))?")  # with the seconds to wait
-_RECEIVE_S, _RECEIVE_S_MAX = 1, 60
+_RECEIVE_S = 1
+_RECEIVE_S_MAX = 60
 # The seconds for which the kernel keeps a name and its attributes. Each path still looks its topic up.
 _CACHED_S: Final = {
     TopicPathKind.ROOT: (1.0, 1.0),
@@ -59,10 +60,13 @@ class TopicsTree(Tree):
     entry_timeout_s = attr_timeout_s = 0.0
 
     def __init__(self, topics: Topics, resources: Resources, subjects: SubjectOfUser = unrestricted) -> None:
-        self.topics, self._resources, self._subjects = topics, resources, subjects
+        self.topics = topics
+        self._resources = resources
+        self._subjects = subjects
         self._chunks = resources.chunks
         self._inodes = InodeTable(TopicPath(TopicPathKind.ROOT))
-        self._budget, self._streams = UnpublishedBudget(), TopicStreamFiles(topics)
+        self._budget = UnpublishedBudget()
+        self._streams = TopicStreamFiles(topics)
         self._drafts = MessageDrafts(self._budget, resources.clock, resources.mount.table("topics drafts"))
         self._leasing: set[Signal] = set()
         self._mounted_ns = resources.clock.time_ns()
@@ -106,16 +110,21 @@ class TopicsTree(Tree):
 
     def _attr(self, place: TopicPath) -> Attr:
         mode = self._mode(place)
-        owner, size, time_ns = (self._resources.uid, self._resources.gid), 0, self._mounted_ns
+        owner = (self._resources.uid, self._resources.gid)
+        size = 0
+        time_ns = self._mounted_ns
         if place.group:
             self.topics.group(place.topic, place.group)
         match place.kind:
             case TopicPathKind.MESSAGE:
                 message = self._message(place)
-                size, time_ns = message.size, message.time_ns
+                size = message.size
+                time_ns = message.time_ns
             case TopicPathKind.DRAFT:
                 draft = self._drafts.numbered(place.number)
-                owner, size, time_ns = draft.owner, len(draft.buffer), draft.written_ns
+                owner = draft.owner
+                size = len(draft.buffer)
+                time_ns = draft.written_ns
             case TopicPathKind.STREAM:
                 size = self._streams.size(place)
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
@@ -223,7 +232,8 @@ class TopicsTree(Tree):
         verb: str = "receive",
     ) -> Decision:
         """Decides for a local user, whose gids `is_member` knows."""
-        uid, role = subject.identity.uid, "publisher" if act == "publish" else "consumer"
+        uid = subject.identity.uid
+        role = "publisher" if act == "publish" else "consumer"
         assert uid is not None
         if uid in (0, self._resources.uid):
             listed = Listed(True, "root and the daemon's user need not be listed")
@@ -238,7 +248,8 @@ class TopicsTree(Tree):
         """Raises AccessDenied unless a local user could open a topic's file of this kind, or list topics/ if
         `topic` is empty. Raises NotFound if there is no such topic.
         """
-        view, owner = self._resources.users, (self._resources.uid, self._resources.gid)
+        view = self._resources.users
+        owner = (self._resources.uid, self._resources.gid)
         root = Ownership(ACCESS[TopicPathKind.ROOT].mode, *owner)
         if view is None or not view.allows(user, os.X_OK if topic else os.X_OK | os.R_OK, root):
             raise errors.AccessDenied(f"uid {user.uid} may not use topics/")
@@ -286,7 +297,8 @@ class TopicsTree(Tree):
         return StreamHandle(self._streams.open(place), opener, partial(self._recheck, place, *opener))
 
     def _open_lines(self, place: TopicPath, pid: int, opener: Sequence[int], *, is_begun: bool) -> LineFile:
-        changed, check = self._resources.mount.file_changed, partial(self._recheck, place, *opener)
+        changed = self._resources.mount.file_changed
+        check = partial(self._recheck, place, *opener)
         return LineFile(
             self.topics, place, self._budget, pid, changed, is_begun=is_begun, opener=opener, check=check
         )
@@ -337,7 +349,8 @@ class TopicsTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        source, target = self._tmp(parent), self._inodes.item(new_parent)
+        source = self._tmp(parent)
+        target = self._inodes.item(new_parent)
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("only a plain rename publishes")
         if target.kind is not TopicPathKind.NEW or caller is None:
@@ -350,7 +363,8 @@ class TopicsTree(Tree):
         self._drafts.remove(source.topic_id, name)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        place, text = self._inodes.item(parent), name.decode(errors="replace")
+        place = self._inodes.item(parent)
+        text = name.decode(errors="replace")
         if not self._is_operator(caller):
             raise errors.AccessDenied("topics and groups are created by root and the daemon's user")
         subject = by_process(self._subjects(caller.uid, caller.gid), caller.pid)

@@ -42,12 +42,16 @@ def route(topics: Topics, secrets: AccessCore) -> BaseRoute:
 
 
 async def _answer(topics: Topics, exchange: ApiExchange) -> None:
-    path, fields, update = exchange.path, exchange.fields, SecretsOperation.UPDATE
+    path = exchange.path
+    fields = exchange.fields
+    update = SecretsOperation.UPDATE
     if (found := _PATH.fullmatch(path)) is None:
         raise errors.NotFound(
             "the paths are topics/TOPIC/publish and topics/TOPIC/groups/GROUP/receive, ack, nack and extend"
         )
-    topic, group, action = found[1], found[2], found[3] or "publish"
+    topic = found[1]
+    group = found[2]
+    action = found[3] or "publish"
     check_fields(fields, _FIELDS[action], action)
     permit = await exchange.permit(update, path, lambda caller: caller.may(update, path, fields))
     if action == "receive":
@@ -82,7 +86,8 @@ async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIde
 
 def _message(fields: Any) -> TopicMessage:
     check_fields(fields, _MESSAGE_FIELDS, "a message")
-    given, headers = fields.get("headers", []), {}
+    given = fields.get("headers", [])
+    headers = {}
     if isinstance(given, dict):
         given = [{"name": name, "value": value} for name, value in given.items()]
     if not isinstance(given, list):
@@ -104,7 +109,8 @@ def _bytes(fields: JSON, name: str) -> bytes:
 
 
 async def _receive(topics: Topics, topic: str, group: str, exchange: ApiExchange, permit: Permit) -> None:
-    limit, wait_ms = exchange.fields.get("limit", 1), exchange.fields.get("wait_ms", 0)
+    limit = exchange.fields.get("limit", 1)
+    wait_ms = exchange.fields.get("wait_ms", 0)
     check_number("wait_ms", wait_ms, 0, model.WAIT_MS_MAX)
     async with exchange.lasting(permit):
         deliveries = await topics.receive(
@@ -122,7 +128,8 @@ async def _receive(topics: Topics, topic: str, group: str, exchange: ApiExchange
 
 async def _write(topics: Topics, exchange: ApiExchange, delivery: MessageDelivery, gap: int) -> None:
     """Writes a delivery as JSON. A payload that is stored as chunks is never in memory as a whole."""
-    message, facts = delivery.message, {"id": delivery.id, **delivery.facts(gap)}
+    message = delivery.message
+    facts = {"id": delivery.id, **delivery.facts(gap)}
     if not message.upload:
         await exchange.write(encode({**facts, **json_bytes("payload", message.inline)}))
         return

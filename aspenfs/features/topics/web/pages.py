@@ -20,7 +20,8 @@ ROWS: Final = 50
 
 
 def add_to(site: Site, catalog: TopicCatalog, secrets: AccessCore) -> None:
-    package, answer = "aspenfs.features.topics.web", partial(_answer, site, catalog, secrets)
+    package = "aspenfs.features.topics.web"
+    answer = partial(_answer, site, catalog, secrets)
     site.add(SiteSection("topics", "Topics", package, answer, shows=lambda who: who.may_reach("topics")))
 
 
@@ -49,7 +50,9 @@ def _may_see(authorizer: Authorizer, topic: str) -> bool:
 
 
 async def _list(catalog: TopicCatalog, authorizer: Authorizer, visit: Visit) -> WebPage:
-    wanted, page, topics = visit.query.get("q", "").strip().casefold(), visit.page_number, []
+    wanted = visit.query.get("q", "").strip().casefold()
+    page = visit.page_number
+    topics = []
     names = [name for name in catalog.names() if wanted in name.casefold() and _may_see(authorizer, name)]
     for name in names[(page - 1) * ROWS : page * ROWS]:
         with suppress(errors.NotFound):  # deleted meanwhile
@@ -58,7 +61,8 @@ async def _list(catalog: TopicCatalog, authorizer: Authorizer, visit: Visit) -> 
 
 
 async def _describe(catalog: TopicCatalog, name: str) -> dict[str, Any]:
-    topic, groups = catalog.describe(name), []
+    topic = catalog.describe(name)
+    groups = []
     for group in topic["groups"]:
         with suppress(errors.NotFound):
             facts = catalog.describe_group(name, group)

@@ -116,7 +116,9 @@ class CertLogins:
     """The engine of a mount of the cert method."""
 
     def __init__(self, context: MethodContext) -> None:
-        self._context, self._storage, self._revocations = context, context.storage, Revocations(context)
+        self._context = context
+        self._storage = context.storage
+        self._revocations = Revocations(context)
 
     async def login(self, request: SecretsRequest) -> Login:
         wanted = fields.text(request.data, "name", "").lower()
@@ -210,7 +212,8 @@ class CertLogins:
         return CertConfig(**json.loads(entry.value)) if entry is not None else CertConfig()
 
     async def _write(self, name: str, data: JSON) -> SecretsResponse:
-        row, retry = f"cert/{name}", Retry()
+        row = f"cert/{name}"
+        retry = Retry()
         while retry.attempt():
             entry = await self._storage.get(row)
             former = CertRole(**json.loads(entry.value)) if entry is not None else None
@@ -231,7 +234,9 @@ def _matches(shown: Sequence[bytes], rows: Mapping[str, bytes], now: datetime) -
 
     Raises LoginRefusal if there is none.
     """
-    chain, found, cause = chains.parsed(shown), [], "no role trusts the certificate"
+    chain = chains.parsed(shown)
+    found = []
+    cause = "no role trusts the certificate"
     if not common_name(chain[0]):
         raise LoginRefusal("the certificate has not exactly one common name")
     for name, row in rows.items():

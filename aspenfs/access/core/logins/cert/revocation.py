@@ -31,7 +31,8 @@ class Revocations:
     """The CRLs of one mount of the cert method, and its view of the PKI mounts."""
 
     def __init__(self, context: MethodContext) -> None:
-        self._context, self._storage = context, context.storage
+        self._context = context
+        self._storage = context.storage
 
     async def has(self, path: Chain) -> bool:
         """Returns whether a certificate of a verified path, or an authority above it, is revoked."""

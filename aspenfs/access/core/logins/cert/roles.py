@@ -58,7 +58,8 @@ class CertRole(TokenParameters):
     def check_constraints(self, certificate: x509.Certificate) -> None:
         """Raises LoginRefusal unless the certificate meets each constraint that is set."""
         sans = chains.extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
-        hosts, emails = sans.get_values_for_type(x509.DNSName), sans.get_values_for_type(x509.RFC822Name)
+        hosts = sans.get_values_for_type(x509.DNSName)
+        emails = sans.get_values_for_type(x509.RFC822Name)
         for field, values in {
             "allowed_names": [common_name(certificate), *hosts, *emails],
             "allowed_common_names": [common_name(certificate)],

@@ -42,9 +42,12 @@ class _Cached(Generic[Value]):
     """The last good result of `load`. `fault` says why the last attempt has failed, if it has."""
 
     def __init__(self, context: MethodContext, load: Callable[[], Awaitable[Value]]) -> None:
-        self._clock, self._load, self._lock = context.clock, load, context.fetch.lock()
+        self._clock = context.clock
+        self._load = load
+        self._lock = context.fetch.lock()
         self._value: Value | None = None
-        self._loaded_ns, self._next_ns = 0, 0
+        self._loaded_ns = 0
+        self._next_ns = 0
         self.fault = ""
 
     async def get(self, *, anew: bool = False) -> Value | None:
@@ -65,7 +68,8 @@ class _Cached(Generic[Value]):
             self._next_ns = self._clock.monotonic_ns() + PAUSE_NS  # counts if this task is cancelled
             try:
                 self._value = await self._load()
-                self._loaded_ns, self.fault = self._clock.monotonic_ns(), ""
+                self._loaded_ns = self._clock.monotonic_ns()
+                self.fault = ""
             except errors.Unavailable as error:
                 self.fault = str(error)
             self._next_ns = self._clock.monotonic_ns() + PAUSE_NS
@@ -75,7 +79,8 @@ class Issuer:
     """The keys and endpoints of one configuration. Raises InvalidArgument for an unusable static key."""
 
     def __init__(self, context: MethodContext, config: JwtConfig) -> None:
-        self.config, self._context = config, context
+        self.config = config
+        self._context = context
         self.fetch = partial(context.fetch, proxy_url=config.proxy_url) if config.proxy_url else context.fetch
         self._static = [
             signatures.from_pem(pem, config.jwt_supported_algs) for pem in config.jwt_validation_pubkeys

@@ -48,11 +48,15 @@ class JwtMethod:
     """The engine of one mount."""
 
     def __init__(self, context: MethodContext) -> None:
-        self._context, self._storage, self._flow = context, context.storage, oidc.OidcFlow(context)
+        self._context = context
+        self._storage = context.storage
+        self._flow = oidc.OidcFlow(context)
         self._known: tuple[int, Issuer] | None = None  # with the revision of its configuration
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
-        operation, path, data = request.operation, request.path.rstrip("/").lower(), request.data
+        operation = request.operation
+        path = request.path.rstrip("/").lower()
+        data = request.data
         if path == "oidc/auth_url":
             return SecretsResponse(data={"auth_url": await self._auth_url(data)})
         if operation is SecretsOperation.LIST:

@@ -62,7 +62,8 @@ class OidcFlow:
     """Begins and finishes the logins in a browser of one mount."""
 
     def __init__(self, context: MethodContext) -> None:
-        self._context, self._exchanges = context, 0
+        self._context = context
+        self._exchanges = 0
         self._key = StoredRandomKey(context.storage, context.entropy, "key")
 
     async def prepare(self) -> None:
@@ -73,7 +74,8 @@ class OidcFlow:
         self, issuer: Issuer, name: str, role: JwtRole, redirect_uri: str, client_nonce: str
     ) -> str:
         """Returns the provider's URL to which the browser goes. Raises LoginRefusal."""
-        config, provider = issuer.config, await issuer.provider()
+        config = issuer.config
+        provider = await issuer.provider()
         if not provider.authorization_endpoint or not provider.token_endpoint:
             raise LoginRefusal("the discovery document lacks the endpoints for a login in a browser")
         seed = self._context.entropy.random_bytes(_SEED_BYTES)
@@ -98,7 +100,8 @@ class OidcFlow:
         """Returns the login that `state` belongs to. Raises LoginRefusal unless it may still be finished."""
         try:
             data = base64.urlsafe_b64decode(state[:_TEXT_CHARS_MAX] + "==")
-            seed, sealed = data[:_SEED_BYTES], data[_SEED_BYTES:]
+            seed = data[:_SEED_BYTES]
+            sealed = data[_SEED_BYTES:]
             plain = (await self._cipher(seed)).decrypt(bytes(12), sealed, _bound(config, client_nonce))
         except (ValueError, InvalidTag):
             raise LoginRefusal("the state is not of this mount, or the client nonce is another") from None
@@ -135,7 +138,8 @@ class OidcFlow:
 
     async def tidy(self, now_ns: int) -> None:
         """Removes the rows of expired states, somewhat late because the nodes' clocks differ."""
-        storage, end = self._context.storage, f"{_USED}{now_ns // 10**9 - STATE_S:012}"
+        storage = self._context.storage
+        end = f"{_USED}{now_ns // 10**9 - STATE_S:012}"
         while page := list(islice(takewhile(end.__gt__, storage.walk(_USED)), limits.TXN_OPS_MAX)):
             await storage.commit(dict.fromkeys(page))
 
@@ -146,13 +150,16 @@ class OidcFlow:
             "code_verifier": _text(await self._derive("verifier", begun.seed)),
             "redirect_uri": begun.redirect_uri,
         }
-        client, secret, headers = issuer.config.oidc_client_id, issuer.config.oidc_client_secret, {}
+        client = issuer.config.oidc_client_id
+        secret = issuer.config.oidc_client_secret
+        headers = {}
         if secret and not provider.wants_secret_in_form:  # RFC 6749 §2.3.1
             login = f"{quote_plus(client)}:{quote_plus(secret)}"
             headers["authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
         else:
             form |= {"client_id": client, **({"client_secret": secret} if secret else {})}
-        url, ca_pem = provider.token_endpoint, issuer.config.oidc_discovery_ca_pem
+        url = provider.token_endpoint
+        ca_pem = issuer.config.oidc_discovery_ca_pem
         basic = headers.get("authorization", "").removeprefix("Basic ")
         hidden = secret, quote_plus(secret), basic, form["code_verifier"], code
         try:
@@ -162,7 +169,8 @@ class OidcFlow:
 
     async def _check_id_token(self, config: JwtConfig, role: JwtRole, begun: BegunLogin, found: JSON) -> None:
         """Applies OpenID Connect Core §3.1.3.7."""
-        now_s, client = self._now_s(), config.oidc_client_id
+        now_s = self._now_s()
+        client = config.oidc_client_id
         claims.check_token(role, found, config.issuer, now_s)
         if found.get("exp") is None or not isinstance(found.get("sub"), str):
             raise LoginRefusal("the ID token lacks exp or sub")
@@ -178,7 +186,8 @@ class OidcFlow:
 
     async def _user_info(self, issuer: Issuer, provider: Provider, tokens: JSON, subject: str) -> JSON:
         """Returns the claims of UserInfo, or none if that fails. A role that needs one then refuses."""
-        url, token = provider.userinfo_endpoint, tokens.get("access_token")
+        url = provider.userinfo_endpoint
+        token = tokens.get("access_token")
         if url and isinstance(token, str):
             headers = {"authorization": f"Bearer {token}"}
             with suppress(errors.Unavailable):

@@ -76,7 +76,8 @@ def from_jwks(document: JSON, configured: Sequence[str]) -> Sequence[Verificatio
     """Returns the usable keys of a key set (RFC 7517 §5). Raises Unavailable if the document is none."""
     import jwt
 
-    listed, found = document.get("keys"), []
+    listed = document.get("keys")
+    found = []
     if not isinstance(listed, list) or len(listed) > KEYS_MAX:
         raise errors.Unavailable(f"the answer is no key set with at most {KEYS_MAX} keys")
     for jwk in listed:

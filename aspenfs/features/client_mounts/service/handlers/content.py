@@ -142,7 +142,8 @@ async def seek(call: ClientCall, handle: int, offset: int, whence: int) -> int |
 async def copy(
     call: ClientCall, source_handle: int, offset: int, handle: int, target_offset: int, length: int
 ) -> int:
-    source, target = call.readable(source_handle), call.writable(handle, target_offset)
+    source = call.readable(source_handle)
+    target = call.writable(handle, target_offset)
     length = min(length, _COPY_BYTES_MAX, FILE_BYTES_MAX - max(offset, target_offset))
     if source.number == target.number and abs(offset - target_offset) < length:
         raise errors.InvalidArgument("the ranges overlap")
@@ -172,7 +173,8 @@ async def fsync(call: ClientCall, handle: int, data_only: bool) -> DraftCopy | N
     except errors.AspenError as error:
         failure = error
     is_loss = not isinstance(failure, errors.NoQuorum | errors.BucketError)
-    opened.sync_failure, opened.is_resumed = failure if is_loss else None, False
+    opened.sync_failure = failure if is_loss else None
+    opened.is_resumed = False
     if failure is not None:
         raise failure
     if call.session.tag:

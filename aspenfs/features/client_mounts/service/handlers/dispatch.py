@@ -49,7 +49,8 @@ async def _committed(call: ClientCall, running: Awaitable[T]) -> T:
     """Holds an answer back until what it shows of other programs' writes is committed. The client
     outlives this member, and would otherwise see a file shrink until their writer has repeated them.
     """
-    result, files = await running, call.member.files.tree
+    result = await running
+    files = call.member.files.tree
     shown: list[Known | Opened] = [*(known for known, *_ in call.entries), *call.used]
     for one in shown:
         is_shared = files.open_files.counts.get(one.ino, 0) > call.session.open_counts[one.number]
@@ -62,7 +63,8 @@ async def _committed(call: ClientCall, running: Awaitable[T]) -> T:
 
 async def _answer_again(call: ClientCall, result: Any) -> Any:
     """Answers a change that has run in an earlier connection, from the result in its slot."""
-    name, arguments = call.wire.name, call.wire.arguments
+    name = call.wire.name
+    arguments = call.wire.arguments
     if name == "fsync":
         target = call.file(arguments.handle).target
         if isinstance(target, SecretWriter) and target.draft_size is not None:

@@ -28,7 +28,8 @@ log = logging.getLogger(__name__)
 
 
 def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree, Lock]:
-    opened, (owner, is_flock, is_exclusive, start, end, _) = call.file(handle), fields
+    opened = call.file(handle)
+    owner, is_flock, is_exclusive, start, end, _ = fields
     if not call.member.has_locks:
         raise errors.NoLocks("the member must be mounted again to share its locks")
     if opened.path.tree == SECRETS and not call.session.locks_secrets:  # it would keep the old value
@@ -38,7 +39,8 @@ def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree
         raise errors.NoLocks("this client needs an upgrade to lock secrets")
     if start > end or (is_flock and (start, end) != (0, END_MAX)):
         raise errors.InvalidArgument("not a range")
-    owner, own = call.session.owner_of(owner), opened.target.handle
+    owner = call.session.owner_of(owner)
+    own = opened.target.handle
     lock = Lock(0, owner, is_flock, is_exclusive, start, end, own, 0, 0)
     return opened, call.session.scopes[opened.path.tree].tree, with_tag(lock, call.session.tag)
 
@@ -79,7 +81,8 @@ async def test_lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[bo
 
 async def close_locks(call: ClientCall, handle: int, owner: int) -> None:
     """Releases the fcntl(2) locks of a process that closes a descriptor."""
-    opened, owner = call.file(handle), call.session.owner_of(owner)
+    opened = call.file(handle)
+    owner = call.session.owner_of(owner)
     call.session.note_locks(opened, partial(without_range, owner=Lock(0, owner, False, False, 0, 0, 0, 0, 0)))
     tree = call.session.scopes[opened.path.tree].tree
     if (released := tree.release_locks(opened.ino, owner=owner)) is not None:
@@ -97,7 +100,8 @@ async def lock_sharers(call: ClientCall, handles: Sequence[int]) -> list[list[in
     """Groups open secrets by their lock, which a secret shares with its fields and with the files that it
     has replaced. A reclaim must name all of them. Other handles are left out.
     """
-    groups, tree = dict[int, list[int]](), call.session.scopes[SECRETS].tree
+    groups = dict[int, list[int]]()
+    tree = call.session.scopes[SECRETS].tree
     assert isinstance(tree, SecretsTree)
     for handle in handles:
         if (opened := call.session.handles.get(handle)) is not None and opened.path.tree == SECRETS:
@@ -120,7 +124,8 @@ async def reclaim(
     3. Record them for each inode, since they count against the session's limit.
     """
     # The empty lock serves only to run the checks of `_lock`, and to find the file and its tree.
-    session, (file, tree, _) = call.session, _lock(call, handle, WireLock(0, False, False, 0, 0, 0))
+    session = call.session
+    file, tree, _ = _lock(call, handle, WireLock(0, False, False, 0, 0, 0))
     if not session.tag:
         raise errors.NoLocks("this session has not begun with a recovery")
     sharers = list[int]()

@@ -64,7 +64,8 @@ async def listing(call: ClientCall, reference: Reference, version: int | None, c
     page of them, the cursor of the next page, and for a small directory the result of `lookup_all`.
     """
     directory = await call.find(reference)
-    tree, ino = directory.scope.tree, directory.ino
+    tree = directory.scope.tree
+    ino = directory.ino
     if cursor is None:
         if call.wire.path or call.wire.notices is not None:
             await check_path(call, directory)

@@ -39,7 +39,8 @@ async def open(
     await check_path(call, known)
     await effects.check_store(call, known.path.tree, flags)
     target = await open_known(call, known, handle, flags)
-    changes, content = known.changes, None
+    changes = known.changes
+    content = None
     with suppress(errors.AspenError):  # the file is open, and a read reports the error
         attr = await call.attr(known)
         is_read = flags & os.O_ACCMODE == os.O_RDONLY and (wants_content or target.direct_io)

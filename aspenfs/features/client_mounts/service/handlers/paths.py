@@ -24,7 +24,9 @@ async def check_path(call: ClientCall, reached: Known) -> None:
     """Waits for a barrier for the call's path. Raises ChangedSteps if a name in it has changed, or is not
     known to this connection (docs/dev/design/coherence.md, "Calls by path").
     """
-    known, path, notices = call.cache.known, call.wire.path, call.wire.notices
+    known = call.cache.known
+    path = call.wire.path
+    notices = call.wire.notices
     steps: list[Step] = reached.scope.steps(reached.path)
     is_narrow = reached.path.tree == FILES
     for parent, name, child in path:
@@ -36,7 +38,9 @@ async def check_path(call: ClientCall, reached: Known) -> None:
         await call.member.files.tree.before_path(steps, () if notices is None else (reached.ino,))
     else:
         await call.coherence.barrier()
-    changed, inside, work = list[int](), set[int](), 0
+    changed = list[int]()
+    inside = set[int]()
+    work = 0
     for index, (parent, name, child) in reversed(list(enumerate(path))):  # the topmost step goes first
         if work >= _STEPS_A_TURN:
             work = 0
@@ -54,7 +58,8 @@ async def _holds(call: ClientCall, parent: int, name: bytes, child: int, inside:
     """Whether a step holds. None does outside the export, or it would confirm guesses of names there.
     `inside` has the numbers that need no check for that.
     """
-    above, below = call.cache.known.get(parent), call.cache.known.get(child)
+    above = call.cache.known.get(parent)
+    below = call.cache.known.get(child)
     with suppress(errors.NotFound, errors.NotADirectory, errors.Stale):
         if below is not None and parent < 0:
             return await below.scope.root(below.path) == below.ino

@@ -76,7 +76,8 @@ class GrantUse:
     reads: int = 0  # by other nodes, since its last use
 
     def note(self) -> None:
-        self.is_used, self.reads = True, 0
+        self.is_used = True
+        self.reads = 0
 
 
 class OwnGrants:
@@ -85,7 +86,9 @@ class OwnGrants:
     """
 
     def __init__(self, volume: VolumePort, *, nowsync: bool) -> None:
-        self._volume, self._store, self._nowsync = volume, volume.store, nowsync
+        self._volume = volume
+        self._store = volume.store
+        self._nowsync = nowsync
         self.open: dict[int, GrantUse] = {}
         self.current = 0
         self._opening = 0  # the grant whose creation is in flight
@@ -115,7 +118,8 @@ class OwnGrants:
         now = self._volume.monotonic_ns()
         for use in self.open.values():
             if use.is_used:
-                use.is_used, use.last_ns = False, now
+                use.is_used = False
+                use.last_ns = now
                 use.first_ns = now if use.first_ns is None else use.first_ns
         for last_ns, number in sorted((use.last_ns, number) for number, use in self.open.items()):
             is_idle = now - last_ns > GRANT_IDLE_MS * NS_PER_MS
@@ -151,7 +155,8 @@ class OwnGrants:
             await store.txn([], [put(grant_key(number), row, lease)], origin=self._volume)
             grant = read(store, self._opening)
             if grant is not None and self.is_own(grant):
-                self.open[number], self.current = GrantUse(), number
+                self.open[number] = GrantUse()
+                self.current = number
         finally:
             self._opening = 0
 

@@ -60,9 +60,11 @@ def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footpri
     inodes: dict[int, None] = {}
     created: list[int] = []
     deleted: list[int] = []
-    is_coverable, may_name_chunks = True, False
+    is_coverable = True
+    may_name_chunks = False
     for operation in then:
-        code, key = operation[0], operation[1]
+        code = operation[0]
+        key = operation[1]
         kind = key[:3]
         if kind in _OF_AN_INODE:
             ino = int.from_bytes(key[3:11], "big")

@@ -28,7 +28,8 @@ _SERIES_MIN: Final = 3  # files in a series, from which on neighbours are taken
 _BUSY_VERSION: Final = 4  # of an inode's row: it has seen more than create, write and rename
 # Changes in a row by this node, with none by another, after which it does not wait for the quiet time. A
 # wrong guess costs one commit.
-_RUN_OF_FILE, _RUN_OF_DIRECTORY = 3, 16
+_RUN_OF_FILE = 3
+_RUN_OF_DIRECTORY = 16
 _YIELD_NS: Final = 250 * NS_PER_MS  # for a node that has recalled an inode to make its change
 _CONFLICTS_MAX: Final = 3  # failed changes of an inode in a row, after which it is taken at any rate
 
@@ -38,7 +39,9 @@ class DelegationPolicy:
 
     def __init__(self, store: Store, monotonic_ns: Callable[[], int], locked: Container[int]) -> None:
         """`locked` contains the files on which this node has locks."""
-        self._store, self._now, self._locked = store, monotonic_ns, locked
+        self._store = store
+        self._now = monotonic_ns
+        self._locked = locked
         self._yields: dict[int, int] = {}  # recalled inode -> until when no run of changes takes it back
         self._contended: dict[int, int] = {}  # inode -> when it is quiet again
         self._runs: dict[int, int] = {}  # of contended inodes: own changes since the last foreign one
@@ -48,7 +51,8 @@ class DelegationPolicy:
 
     def note_contended(self, inodes: Iterable[int]) -> None:
         """Records that another node has changed these inodes, so that they are not acquired for a while."""
-        contended, until_ns = self._contended, self._now() + TAKE_QUIET_MS * NS_PER_MS
+        contended = self._contended
+        until_ns = self._now() + TAKE_QUIET_MS * NS_PER_MS
         for ino in inodes:
             contended[ino] = until_ns
             self._runs.pop(ino, None)
@@ -100,7 +104,8 @@ class DelegationPolicy:
         """Acquires only directories and frequently changed files for a while; the time doubles if this
         recurs. For when other nodes recall file after file, as the consumers of a spool directory do.
         """
-        now, first_ns = self._now(), TAKE_BACKOFF_MS * NS_PER_MS
+        now = self._now()
+        first_ns = TAKE_BACKOFF_MS * NS_PER_MS
         if now >= self._backoff_until_ns:
             recurs = now < self._backoff_until_ns + self._backoff_ns
             self._backoff_ns = min(2 * self._backoff_ns, 8 * first_ns) if recurs else first_ns
@@ -119,7 +124,8 @@ class DelegationPolicy:
         if now < self._paused_until_ns:
             return []
         backs_off = now < self._backoff_until_ns
-        taken, file = list[int](), 0
+        taken = list[int]()
+        file = 0
         for ino in footprint.existing:
             if ino in self._contended:
                 self._count_change(ino)

@@ -48,8 +48,11 @@ class RecallHandler:
     """Serves the requests of other nodes that `recalls.py` names. `recalls` counts the recalls received."""
 
     def __init__(self, volume: VolumePort, delegations: DelegationsPort) -> None:
-        self._volume, self._store, self._delegations = volume, volume.store, delegations
-        self._own, self._policy = delegations.own, delegations.policy
+        self._volume = volume
+        self._store = volume.store
+        self._delegations = delegations
+        self._own = delegations.own
+        self._policy = delegations.policy
         self._reads: dict[int, int] = {}  # inode -> COMMIT requests in a row that found nothing to commit
         self._peers: PeerRequests | None = None
         self.recalls = 0
@@ -100,7 +103,8 @@ class RecallHandler:
         number, inodes = _parse(body)
         if not self._has(number):
             return FAILED
-        delegations, use = self._delegations, self._own.open.get(number)
+        delegations = self._delegations
+        use = self._own.open.get(number)
         if not inodes:
             return await self._in_time(delegations.wait_committed)
         if any(map(delegations.is_under_way, inodes)):

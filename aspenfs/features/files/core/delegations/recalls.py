@@ -41,7 +41,9 @@ class Recalls:
     """
 
     def __init__(self, volume: VolumePort, peers: PeerRequests | None) -> None:
-        self._volume, self._store, self._peers = volume, volume.store, peers
+        self._volume = volume
+        self._store = volume.store
+        self._peers = peers
         self.revocations = 0
         self.on_force: list[Callable[[int], object]] = []  # called with the holder
 
@@ -97,9 +99,11 @@ class Recalls:
 
         It counts polls, not time: a stall of this node or an election must not count against the holder.
         """
-        tasks, key = self._volume.tasks, writers.key_of(grant.holder)
+        tasks = self._volume.tasks
+        key = writers.key_of(grant.holder)
         assert tasks is not None  # a volume in a cluster has tasks
-        writer, silent_ms = self._store.get(key), 0
+        writer = self._store.get(key)
+        silent_ms = 0
         for _ in range(limits.RECALL_WAIT_MS_MAX // _POLL_MS):
             await self._store.barrier()
             if grants.read(self._store, grant.number) is None:

@@ -29,7 +29,9 @@ class QuotaAccounting:
         self, store: Store, monotonic_ns: Callable[[], int], sleep: Callable[[float], Awaitable[None]] | None
     ) -> None:
         """`sleep` takes seconds. Without it, no writer waits for space."""
-        self._store, self._now, self._sleep = store, monotonic_ns, sleep
+        self._store = store
+        self._now = monotonic_ns
+        self._sleep = sleep
         self._queue: deque[tuple[int, Charges]] = deque()  # accepted transactions, with their positions
         self._accepted: dict[int, QuotaAmount] = {}  # the sums of `_queue`
         # Growth by runs, and by transactions that have not returned.
@@ -125,7 +127,8 @@ class QuotaAccounting:
 
     def _exceeded(self, quota: int, wanted: QuotaAmount) -> str:
         """Returns the limit that `wanted` would exceed: "bytes", "inodes", or "" for none."""
-        limits, after = quota_rows.limits_of(self._store, quota) or NOTHING, self.usage(quota).plus(wanted)
+        limits = quota_rows.limits_of(self._store, quota) or NOTHING
+        after = self.usage(quota).plus(wanted)
         if wanted.bytes and 0 < limits.bytes < after.bytes:
             return "bytes"
         return "inodes" if wanted.inodes and 0 < limits.inodes < after.inodes else ""

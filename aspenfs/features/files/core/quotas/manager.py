@@ -41,7 +41,9 @@ class Quotas:
     """Sets, removes and lists the quotas of one volume. Call `walk` after `set` and `remove`."""
 
     def __init__(self, names: Namespace) -> None:
-        self._names, self._volume, self._store = names, names.volume, names.store
+        self._names = names
+        self._volume = names.volume
+        self._store = names.store
         self._last_pending: tuple[bytes, Record] | None = None  # as of the last call of `maintain`
 
     def directories(self) -> list[int]:
@@ -61,7 +63,8 @@ class Quotas:
         await self._store.require_level(levels.QUOTAS)
         retry = Retry("setting a quota: changed by others all the time")
         while retry.attempt():
-            change, before = self._begin(), limits_of(self._store, directory)
+            change = self._begin()
+            before = limits_of(self._store, directory)
             if before is None:
                 await self._refuse_nesting(directory)
                 inode = self._volume.directory(directory)
@@ -128,7 +131,10 @@ class Quotas:
         """Tags the entries of one pending directory. Stops early if its pending row changes, which happens
         when the directory is tagged again.
         """
-        directory, after, count, failures = int.from_bytes(key[3:]), None, _ENTRIES_A_STEP, 0
+        directory = int.from_bytes(key[3:])
+        after = None
+        count = _ENTRIES_A_STEP
+        failures = 0
         while self._store.get(key) == row:
             entries = self._names.entries(directory, after, count)
             change = self._tagging(directory, entries)
@@ -139,19 +145,22 @@ class Quotas:
             # busy writer.
             if not change.then or await change.apply(self._volume, is_maintenance=not failures):
                 after = entries[-1].name if entries else after
-                count, failures = min(2 * count, _ENTRIES_A_STEP), 0
+                count = min(2 * count, _ENTRIES_A_STEP)
+                failures = 0
                 await progress(len(entries))
             elif failures == TXN_ATTEMPTS_MAX:
                 raise errors.Conflict("counting a quota's usage: changed by others all the time")
             else:
-                count, failures = 1, failures + 1
+                count = 1
+                failures = failures + 1
             await self._volume.yield_to_loop()
 
     def _tagging(self, directory: int, entries: Sequence[DirectoryEntry]) -> Transaction:
         """Returns a transaction that gives these entries the directory's tag. It need not compare the
         entries, because an inode's row changes with each of its names.
         """
-        change, volume = Transaction(), self._volume
+        change = Transaction()
+        volume = self._volume
         for ino in dict.fromkeys(entry.ino for entry in entries):
             tags.inherit_tag(volume, change, ino, volume.inode(ino), volume.inode(directory).quota)
         return change

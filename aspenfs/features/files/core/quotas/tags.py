@@ -47,7 +47,8 @@ def on_rename(volume: Volume, change: Transaction, ino: int, parent: int, new_pa
     Raises CrossTree if a directory, or a file with several names, would cross a quota's border; mv(1) then
     copies.
     """
-    inode, above = volume.inode(ino), volume.inode(new_parent)
+    inode = volume.inode(ino)
+    above = volume.inode(new_parent)
     change.compares += same_tag(ino, inode), same_tag(new_parent, above)
     if inode.quota == above.quota and inode.mode >> 12 != DIRECTORY:
         return

@@ -47,7 +47,10 @@ class Trash:
     """Lists, empties and expires the trash of one volume."""
 
     def __init__(self, names: Namespace, orphans: Orphans) -> None:
-        self.names, self.orphans, self._volume, self._store = names, orphans, names.volume, names.store
+        self.names = names
+        self.orphans = orphans
+        self._volume = names.volume
+        self._store = names.store
         self._due_ns = 0  # of the next search for expired items
         self._retention_ns = 0  # at the last search
 
@@ -92,7 +95,8 @@ class Trash:
 
     async def search(self, top: bytes, visit: Callable[[TrashListing], Awaitable[None]]) -> None:
         """Passes the items at and below the path `top` to `visit`, in batches, some of which may be empty."""
-        paths, items = DirectoryPaths(self.names), list[TrashItem]()
+        paths = DirectoryPaths(self.names)
+        items = list[TrashItem]()
         while items := await self.items_after(items):
             found = [(await paths.path(item.parent) + b"/" + item.name, item) for item in items]
             await visit([(path, item) for path, item in found if is_within(path, top)])
@@ -121,14 +125,17 @@ class Trash:
         """
         if self._store.get(layout.PRUNING_PAUSED_KEY):
             return
-        now, retention_ns = self._volume.now(), trash_rows.retention_ns(self._store)
+        now = self._volume.now()
+        retention_ns = trash_rows.retention_ns(self._store)
         if now < self._due_ns and retention_ns == self._retention_ns:
             return
-        due_ns, items = now + min(retention_ns or _LATE_NS, _LATE_NS), list[TrashItem]()
+        due_ns = now + min(retention_ns or _LATE_NS, _LATE_NS)
+        items = list[TrashItem]()
         while items := await self.items_after(items):
             await self.delete_items([item for item in items if item.expires_ns <= now])
             due_ns = min([due_ns, *(_overdue_ns(item) for item in items if item.expires_ns > now)])
-        self._due_ns, self._retention_ns = due_ns, retention_ns
+        self._due_ns = due_ns
+        self._retention_ns = retention_ns
 
     async def items_after(self, items: Sequence[TrashItem]) -> list[TrashItem]:
         """Returns the batch of items that follows `items`, or the first batch if `items` is empty."""

@@ -74,9 +74,11 @@ def unpack(key: bytes, row: Record) -> TrashItem:
     expires_ns, is_replaced, number = _VALUE.unpack_from(row.value)
     end = _VALUE.size + layout.INODE.size
     if directory_row := row.value[_VALUE.size : end]:
-        restored_as, remover = number, int.from_bytes(row.value[end : end + _REMOVER.size], "little")
+        restored_as = number
+        remover = int.from_bytes(row.value[end : end + _REMOVER.size], "little")
     else:
-        restored_as, remover = 0, number
+        restored_as = 0
+        remover = number
     return TrashItem._make(
         (*head, expires_ns, is_replaced, restored_as, directory_row, Remover.unpack(remover))
     )

@@ -67,7 +67,8 @@ def run(
     """Imports the repository at `address`, and prints the result. `options` are those of `create`."""
     progress = ProgressReporter(quiet=False)
     with failures(), settings.client(timeout_s=LONG_S) as client:
-        converter, source = Converter(_people(people)), Source(address, token_file, progress.say)
+        converter = Converter(_people(people))
+        source = Source(address, token_file, progress.say)
         name = name or source.name
         job = _Import(client, source, converter, progress, name, path_of(settings, name), prune=prune)
         try:
@@ -114,10 +115,16 @@ class _Import:
         *,
         prune: bool = False,
     ) -> None:
-        self._client, self._source, self._converter, self._progress = client, source, converter, progress
-        self._name, self.path, self._prunes = name, path, prune
+        self._client = client
+        self._source = source
+        self._converter = converter
+        self._progress = progress
+        self._name = name
+        self.path = path
+        self._prunes = prune
         self._removed = Counter[str]()
-        self._notes, self._changes = converter.notes, converter.changes
+        self._notes = converter.notes
+        self._changes = converter.changes
         self._counts = Counter[str]()
         self._refs: Mapping[bytes, bytes] = {}
         self._heads: Mapping[int, str] = {}  # of the pull requests
@@ -125,10 +132,13 @@ class _Import:
         self._settings: dict[str, Any] = {}  # the source's, as those of `create`
         self._unfinished: set[int] = set()  # items with a loss that only reading them again reports again
         self._review_counts: dict[int, CommentCounts] = {}  # of the pull requests that this run has read
-        self._losses, self.comparison, self._summary = Losses(), Comparison(), ""
+        self._losses = Losses()
+        self.comparison = Comparison()
+        self._summary = ""
 
     def run(self, options: Mapping[str, Any], *, existing: bool) -> None:
-        source, progress = self._source, self._progress
+        source = self._source
+        progress = self._progress
         with progress:
             about = source.get()
             issues, comments = self._lists(about)
@@ -229,7 +239,8 @@ class _Import:
         Only a new repository takes the source's settings and `options`. The daemon then records the source,
         and returns what earlier runs have stored: the stamps, and the names that they gave to people.
         """
-        defaults, is_hidden = self._settings, not self._source.is_public(about)
+        defaults = self._settings
+        is_hidden = not self._source.is_public(about)
         defaults["description"] = line(about.get("description"), DESCRIPTION_CHARS_MAX)
         defaults["readers"] = [] if is_hidden else ["*"]
         if head is not None:
@@ -264,14 +275,16 @@ class _Import:
         if options and not is_new:
             self._changes["the repository keeps its settings; `aspen forge set` changes them"] = None
         stamps = {number: stamp for page in answer.items for number, stamp in page}
-        people, former = self._converter.people, answer.result["former_people"]
+        people = self._converter.people
+        former = answer.result["former_people"]
         if stamps and (late := ", ".join(login for login in people if people[login] != former.get(login))):
             self._changes[f"--user is new for {late}: what was imported before keeps its author"] = None
         people.update(former | people)
         return stamps
 
     def _git(self, *arguments: str, ids: Sequence[str] = (), quiet: bool = True) -> bytes | None:
-        stdin, environment = "".join(f"{one}\n" for one in ids).encode(), self._source.git_environment
+        stdin = "".join(f"{one}\n" for one in ids).encode()
+        environment = self._source.git_environment
         return run_git(
             self.path, "--git-dir=.", *arguments, stdin=stdin, environment=environment, quiet=quiet
         )
@@ -338,7 +351,8 @@ class _Import:
 
     def _settle_comments(self, number: int, entries: Sequence[SourceEntry], *, is_all_shown: bool) -> bool:
         """Names or removes an item's comments that Gitea no longer lists. Returns whether any stay."""
-        keys, prune = [one.key for one in entries], self._prunes and is_all_shown
+        keys = [one.key for one in entries]
+        prune = self._prunes and is_all_shown
         result = self._call("deleted", number=number, keys=keys, prune=prune).result
         self._removed["comments"] += result["changed"]
         if stay := ", ".join(map(str, result["comments"])):
@@ -359,7 +373,9 @@ class _Import:
     def _compare(
         self, about: Json, issues: Mapping[int, Json], comments: Mapping[int, Sequence[Json]]
     ) -> None:
-        source, found, numbers = self._source, self.comparison, sorted(issues)
+        source = self._source
+        found = self.comparison
+        numbers = sorted(issues)
         theirs = remotes.read_listing(self._list_refs(source.address)).refs
         found.refs(remotes.read_listing(self._list_refs(self.path)).refs, theirs)
         found.lists(source, (about, source.get()), issues)
@@ -370,7 +386,8 @@ class _Import:
             ]
             counts = self._call("stored", items=batch).result["counts"]
             for (number, keys), stored in zip(batch, counts, strict=True):
-                listed, is_named = len(comments[number]), number in self._unfinished
+                listed = len(comments[number])
+                is_named = number in self._unfinished
                 found.item(issues[number], listed, len(keys), stored, is_named=is_named)
         for number, reviewed in self._review_counts.items():
             found.comments("review comments", number, reviewed, is_named=number in self._unfinished)
@@ -395,7 +412,8 @@ class _Import:
 
     def _compare_settings(self) -> str:
         """Notes the settings that differ. Returns who may read on either side."""
-        ours, theirs = self._client.call("forge.show", name=self._name).result, self._settings
+        ours = self._client.call("forge.show", name=self._name).result
+        theirs = self._settings
         self._notes += (
             f"the {_SETTINGS[name]} {theirs[name]!r}: it is {ours[name]!r} here; see `aspen forge set`"
             for name in ("branch", "description")
@@ -517,7 +535,8 @@ class _Import:
         if (user := merge.get("merged_by")) is None:  # only the timeline says who has closed it
             timeline = self._source.timeline(issue["number"], since=ended)
             user = next((one.get("user") for one in timeline if one["type"] in ("close", "merge_pull")), None)
-        state, commit = items.MERGED if merge else items.CLOSED, commit_id(merge.get("merge_commit_sha"))
+        state = items.MERGED if merge else items.CLOSED
+        commit = commit_id(merge.get("merge_commit_sha"))
         return SourceEntry("state", self._converter.person(user), time_ns(ended), state=state, commit=commit)
 
     def _patch(
@@ -528,7 +547,9 @@ class _Import:
         Its versions are the commits that reviews name, as far as they can still be fetched, and then its
         head. The first one gets the time at which it was opened. Without a head it becomes an issue.
         """
-        number, source, converter = item.number, self._source, self._converter
+        number = item.number
+        source = self._source
+        converter = self._converter
         reviews = _submitted(listed)
         head = self._heads.get(number) or self._present(commit_id(pull["head"].get("sha")))
         bases = (commit_id(pull.get("merge_base")), commit_id(pull["base"].get("sha")), head)

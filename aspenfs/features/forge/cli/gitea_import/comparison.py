@@ -34,7 +34,8 @@ class Comparison:
     """`notes` names differences. `missing` names what should have arrived, and makes the import fail."""
 
     def __init__(self) -> None:
-        self._here, self._there = Counter[str](), Counter[str]()
+        self._here = Counter[str]()
+        self._there = Counter[str]()
         self.notes: list[str] = []
         self.missing: list[str] = []
 

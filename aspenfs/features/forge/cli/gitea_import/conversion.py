@@ -51,7 +51,8 @@ def _clean(text: str | None) -> str:
 
 def _parts(text: str | None) -> list[str]:
     """Splits a text into parts within the tracker's limit, after a line where it can."""
-    rest, parts = _clean(text).encode(), []
+    rest = _clean(text).encode()
+    parts = []
     while len(rest) > TEXT_BYTES_MAX:
         end = rest.rfind(b"\n", TEXT_BYTES_MAX // 2, TEXT_BYTES_MAX) + 1 or TEXT_BYTES_MAX
         parts.append(rest[:end].decode(errors="ignore"))
@@ -66,7 +67,8 @@ class Converter:
     """
 
     def __init__(self, people: Mapping[str, str]) -> None:
-        self.people, self.seen = dict(people), set[str]()
+        self.people = dict(people)
+        self.seen = set[str]()
         self.notes: list[str] = []
         self.changes: dict[str, None] = {}
 
@@ -79,7 +81,9 @@ class Converter:
 
     def item(self, issue: Json) -> tuple[SourceItem, list[SourceEntry]]:
         """Returns an issue, or the same fields of a pull request, and the comments that continue its body."""
-        number, whole, body = issue["number"], line(issue["title"], TEXT_BYTES_MAX), issue.get("body") or ""
+        number = issue["number"]
+        whole = line(issue["title"], TEXT_BYTES_MAX)
+        body = issue.get("body") or ""
         title = line(whole, TITLE_CHARS_MAX) or "(no title)"
         if len(whole) > TITLE_CHARS_MAX:
             body = f"{whole}\n\n{body}"
@@ -90,7 +94,8 @@ class Converter:
         }
         assignees = [self.person(one) for one in issue.get("assignees") or ()]
         author = self.person(issue.get("user"), issue.get("original_author"))
-        created_ns, updated_ns = time_ns(issue["created_at"]), time_ns(issue["updated_at"])
+        created_ns = time_ns(issue["created_at"])
+        updated_ns = time_ns(issue["updated_at"])
         first, *rest = self._split(number, SourceEntry("body", author, created_ns, body))
         names = self._first(number, "labels", [*labels.values()]), self._first(number, "assignees", assignees)
         return SourceItem(number, title, first.text, author, created_ns, updated_ns, *names), rest
@@ -112,7 +117,8 @@ class Converter:
 
     def _comment(self, comment: Json) -> SourceEntry:
         author = self.person(comment.get("user"), comment.get("original_author"))
-        created_ns, updated_ns = time_ns(comment["created_at"]), time_ns(comment.get("updated_at"))
+        created_ns = time_ns(comment["created_at"])
+        updated_ns = time_ns(comment.get("updated_at"))
         edited_ns = updated_ns if updated_ns > created_ns else 0
         return SourceEntry(comment_key(comment), author, created_ns, comment.get("body") or "", edited_ns)
 
@@ -122,8 +128,10 @@ class Converter:
     def review(self, number: int, review: Json, head: str) -> list[SourceEntry]:
         """Returns the verdict and the text of a review, without its comments on lines."""
         commit = commit_id(review.get("commit_id")) or head
-        verdict, text = _VERDICTS.get(review["state"], "") if commit else "", review.get("body") or ""
-        author, created_ns = self.person(review.get("user")), time_ns(review["submitted_at"])
+        verdict = _VERDICTS.get(review["state"], "") if commit else ""
+        text = review.get("body") or ""
+        author = self.person(review.get("user"))
+        created_ns = time_ns(review["submitted_at"])
         entry = SourceEntry(review_key(review), author, created_ns, text, verdict=verdict, commit=commit)
         return list(self._split(number, entry)) if verdict or text else []
 
@@ -146,7 +154,8 @@ class Converter:
             comments, key=lambda pair: (time_ns(pair[0]["created_at"]), pair[0]["id"])
         ):
             side = items.NEW if comment.get("position") else items.OLD
-            path, place = _clean(comment["path"]), comment.get("position") or comment.get("original_position")
+            path = _clean(comment["path"])
+            place = comment.get("position") or comment.get("original_position")
             context = _context(comment.get("diff_hunk"), side)
             # Gitea also counts it as an update when a push makes the comment outdated.
             entry = self._comment(comment)._replace(edited_ns=0)

@@ -63,9 +63,13 @@ class Source:
             raise click.UsageError("--gitea takes an address such as https://git.example.org/team/app")
         if url.auth:
             raise click.UsageError(f"give the token by --token-file or ${TOKEN_VARIABLE}, not in the address")
-        origin, root = f"{url.scheme}://{url.netloc}", "".join(f"/{part}" for part in prefix if part)
-        self.name, self.address = name, f"{origin}{root}/{owner}/{name}.git"
-        self._api, self._repository, self._waiting = f"{root}/api/v1", f"/repos/{owner}/{name}", waiting
+        origin = f"{url.scheme}://{url.netloc}"
+        root = "".join(f"/{part}" for part in prefix if part)
+        self.name = name
+        self.address = f"{origin}{root}/{owner}/{name}.git"
+        self._api = f"{root}/api/v1"
+        self._repository = f"/repos/{owner}/{name}"
+        self._waiting = waiting
         self._root = origin + root
         user, self._secret = _credentials(self.address, token_file)
         self._basic = base64.b64encode(os.fsencode(f"{user}:{self._secret}")).decode()
@@ -205,7 +209,8 @@ def _credentials(address: str, token_file: str | None) -> tuple[str, str]:
     that comes with a token.
     """
     if token_file is None and not os.environ.get(TOKEN_VARIABLE, "").strip():
-        asked, never_prompt = os.fsencode(f"url={address}\n\n"), {"GIT_TERMINAL_PROMPT": "0"}
+        asked = os.fsencode(f"url={address}\n\n")
+        never_prompt = {"GIT_TERMINAL_PROMPT": "0"}
         lines = run_git("/", "credential", "fill", stdin=asked, environment=never_prompt, quiet=True) or b""
         found = dict(os.fsdecode(line).partition("=")[::2] for line in lines.splitlines())
         return found.get("username", ""), found.get("password", "")

@@ -48,12 +48,14 @@ def config_for_paths(home: bytes) -> bytes:
 
 def groups(wanted: Iterable[Pointer]) -> Iterator[list[Pointer]]:
     """Yields the pointers in groups to copy at once, without those whose objects are too large to store."""
-    group, size = list[Pointer](), 0
+    group = list[Pointer]()
+    size = 0
     for pointer in wanted:
         if pointer.size <= OBJECT_BYTES_MAX:
             if group and (size + pointer.size > GROUP_BYTES_MAX or len(group) == GROUP_OBJECTS_MAX):
                 yield group
-                group, size = [], 0
+                group = []
+                size = 0
             group.append(pointer)
             size += pointer.size
     if group:

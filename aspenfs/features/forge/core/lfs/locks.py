@@ -53,7 +53,9 @@ async def lock(repository: Repository, path: object, who: Principal, now_ns: int
     if not isinstance(path, str) or not 0 < len(path) <= PATH_CHARS_MAX or CONTROLS.search(path):
         raise errors.InvalidArgument(f"path: must be one line of 1 to {PATH_CHARS_MAX} characters")
     check_owner(repository, who)
-    store, key, new = repository.store, _key(repository, _hash(path)), LfsLock(path, who.name, now_ns)
+    store = repository.store
+    key = _key(repository, _hash(path))
+    new = LfsLock(path, who.name, now_ns)
     await store.require_level(levels.LFS)
     retry = retry_of("the lock")
     while retry.attempt():

@@ -68,7 +68,9 @@ class LfsObjects:
     """The LFS objects of the repository `identity`. Methods take an oid in hex, and check no access."""
 
     def __init__(self, store: Store, chunks: RefcountedChunks, identity: bytes) -> None:
-        self.store, self.chunks, self.id = store, chunks, identity
+        self.store = store
+        self.chunks = chunks
+        self.id = identity
 
     def key(self, oid: str) -> bytes:
         return rows.LFS_OBJECT + self.id + bytes.fromhex(oid)
@@ -121,15 +123,14 @@ class LfsObjects:
 
     async def mark(self, oid: str, stored: LfsObject, unneeded_ns: int) -> bool:
         """Sets `unneeded_ns`. Returns False if the row is not `stored` any more."""
-        same, row = (
-            compare_value(self.key(oid), EQUAL, stored.pack()),
-            stored._replace(unneeded_ns=unneeded_ns),
-        )
+        same = compare_value(self.key(oid), EQUAL, stored.pack())
+        row = stored._replace(unneeded_ns=unneeded_ns)
         return (await self.store.txn([same], [put(self.key(oid), row.pack())])).succeeded
 
     async def remove(self, oid: str, stored: LfsObject) -> bool:
         """Removes an object. Returns False if the row is not `stored` any more."""
-        same, upload = compare_value(self.key(oid), EQUAL, stored.pack()), self.upload_key(stored.upload)
+        same = compare_value(self.key(oid), EQUAL, stored.pack())
+        upload = self.upload_key(stored.upload)
         if not (await self.store.txn([same], [delete(self.key(oid)), put(upload, _ENDED)])).succeeded:
             return False
         await self.remove_upload(stored.upload)
@@ -173,7 +174,9 @@ class LfsUpload:
     """
 
     def __init__(self, objects: LfsObjects, upload: bytes, alive: Callable[[], Compare]) -> None:
-        self._objects, self._upload, self._alive = objects, upload, alive
+        self._objects = objects
+        self._upload = upload
+        self._alive = alive
         self._key = objects.upload_key(upload)
         self._own = absent(self._key)
         self._digests: list[bytes] = []
@@ -190,14 +193,16 @@ class LfsUpload:
 
     async def publish(self, pointer: Pointer, now_ns: int) -> None:
         """Makes the object visible, unless another upload was faster. Raises like `add`."""
-        key, row = self._objects.key(pointer.oid), LfsObject(self._upload, pointer.size, now_ns)
+        key = self._objects.key(pointer.oid)
+        row = LfsObject(self._upload, pointer.size, now_ns)
         if not await self._commit([absent(key)], [put(key, row.pack()), delete(self._key)]):
             await self._objects.store.barrier()
             if await self._objects.rely_on(pointer.oid) is None:
                 raise _interrupted()
 
     async def _commit(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> bool:
-        objects, digests = self._objects, self._digests
+        objects = self._objects
+        digests = self._digests
         part = [put(part_key(objects.id, self._upload, self._parts), b"".join(digests))] if digests else []
         result = await objects.chunks.txn(
             [self._alive(), self._own, *compares], [*part, *operations], rows.refcount_changes(digests, 1)
@@ -216,11 +221,15 @@ class LfsReader:
     """Reads an object's content. It implements `GitObjectReader`."""
 
     def __init__(self, objects: LfsObjects, stored: LfsObject) -> None:
-        self._objects, self.stored, self.size = objects, stored, stored.size
+        self._objects = objects
+        self.stored = stored
+        self.size = stored.size
 
     async def read(self, offset: int, size: int) -> bytes:
         """Returns `size` bytes from `offset`, or fewer at the end. Raises Stale if the object was removed."""
-        end, chunks, pieces = min(offset + size, self.size), self._objects.chunks, []
+        end = min(offset + size, self.size)
+        chunks = self._objects.chunks
+        pieces = []
         while offset < end:
             number, start = divmod(offset, CHUNK_BYTES_MAX)
             part, at = divmod(number, PART_CHUNKS)

@@ -41,7 +41,8 @@ def has_pruned(event: Event) -> bool:
 
 class GcCoordinator:
     def __init__(self, store: Store, repository: bytes) -> None:
-        self._store, self._key = store, rows.COLLECTION + repository
+        self._store = store
+        self._key = rows.COLLECTION + repository
         self._alive = exists(rows.SETTINGS + repository)
 
     def read(self) -> tuple[GcState, Compare]:
@@ -77,7 +78,8 @@ class GcRun:
     """One run of repacking or garbage collection. Its methods raise Conflict once a later run has started."""
 
     def __init__(self, collection: GcCoordinator, number: int) -> None:
-        self._collection, self._number = collection, number
+        self._collection = collection
+        self._number = number
 
     def read(self) -> tuple[GcState, Compare]:
         state, same = self._collection.read()

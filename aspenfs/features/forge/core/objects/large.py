@@ -36,7 +36,9 @@ class SeekableZlibStream:
     """Random access to the `size` inflated bytes of the zlib stream that starts at `offset`."""
 
     def __init__(self, content: StoredBytes, offset: int, size: int, yield_to_loop: YieldToLoop) -> None:
-        self._content, self.size, self._yield_to_loop = content, size, yield_to_loop
+        self._content = content
+        self.size = size
+        self._yield_to_loop = yield_to_loop
         self._states = [(zlib.decompressobj(), offset)]
         self._key = object()
 
@@ -55,7 +57,9 @@ class SeekableZlibStream:
         if _blocks.get((self._key, number)) is not None:
             return  # another reader was faster
         saved, offset = self._states[number]
-        state, pieces, left = saved.copy(), [], min(BLOCK_BYTES, self.size - number * BLOCK_BYTES)
+        state = saved.copy()
+        pieces = []
+        left = min(BLOCK_BYTES, self.size - number * BLOCK_BYTES)
         while left:
             data = await self._content.read(offset, _INPUT_BYTES)
             try:
@@ -80,7 +84,9 @@ class SeekableZlibStream:
                 if not piece:
                     raise corrupt_pack_error(self._states[0][1], "a delta points beyond the end of its base")
                 result[place : place + len(piece)] = piece
-                offset, size, place = offset + len(piece), size - len(piece), place + len(piece)
+                offset = offset + len(piece)
+                size = size - len(piece)
+                place = place + len(piece)
             if not count % _STEP:
                 await self._yield_to_loop()
 
@@ -106,20 +112,27 @@ async def read_delta(
     stream: SeekableZlibStream, instructions_max: int, yield_to_loop: YieldToLoop
 ) -> DeltaInstructions:
     """Parses the instructions of a delta. Raises TooLarge if there are more than `instructions_max`."""
-    starts, sources = array("i", [0]), array("i")
+    starts = array("i", [0])
+    sources = array("i")
     offset = delta_sizes(await stream.read(0, 20))[2]
     while offset < stream.size:
-        data, at = await stream.read(offset, 8 * _STEP + 8), 0
+        data = await stream.read(offset, 8 * _STEP + 8)
+        at = 0
         while at < min(len(data), 8 * _STEP):
-            code, at = data[at], at + 1
+            code = data[at]
+            at = at + 1
             if code & 0x80:
                 fields = 0  # four bytes of offset, three of size
                 for bit in range(7):
                     if code >> bit & 1:
-                        fields, at = fields | data[at] << 8 * bit, at + 1
-                source, size = fields & 0xFFFFFFFF, fields >> 32 or 0x10000
+                        fields = fields | data[at] << 8 * bit
+                        at = at + 1
+                source = fields & 0xFFFFFFFF
+                size = fields >> 32 or 0x10000
             else:
-                source, size, at = ~(offset + at), code, at + code
+                source = ~(offset + at)
+                size = code
+                at = at + code
             sources.append(source)
             starts.append(starts[-1] + size)
         offset += at
@@ -141,7 +154,10 @@ class LargeObjectReader:
         deltas: Sequence[DeltaInstructions],
         yield_to_loop: YieldToLoop,
     ) -> None:
-        self._base, self._start, self._deltas, self._yield_to_loop = base, start, deltas, yield_to_loop
+        self._base = base
+        self._start = start
+        self._deltas = deltas
+        self._yield_to_loop = yield_to_loop
         self.size = deltas[0].starts[-1] if deltas else base.size - start
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -163,13 +179,17 @@ class LargeObjectReader:
         for offset, size, place in parts:
             number = bisect_right(delta.starts, offset) - 1
             while size:
-                source, into = delta.sources[number], offset - delta.starts[number]
+                source = delta.sources[number]
+                into = offset - delta.starts[number]
                 length = min(size, delta.starts[number + 1] - offset)
                 if source < 0:
                     inserted.append(CopyRange(~source + into, length, place))
                 else:
                     copied.append(CopyRange(source + into, length, place))
-                offset, size, place, number = offset + length, size - length, place + length, number + 1
+                offset = offset + length
+                size = size - length
+                place = place + length
+                number = number + 1
                 if not (len(inserted) + len(copied)) % _STEP:
                     await self._yield_to_loop()
         return inserted, copied

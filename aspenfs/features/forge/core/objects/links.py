@@ -10,7 +10,8 @@ from aspenfs.features.forge.core.objects.pack_format import BLOB, TREE, GitObjec
 
 _ENTRY: Final = re.compile(rb"([0-7]+) [^\0]*\0(.{20})", re.DOTALL)
 _HEADER: Final = re.compile(rb"(?:tree|parent|object) ([0-9a-fA-F]{40})\n")
-_KIND, _SUBMODULE = 0o170000, 0o160000
+_KIND = 0o170000
+_SUBMODULE = 0o160000
 
 
 def links_of(found: GitObject) -> list[bytes]:
@@ -18,7 +19,8 @@ def links_of(found: GitObject) -> list[bytes]:
 
     Submodule commits are left out, because they belong to another repository.
     """
-    links, at = [], 0
+    links = []
+    at = 0
     if found.type == TREE:
         while entry := _ENTRY.match(found.content, at):
             if int(entry[1], 8) & _KIND != _SUBMODULE:
@@ -33,7 +35,8 @@ def links_of(found: GitObject) -> list[bytes]:
 
 def links_out_of(objects: Iterable[GitObject]) -> set[bytes]:
     """Returns the ids that these objects refer to, without the ids of the objects themselves."""
-    names, links = set(), set()
+    names = set()
+    links = set()
     for found in objects:
         names.add(name_of(found))
         links.update(links_of(found))

@@ -46,7 +46,8 @@ class GitObjectReader(Protocol):
 
 class InMemoryObjectReader:
     def __init__(self, content: bytes) -> None:
-        self._content, self.size = content, len(content)
+        self._content = content
+        self.size = len(content)
 
     async def read(self, offset: int, size: int) -> bytes:
         return self._content[offset : offset + size]
@@ -79,7 +80,8 @@ class GitObjectLocation(NamedTuple):
         return delta_sizes(await inflate_start(self.content, self.offset + entry.length, 20))[1]
 
     async def open(self) -> GitObjectReader:
-        repository, content = self.repository, self.content
+        repository = self.repository
+        content = self.content
         if self.pack is not None:
             try:
                 found = await read_packed(
@@ -98,7 +100,8 @@ class GitObjectLocation(NamedTuple):
         return _in_use.get(key) or _in_use.setdefault(key, await self._large())
 
     async def _large(self) -> LargeObjectReader:
-        content, yield_to_loop = self.content, self.repository.chunks.yield_to_loop
+        content = self.content
+        yield_to_loop = self.repository.chunks.yield_to_loop
         if self.pack is None:
             head = await self._loose_head()
             stream = SeekableZlibStream(content, 0, head.length + head.size, yield_to_loop)

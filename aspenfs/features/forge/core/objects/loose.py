@@ -22,8 +22,11 @@ def verify(source: ByteSource, name: bytes) -> None:
     def refuse(cause: str) -> errors.Corrupt:
         return errors.Corrupt(f"object {name.decode()}", 0, cause, "nothing was stored; write it again")
 
-    inflate, digest = zlib.decompressobj(), hashlib.sha1(usedforsecurity=False)
-    head, expected, seen = b"", -1, 0
+    inflate = zlib.decompressobj()
+    digest = hashlib.sha1(usedforsecurity=False)
+    head = b""
+    expected = -1
+    seen = 0
     offset = 0
     try:
         while not inflate.eof:

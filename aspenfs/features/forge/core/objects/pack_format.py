@@ -15,7 +15,12 @@ from aspenfs.features.forge.core.objects.storage import StoredBytes
 from aspenfs.limits import KIB, MIB
 from aspenfs.lru import Lru
 
-COMMIT, TREE, BLOB, TAG, OFS_DELTA, REF_DELTA = 1, 2, 3, 4, 6, 7
+COMMIT = 1
+TREE = 2
+BLOB = 3
+TAG = 4
+OFS_DELTA = 6
+REF_DELTA = 7
 TYPE_NAMES: Final = {COMMIT: b"commit", TREE: b"tree", BLOB: b"blob", TAG: b"tag"}
 TYPES: Final = {name: number for number, name in TYPE_NAMES.items()}
 _INDEX_MAGIC: Final = b"\xfftOc\x00\x00\x00\x02"
@@ -51,7 +56,8 @@ class PackIndex:
 
     def find(self, name: bytes) -> int | None:
         """Returns the position of a 20-byte object id in the index, or None."""
-        data, first = self.data, name[0]
+        data = self.data
+        first = name[0]
         low = int.from_bytes(data[4 + first * 4 : 8 + first * 4], "big") if first else 0
         high = int.from_bytes(data[8 + first * 4 : 12 + first * 4], "big")
         while low < high:
@@ -72,7 +78,9 @@ class PackIndex:
     def starting(self, prefix: bytes, limit: int) -> list[bytes]:
         """Returns up to `limit` object ids that begin with the hex digits `prefix`."""
         wanted = prefix + b"0" * (40 - len(prefix))
-        low, high, start = 0, self.total, bytes.fromhex(wanted.decode())
+        low = 0
+        high = self.total
+        start = bytes.fromhex(wanted.decode())
         while low < high:
             middle = (low + high) // 2
             low, high = (middle + 1, high) if self.name(middle) < start else (low, middle)
@@ -106,28 +114,37 @@ class PackEntry(NamedTuple):
 def read_entry(data: bytes) -> PackEntry:
     """Parses the header of a pack entry from its first bytes; 40 bytes are always enough."""
     byte = data[0]
-    kind, size, shift, at = byte >> 4 & 7, byte & 15, 4, 1
+    kind = byte >> 4 & 7
+    size = byte & 15
+    shift = 4
+    at = 1
     while byte & 0x80:
         byte = data[at]
         size |= (byte & 0x7F) << shift
-        shift, at = shift + 7, at + 1
+        shift = shift + 7
+        at = at + 1
     base: int | bytes = 0
     if kind == OFS_DELTA:
         byte = data[at]
-        distance, at = byte & 0x7F, at + 1
+        distance = byte & 0x7F
+        at = at + 1
         while byte & 0x80:
             byte = data[at]
-            distance, at = (distance + 1 << 7) | byte & 0x7F, at + 1
+            distance = (distance + 1 << 7) | byte & 0x7F
+            at = at + 1
         base = distance
     elif kind == REF_DELTA:
-        base, at = data[at : at + 20], at + 20
+        base = data[at : at + 20]
+        at = at + 20
     return PackEntry(kind, size, base, at)
 
 
 async def inflate(content: StoredBytes, offset: int, size: int) -> bytes:
     """Inflates the zlib stream at `offset`. Raises Corrupt unless it yields exactly `size` bytes."""
     _check_size(size, OBJECT_BYTES_MAX)
-    stream, pieces, left = zlib.decompressobj(), [], size
+    stream = zlib.decompressobj()
+    pieces = []
+    left = size
     step = min(size + 64, 64 * _READ_BYTES)
     try:
         while not stream.eof:
@@ -151,7 +168,8 @@ async def inflate_start(content: StoredBytes, offset: int, size: int) -> bytes:
     """Inflates up to `size` bytes from the start of the zlib stream at `offset`. Raises Corrupt if
     damaged.
     """
-    stream, found = zlib.decompressobj(), b""
+    stream = zlib.decompressobj()
+    found = b""
     try:
         while len(found) < size and not stream.eof and (data := await content.read(offset, 512)):
             found += stream.decompress(data, size - len(found))
@@ -163,9 +181,12 @@ async def inflate_start(content: StoredBytes, offset: int, size: int) -> bytes:
 
 def delta_sizes(delta: bytes) -> tuple[int, int, int]:
     """Parses the first 20 bytes of a delta into (base size, result size, offset of the instructions)."""
-    sizes, size, shift = [], 0, 0
+    sizes = []
+    size = 0
+    shift = 0
     for at, byte in enumerate(delta[:20], 1):
-        size, shift = size | (byte & 0x7F) << shift, shift + 7
+        size = size | (byte & 0x7F) << shift
+        shift = shift + 7
         if not byte & 0x80:
             sizes.append(size)
             size = shift = 0

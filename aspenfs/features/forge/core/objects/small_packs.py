@@ -52,7 +52,8 @@ class _RawEntry(NamedTuple):
 
 def unpack(pack: bytes) -> list[UnpackedObject] | None:
     """Returns all objects of a pack, sorted by id, or None unless the pack is small and valid."""
-    body, count = pack[:-OBJECT_BYTES], int.from_bytes(pack[len(_MAGIC) : HEADER_BYTES], "big")
+    body = pack[:-OBJECT_BYTES]
+    count = int.from_bytes(pack[len(_MAGIC) : HEADER_BYTES], "big")
     if not body.startswith(_MAGIC) or count > OBJECTS_MAX or _sha1(body) != pack[-OBJECT_BYTES:]:
         return None
     try:
@@ -83,31 +84,39 @@ def delta_result_size(delta: bytes) -> int:
     for _ in ("base", "result"):
         stated = 0
         for shift in range(0, 35, 7):
-            stated, at = stated | (delta[at] & 0x7F) << shift, at + 1
+            stated = stated | (delta[at] & 0x7F) << shift
+            at = at + 1
             if not delta[at - 1] & 0x80:
                 break
         else:
             raise ValueError("a delta states a size beyond all bounds")
     made = 0
     while at < len(delta):
-        command, at = delta[at], at + 1
+        command = delta[at]
+        at = at + 1
         if command & 0x80:
-            at, size = at + (command & 0x0F).bit_count(), 0
+            at = at + (command & 0x0F).bit_count()
+            size = 0
             for byte in range(3):
                 if command & 0x10 << byte:
-                    size, at = size | delta[at] << 8 * byte, at + 1
+                    size = size | delta[at] << 8 * byte
+                    at = at + 1
             made += size or 0x10000
         else:
-            made, at = made + command, at + command
+            made = made + command
+            at = at + command
     if made != stated or at != len(delta) or at < _DELTA_BYTES_MIN:
         raise ValueError("a delta does not make the size that it states")
     return made
 
 
 def _inflate(body: bytes, count: int) -> list[_RawEntry]:
-    found, offset, room = [], HEADER_BYTES, INFLATED_BYTES_MAX
+    found = []
+    offset = HEADER_BYTES
+    room = INFLATED_BYTES_MAX
     for _ in range(count):
-        entry, stream = read_entry(body[offset : offset + ENTRY_HEAD_BYTES]), zlib.decompressobj()
+        entry = read_entry(body[offset : offset + ENTRY_HEAD_BYTES])
+        stream = zlib.decompressobj()
         is_delta = entry.type in (OFS_DELTA, REF_DELTA)
         room -= entry.size * (32 if is_delta else 1)  # deltas are read byte by byte
         if room < 0 or entry.length > (OBJECT_BYTES + 3 if entry.type == REF_DELTA else 6):
@@ -129,7 +138,8 @@ def _resolve(entries: list[_RawEntry]) -> list[UnpackedObject]:
     deltas: dict[int | bytes, list[_RawEntry]] = {}  # by the offset or name of their base
     ready = []
     for raw in entries:
-        kind, base = raw.entry.type, raw.entry.base
+        kind = raw.entry.type
+        base = raw.entry.base
         if kind in TYPE_NAMES:
             ready.append((raw, GitObject(kind, raw.data)))
         elif kind in (OFS_DELTA, REF_DELTA):

@@ -50,7 +50,10 @@ class GitObjectStore:
     """
 
     def __init__(self, store: Store, chunks: RefcountedChunks, repository: bytes, spare: Compare) -> None:
-        self._store, self._chunks, self._id, self._spare = store, chunks, repository, spare
+        self._store = store
+        self._chunks = chunks
+        self._id = repository
+        self._spare = spare
 
     def find(self, kind: bytes, name: bytes) -> StorageRecord | None:
         record = self._store.get(kind + self._id + name)
@@ -128,11 +131,15 @@ class GitObjectStore:
         key = kind + self._id + name
         retry = Retry(_overtaken(name), ATTEMPTS, error=errors.Stale)
         while retry.attempt():
-            found, compares = self.find(kind, name), [self._spare, self._same(key)]
+            found = self.find(kind, name)
+            compares = [self._spare, self._same(key)]
             if found is not None:
-                row, named = replace(found, created_ns=max(found.created_ns, now_ns), retired_ns=0), {}
+                row = replace(found, created_ns=max(found.created_ns, now_ns), retired_ns=0)
+                named = {}
             elif new is not None:
-                row, named, compares = new, refcount_changes(new.digests, 1), compares + owned
+                row = new
+                named = refcount_changes(new.digests, 1)
+                compares = compares + owned
             else:
                 return False
             if guard is not None:
@@ -144,7 +151,8 @@ class GitObjectStore:
         self, name: bytes, number: int, digests: Sequence[bytes], owned: list[Compare], now_ns: int
     ) -> list[Compare]:
         """Writes one part row of chunk digests. Returns the ownership compares for the next transaction."""
-        key, compares = part_key(self._id, name, number), [self._spare, *self._unpublished(name), *owned]
+        key = part_key(self._id, name, number)
+        compares = [self._spare, *self._unpublished(name), *owned]
         await self._drop(key, *compares)  # of an interrupted attempt
         row = put(key, now_ns.to_bytes(rows.TIME_BYTES, "big") + b"".join(digests))
         result = await self._chunks.txn([*compares, absent(key)], [row], refcount_changes(digests, 1))
@@ -171,7 +179,8 @@ class GitObjectStore:
         object that is stored in chunks becomes a retired pack without an index, which keeps the chunks for
         its readers.
         """
-        compares, operations = [], []
+        compares = []
+        operations = []
         for name, stored in items.items():
             kind = rows.PACK if stored.index_size else rows.LOOSE
             if self.find(kind, name) != stored:
@@ -205,7 +214,8 @@ class GitObjectStore:
             await self._drop(key)
 
     async def _drop_parts(self, name: bytes, first: Compare) -> None:
-        start, zero = rows.PART + self._id + name, part_key(self._id, name, 0)
+        start = rows.PART + self._id + name
+        zero = part_key(self._id, name, 0)
         for key, _ in self._store.range(start, prefix_end(start), keys_only=True):
             await self._drop(key, first if key == zero else absent(zero), *self._unpublished(name))
 
@@ -254,7 +264,9 @@ class StoredBytes:
     def __init__(
         self, stored: StorageRecord, chunks: RefcountedChunks, digests: Callable[[], Sequence[bytes]]
     ) -> None:
-        self.stored, self._chunks, self._load = stored, chunks, digests
+        self.stored = stored
+        self._chunks = chunks
+        self._load = digests
         self._digests: Sequence[bytes] | None = None
 
     async def read(self, offset: int, size: int) -> bytes:

@@ -27,7 +27,9 @@ _WORK_BYTES: Final = 4 * KIB  # of a tree, which count as one more object
 _HEADER_BYTES: Final = MIB  # of a commit or tag
 _OLD_STEPS: Final = 4  # down the known history, for each step down the new one
 _ENTRY: Final = re.compile(rb"([0-7]+) ([^\0]*)\0(.{20})|.+", re.DOTALL)  # or the malformed rest
-_KIND, _DIRECTORY, _SUBMODULE = 0o170000, 0o040000, 0o160000
+_KIND = 0o170000
+_DIRECTORY = 0o040000
+_SUBMODULE = 0o160000
 _proven: Final = Lru[Hashable, bool](PROVEN_MAX)
 
 
@@ -87,7 +89,10 @@ class _Commit(NamedTuple):
 
 class _Proof:
     def __init__(self, repository: Repository, proven: ProvenIds, tips: Collection[bytes]) -> None:
-        self._repository, self._proven, self._tips, self._prover = repository, proven, tips, repository.prover
+        self._repository = repository
+        self._proven = proven
+        self._tips = tips
+        self._prover = repository.prover
         self._commits: dict[bytes, _Commit] = {}
         self._old: set[bytes] = set()  # commits that a ref reaches
         self._bounds: set[bytes] = set()  # proven commits at which the walk has stopped
@@ -114,7 +119,9 @@ class _Proof:
         """Walks down from `heads` until it meets the history of `known`. Wrong dates only make it return more
         commits than are new.
         """
-        new, old, seen = list[_Commit](), list[_Commit](), set[bytes]()
+        new = list[_Commit]()
+        old = list[_Commit]()
+        seen = set[bytes]()
         while True:
             for name in heads:
                 if name in self._proven:
@@ -148,7 +155,8 @@ class _Proof:
             self._compared.add(pair)
             before = {entry for base in bases for entry in await self._entries(base)}
             entries = await self._entries(tree)
-            replaced, renamed = dict[bytes, set[bytes]](), set[tuple[bytes, bytes]]()
+            replaced = dict[bytes, set[bytes]]()
+            renamed = set[tuple[bytes, bytes]]()
             for mode, path, name in before - entries:
                 renamed.add((mode, name))
                 if int(mode, 8) & _KIND == _DIRECTORY:

@@ -37,7 +37,8 @@ def of_move(repository: Repository, name: bytes, now_ns: int) -> Attributes | No
     store = repository.store
     if not name.startswith(HEADS) or not (store.alone or store.level >= levels.BRANCH_DATES):
         return None
-    row, changes = store.get(rows.REF + repository.id + name), store.get(rows.CHANGES + repository.id)
+    row = store.get(rows.REF + repository.id + name)
+    changes = store.get(rows.CHANGES + repository.id)
     former_s = moved_s(repository, name) if row else rows.counter(changes, _DELETED_SLOT)
     return {_MOVED: max(now_ns // 1_000_000_000, former_s) - (row.version if row else 0)}
 

@@ -29,7 +29,8 @@ def adopt(
     branch can take it. Soon after a branch with another name has done so, only those two can. Of several
     candidates, the one that HEAD names comes first.
     """
-    settings, head = repository.settings, repository.refs.get(b"HEAD") or b""
+    settings = repository.settings
+    head = repository.refs.get(b"HEAD") or b""
     current = head.removeprefix(SYMBOLIC)
     is_first = current in _USUAL and not any(repository.refs.below(HEADS))
     is_provisional = current not in _USUAL and settings.branch_adopted_ns > max(0, now_ns - PROVISIONAL_NS)
@@ -55,7 +56,8 @@ def choose(repository: Repository, head: bytes, *, is_by_git: bool) -> Repositor
     """Returns settings that record a user's own choice of HEAD, or None if `adopt` could not override it
     anyway. The `main` or `master` that git writes into an empty repository is git's default, and no choice.
     """
-    settings, is_empty = repository.settings, not any(repository.refs.below(HEADS))
+    settings = repository.settings
+    is_empty = not any(repository.refs.below(HEADS))
     if is_by_git and is_empty and head.removeprefix(SYMBOLIC) in _USUAL:
         return None
     is_open = settings.branch_adopted_ns or is_empty

@@ -16,7 +16,8 @@ BY_MIRROR: Final = "mirror"  # stands in place of a token's accessor in the chan
 
 def check_not_mirrored(repository: Repository, ref: bytes) -> None:
     """Raises NotPermitted if only the mirror may change the ref. One that does not prune takes pushes."""
-    record, name = repository.store.get(rows.MIRROR + repository.id), repository.settings.name
+    record = repository.store.get(rows.MIRROR + repository.id)
+    name = repository.settings.name
     mirror = msgpack.unpackb(record.value) if record else {}
     if mirror.get("prune") and not mirror.get("push") and ref.startswith(NAMESPACES):
         raise errors.NotPermitted(
@@ -27,7 +28,8 @@ def check_not_mirrored(repository: Repository, ref: bytes) -> None:
 
 async def pushed_since(repository: Repository, refs: Collection[bytes], since_ns: int) -> set[bytes]:
     """Returns those of `refs` whose latest change came after that time, and not from the mirror."""
-    undecided, pushed = set(refs), set()
+    undecided = set(refs)
+    pushed = set()
     for page in reflog.pages(repository):
         for entry in page:
             if entry.change.name in undecided and entry.time_ns > since_ns and entry.token != BY_MIRROR:

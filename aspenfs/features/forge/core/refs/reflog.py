@@ -36,7 +36,8 @@ def record(
     repository: Repository, changes: Sequence[RefChange], who: Principal, now_ns: int
 ) -> list[Operation]:
     """Returns the operations that count and log one ref update, and drop expired entries."""
-    counter, start = rows.CHANGES + repository.id, rows.REFLOG + repository.id
+    counter = rows.CHANGES + repository.id
+    start = rows.REFLOG + repository.id
     count = rows.counter(repository.store.get(counter))
     entry = msgpack.packb((now_ns, who.name, who.uid, who.host, who.token, changes))
     counted = merge(counter, add(0, 1), *dates.of_deletions(repository, changes))

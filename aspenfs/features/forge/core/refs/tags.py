@@ -59,7 +59,8 @@ async def packed_refs(repository: Repository) -> PackedRefs:
     """Returns the refs as of the start of the call, with packed-refs. Git libraries rely on its
     peeled lines.
     """
-    cache, version = _cache_of(repository), repository.refs.version
+    cache = _cache_of(repository)
+    version = repository.refs.version
     if cache.packed.version == version:
         return cache.packed
     refs = list(repository.refs.known.items())
@@ -72,7 +73,8 @@ async def packed_refs(repository: Repository) -> PackedRefs:
 
 async def newest_tags(repository: Repository) -> Sequence[bytes]:
     """Returns the refs of all tags, the newest first; of equal dates, the highest version first."""
-    cache, version = _cache_of(repository), repository.refs.version
+    cache = _cache_of(repository)
+    version = repository.refs.version
     if cache.newest[0] != version:
         refs = dict(repository.refs.known)
         targets, _ = await _read_targets(repository, list(refs.items()))
@@ -91,13 +93,15 @@ async def highest_tags(repository: Repository) -> Sequence[bytes]:
 
     Versions with a prefix, such as `lib/v1.2`, follow by prefix; tags that are no version come last, by date.
     """
-    cache, newest = _cache_of(repository), await newest_tags(repository)
+    cache = _cache_of(repository)
+    newest = await newest_tags(repository)
     if cache.highest[0] is not newest:
         groups: dict[bytes, list[tuple[tuple[int, ...], bool, bytes, bytes]]] = {}
         others = []
         for count, name in enumerate(newest):
             if version := _VERSION.fullmatch(name, len(TAGS)):
-                numbers, rest = tuple(map(int, (version[2] or version[3]).split(b"."))), version[4]
+                numbers = tuple(map(int, (version[2] or version[3]).split(b".")))
+                rest = version[4]
                 key = numbers, not _PRERELEASE.match(rest), _padded(rest), name
                 groups.setdefault(version[1], []).append(key)
             else:
@@ -111,14 +115,16 @@ async def highest_tags(repository: Repository) -> Sequence[bytes]:
 
 async def commit_tags(repository: Repository) -> Iterator[bytes]:
     """Returns `highest_tags` without those that are known to lead to a tree or a blob."""
-    names, targets = await highest_tags(repository), _cache_of(repository).targets
+    names = await highest_tags(repository)
+    targets = _cache_of(repository).targets
     found = ((name, targets.get(repository.refs.get(name) or b"")) for name in names)
     return (name for name, target in found if target is None or target.is_commit)
 
 
 async def tags_of(repository: Repository, commit: bytes) -> list[bytes]:
     """Returns the refs of the tags that lead to a commit, the highest version first."""
-    names, targets = await highest_tags(repository), _cache_of(repository).targets
+    names = await highest_tags(repository)
+    targets = _cache_of(repository).targets
     values = {value for value, target in targets.items() if target.peeled == commit}
     return [name for name in names if repository.refs.get(name) in values] if values else []
 
@@ -146,7 +152,8 @@ async def _read_targets(
 
     Branches and patch refs are skipped, because they always point to commits.
     """
-    cache, found = _cache_of(repository), dict[bytes, PeeledTarget]()
+    cache = _cache_of(repository)
+    found = dict[bytes, PeeledTarget]()
     for name, value in refs:
         if not name.startswith((HEADS, PATCHES, b"HEAD")) and not value.startswith(packed.SYMBOLIC):
             if (target := cache.targets.get(value)) is None:

@@ -181,8 +181,12 @@ class _Attempt:
     def __init__(
         self, repository: Repository, who: Principal, now_ns: int, after: Mapping[bytes, bytes | None]
     ) -> None:
-        self._repository, self._who, self._now_ns, self._after = repository, who, now_ns, after
-        self._settings, self._plan = repository.settings, TxnBuilder([repository.same_settings()])
+        self._repository = repository
+        self._who = who
+        self._now_ns = now_ns
+        self._after = after
+        self._settings = repository.settings
+        self._plan = TxnBuilder([repository.same_settings()])
         self._settings.check_exists()
         self._plan.compares.append(unchanged(repository.store, rows.MIRROR + repository.id))
         self._issues = IssueStore(repository)
@@ -200,7 +204,8 @@ class _Attempt:
 
     def _expect(self, name: bytes, old: bytes | None) -> None:
         """Makes the transaction compare the ref with `old`. Raises Stale if it has another value already."""
-        found, key = self._repository.refs.get(name), rows.REF + self._repository.id + name
+        found = self._repository.refs.get(name)
+        key = rows.REF + self._repository.id + name
         if found != old:
             now, expected = (printable_ref(value or b"absent") for value in (found, old))
             raise errors.Stale(f"{self._settings.name}: {printable_ref(name)} is {now}, not {expected}")
@@ -236,7 +241,8 @@ class _Attempt:
 
     async def _follow(self, change: RefChange) -> None:
         """Adds a revision to each open patch that follows the branch, unless this update merges it."""
-        issues, source = self._issues, change.name.removeprefix(HEADS).decode(errors="replace")
+        issues = self._issues
+        source = change.name.removeprefix(HEADS).decode(errors="replace")
         if change.old == change.new:
             return
         numbers = issues.following(source)
@@ -257,7 +263,8 @@ class _Attempt:
 
     async def _close_issues(self, change: RefChange) -> None:
         """Closes the issues that a merged patch or the new commits of the default branch name."""
-        issues, name = self._issues, change.name
+        issues = self._issues
+        name = change.name
         merged = [one.number for one in self.patches if (one.ref, one.action) == (name, "merged")]
         is_default = change.old != change.new and name == symbolic_ref_chain(self._repository, b"HEAD")[-1]
         if not (merged or is_default) or not OBJECT_ID.fullmatch(change.old or b""):
@@ -283,7 +290,9 @@ class _Attempt:
         self.patches.append(pushed)
 
     async def _change(self, change: RefChange, merging: TrackerItem | None) -> None:
-        repository, settings, (name, old, new) = self._repository, self._settings, change
+        repository = self._repository
+        settings = self._settings
+        name, old, new = change
         if is_kept_patch_ref(repository, change):
             return
         rules = rules_of(repository, settings, name)
@@ -323,7 +332,8 @@ class _Attempt:
         self._plan.compares.append(self._issues.same(patch))
 
     async def _check_value(self, change: RefChange) -> None:
-        repository, (name, _, new) = self._repository, change
+        repository = self._repository
+        name, _, new = change
         if new is None:
             if name == b"HEAD":
                 raise self._refusal(change, "it cannot be deleted")
@@ -345,7 +355,8 @@ class _Attempt:
 
     async def _check_history(self, change: RefChange, rules: Sequence[RefRule]) -> None:
         """Raises NotPermitted if a protected ref would lose commits or become symbolic."""
-        repository, (name, old, new) = self._repository, change
+        repository = self._repository
+        name, old, new = change
         if new is not None and new.startswith(SYMBOLIC):
             raise self._refusal(change, "a protected ref cannot become symbolic")
         if old is None or not any(rule.keeps_history for rule in rules):
@@ -366,7 +377,8 @@ class _Attempt:
         """Checks the required approvals and check results, and marks the commit's patch as merged, if it has
         one.
         """
-        ledger, settings = self._issues, self._settings
+        ledger = self._issues
+        settings = self._settings
         patches: list[TrackerItem] = []
         if change.name.startswith(HEADS) and ledger.marked(change.name, limit=1):
             self.with_patches.append(change)
@@ -393,7 +405,8 @@ class _Attempt:
 
     def _settle_settings(self, wanted: Mapping[str, Any] | None) -> None:
         """Plans the default branch and the `wanted` settings, which share a row."""
-        repository, settings = self._repository, None
+        repository = self._repository
+        settings = None
         if head_value := self._after.get(b"HEAD"):
             settings = default_branch.choose(repository, head_value, is_by_git=wanted is None)
         elif adopted := default_branch.adopt(repository, self._written, self._who, self._now_ns):
@@ -407,7 +420,8 @@ class _Attempt:
             self._plan.operations.append(put(rows.SETTINGS + repository.id, pack_settings(settings)))
 
     def _finish(self) -> TxnBuilder:
-        start, operations = rows.REF + self._repository.id, self._plan.operations
+        start = rows.REF + self._repository.id
+        operations = self._plan.operations
         if len({pushed.number for pushed in self.patches}) < len(self.patches):
             raise errors.InvalidArgument("two refs of one change mean the same patch: push them one by one")
         for name, _, new in self._written:
@@ -458,7 +472,9 @@ async def _mark_contained_patches_merged(
     """Marks open patches as merged if the update has brought their heads into the branch, below its
     new tip.
     """
-    ledger, settled, (name, old, new) = IssueStore(repository), [], change
+    ledger = IssueStore(repository)
+    settled = []
+    name, old, new = change
     if old is None or new is None or old.startswith(SYMBOLIC):
         return []
     for commit in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX):
@@ -482,7 +498,8 @@ def _name_conflict_compares(
 
     Raises AlreadyExists if `name` conflicts with such a ref already.
     """
-    refs, start = repository.refs, rows.REF + repository.id
+    refs = repository.refs
+    start = rows.REF + repository.id
     parts = name.split(b"/")
     above = [b"/".join(parts[:count]) for count in range(3, len(parts))]
     below = [ref for ref in refs.below(name + b"/") if after.get(ref, b"") is not None]

@@ -52,7 +52,8 @@ async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem
     The title and description of a patch count as part of its head's message. `merged` is the patch that the
     change merges, whose commits are not in the branch if it was squashed.
     """
-    repository, (name, old, new) = issues.repository, change
+    repository = issues.repository
+    name, old, new = change
     assert old is not None
     assert new is not None
     found: dict[int, str] = {}

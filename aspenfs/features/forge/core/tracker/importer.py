@@ -72,7 +72,12 @@ from aspenfs.state_machine import types as kv
 
 VERSIONS_MAX: Final = 20  # of a patch, in one import: each takes a ref and a compare of one transaction
 # What follows the repository's id in a key:
-_SOURCE, _SETTING, _PERSON, _REF, _ITEM, _ENTRY = b"s", b"t", b"p", b"r", b"i", b"e"
+_SOURCE = b"s"
+_SETTING = b"t"
+_PERSON = b"p"
+_REF = b"r"
+_ITEM = b"i"
+_ENTRY = b"e"
 _PAGE_ROWS: Final = 100
 
 
@@ -135,12 +140,15 @@ class Importer(IssueStore):
 
     def __init__(self, repository: Repository, who: Principal, now_ns: int) -> None:
         super().__init__(repository)
-        self._who, self._now_ns, self._start = who, now_ns, rows.IMPORT + repository.id
+        self._who = who
+        self._now_ns = now_ns
+        self._start = rows.IMPORT + repository.id
         self.notes: list[str] = []
         self.changed = 0  # refs, items or entries
 
     async def _commit(self, build: Callable[[TxnBuilder], Awaitable[None]]) -> None:
-        retry, known = retry_of("the repository"), len(self.notes)
+        retry = retry_of("the repository")
+        known = len(self.notes)
         while retry.attempt():
             del self.notes[known:]
             self.repository.settings.check_exists()
@@ -172,7 +180,8 @@ class Importer(IssueStore):
         """
 
         async def build(plan: TxnBuilder) -> None:
-            name, known = self.repository.settings.name, self._read(plan, _SOURCE)
+            name = self.repository.settings.name
+            known = self._read(plan, _SOURCE)
             if known is None and not adopt:
                 raise errors.AlreadyExists(f"there is a repository {name} already; --existing adds to it")
             if known is not None and known[0] != identity:
@@ -191,7 +200,8 @@ class Importer(IssueStore):
             if self._read(plan, key) != name:
                 self._record(plan, key, name)
 
-        key, name = _PERSON + check_line("login", login).encode(), check_label("name", name)
+        key = _PERSON + check_line("login", login).encode()
+        name = check_label("name", name)
         await self._commit(build)
 
     def people(self) -> Mapping[str, str]:
@@ -235,7 +245,8 @@ class Importer(IssueStore):
         """Creates or moves a ref, under the repository's rules. It loses no commit that was pushed here."""
 
         async def build(plan: TxnBuilder) -> None:
-            recorded, local = self._read(plan, _REF + name), self.repository.refs.get(name)
+            recorded = self._read(plan, _REF + name)
+            local = self.repository.refs.get(name)
             if recorded == value or (only_new and (recorded or local)):
                 return
             try:
@@ -267,7 +278,8 @@ class Importer(IssueStore):
         A new item gets another number only if its own is taken.
         """
         source, key = _checked_item(source), _ITEM + source.number.to_bytes(4)
-        number, is_new = source.number, False
+        number = source.number
+        is_new = False
 
         async def build(plan: TxnBuilder) -> None:
             nonlocal number, is_new
@@ -293,7 +305,8 @@ class Importer(IssueStore):
         return held
 
     def _create(self, plan: TxnBuilder, key: bytes, source: SourceItem, number: int) -> None:
-        labels, assignees = tuple(source.labels), tuple(source.assignees)
+        labels = tuple(source.labels)
+        assignees = tuple(source.assignees)
         kind = items.PATCH if source.versions else items.ISSUE
         item = TrackerItem(
             number, kind, source.title, source.author, source.created_ns, OPEN, labels, assignees
@@ -319,13 +332,15 @@ class Importer(IssueStore):
 
     def _revised(self, plan: TxnBuilder, patch: TrackerItem, source: SourceItem) -> TrackerItem:
         """Returns the patch with the source's new versions, and adds the operations for its refs."""
-        revisions, known = list(patch.revisions), {one.commit for one in patch.revisions}
+        revisions = list(patch.revisions)
+        known = {one.commit for one in patch.revisions}
         for commit, time_ns in source.versions:
             if commit not in known or commit == source.versions[-1][0]:
                 revisions.append(
                     PatchRevision(len(revisions) + 1, commit, source.base, patch.author, time_ns)
                 )
-        revised, before = patch._replace(revisions=tuple(revisions)), patch.own_refs
+        revised = patch._replace(revisions=tuple(revisions))
+        before = patch.own_refs
         changes = [
             RefChange(name, self.repository.refs.get(name), commit)
             for name, commit in revised.own_refs.items()
@@ -339,7 +354,9 @@ class Importer(IssueStore):
 
     def _update(self, plan: TxnBuilder, key: bytes, source: SourceItem, recorded: _Recorded) -> None:
         item = former = self.item(recorded.number)
-        events, body, now = [], None, recorded._asdict()
+        events = []
+        body = None
+        now = recorded._asdict()
 
         def follows(field: str, local: object, theirs: object, *, may: bool = True) -> bool:
             if theirs == now[field]:
@@ -363,7 +380,8 @@ class Importer(IssueStore):
             event("edited")
         for field, action in (("labels", "labeled"), ("assignees", "assigned")):
             local, old, new = {*getattr(item, field)}, {*now[field]}, {*getattr(source, field)}
-            added, removed = sorted(new - old - local), sorted((old - new) & local)
+            added = sorted(new - old - local)
+            removed = sorted((old - new) & local)
             names: Any = tuple(sorted(local.union(added).difference(removed)))
             if len(names) > LABELS_MAX:
                 self.notes.append(f"the new {field} of #{source.number}: it would have over {LABELS_MAX}")
@@ -399,14 +417,16 @@ class Importer(IssueStore):
             if self.store.level < levels.DRAFTS:
                 await self.store.require_level(levels.DRAFTS)
             local = {*former.requested_reviewers}
-            added, removed = theirs - {*asked} - local, ({*asked} - theirs) & local
+            added = theirs - {*asked} - local
+            removed = ({*asked} - theirs) & local
             item = former.with_requested_reviewers((local | added) - removed)
             if len(item.requested_reviewers) > LABELS_MAX:
                 raise errors.TooLarge(f"it would have over {LABELS_MAX} reviewers")
             changes = {"review-requested": added, "review-unrequested": removed}
             done = {name: {"reviewers": ", ".join(sorted(some))} for name, some in changes.items() if some}
             if is_draft not in (was_draft, former.is_draft):
-                item, done["drafted" if is_draft else "ready"] = item.with_draft(is_draft), {}
+                item = item.with_draft(is_draft)
+                done["drafted" if is_draft else "ready"] = {}
             if events := [ItemEvent(name, self._who.name, self._now_ns, more) for name, more in done.items()]:
                 self.write(plan, former, item, events)
             self._record(plan, key, (is_draft, sorted(theirs)))
@@ -563,7 +583,8 @@ class Importer(IssueStore):
                 return False
             plan.compares.append(unchanged(self.store, rows.CHANGES + self.repository.id))
         merged_as = (entry.commit or item.head) if state == MERGED else ""
-        action, details = "reopened" if state == OPEN else state, {"commit": merged_as} if merged_as else {}
+        action = "reopened" if state == OPEN else state
+        details = {"commit": merged_as} if merged_as else {}
         event = ItemEvent(action, entry.author or self._who.name, entry.created_ns, details)
         self.write(plan, item, item._replace(state=state, merged_as=merged_as), [event])
         return True
@@ -571,12 +592,12 @@ class Importer(IssueStore):
     def _comment_on(
         self, plan: TxnBuilder, item: TrackerItem, source_number: int, entry: SourceEntry
     ) -> None:
-        identity, text = _digest(entry.key)[:COMMENT_ID_BYTES], _digest(entry.text)
-        key, comment_key = (
-            _entry_key(source_number, entry.key),
-            self.key(rows.COMMENT, item.number) + identity,
-        )
-        recorded, thread = self._read(plan, key), self._thread_of(plan, item, source_number, entry)
+        identity = _digest(entry.key)[:COMMENT_ID_BYTES]
+        text = _digest(entry.text)
+        key = _entry_key(source_number, entry.key)
+        comment_key = self.key(rows.COMMENT, item.number) + identity
+        recorded = self._read(plan, key)
+        thread = self._thread_of(plan, item, source_number, entry)
         if recorded == text:
             return
         if recorded is None and entry.verdict:
@@ -607,7 +628,8 @@ class Importer(IssueStore):
         if entry.anchor is None or (number and bool(resolved_by) == bool(entry.resolved_by)):
             return int(number)
         if number:
-            thread, action = self.thread(item.number, number), "resolved" if entry.resolved_by else "reopened"
+            thread = self.thread(item.number, number)
+            action = "resolved" if entry.resolved_by else "reopened"
             author = entry.resolved_by or self._who.name
             event = ItemEvent(f"thread-{action}", author, self._now_ns, {"thread": str(number)})
         else:

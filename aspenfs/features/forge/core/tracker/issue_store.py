@@ -110,7 +110,8 @@ def _mark_prefix(identity: bytes, ref: bytes, mark: str) -> bytes:
 
 class IssueStore:
     def __init__(self, repository: Repository) -> None:
-        self.repository, self.store = repository, repository.store
+        self.repository = repository
+        self.store = repository.store
 
     def key(self, kind: bytes, number: int) -> bytes:
         return kind + self.repository.id + number.to_bytes(4)
@@ -191,7 +192,8 @@ class IssueStore:
         return self.key(rows.THREAD, number) + thread_number.to_bytes(4)
 
     def comment_keys(self, number: int) -> list[bytes]:
-        ids, start = comment_ids(self._value(rows.ACTIVITY, number)), self.key(rows.COMMENT, number)
+        ids = comment_ids(self._value(rows.ACTIVITY, number))
+        start = self.key(rows.COMMENT, number)
         return [start + one for one in ids]
 
     def comment_key(self, number: int, comment_number: int) -> bytes:
@@ -251,7 +253,8 @@ class IssueStore:
         For the next page, pass the last item's number as `before`.
         """
         found: list[TrackerItem] = []
-        words, limit = set(search.casefold().split()), max(1, min(limit, PAGE_ITEMS_MAX))
+        words = set(search.casefold().split())
+        limit = max(1, min(limit, PAGE_ITEMS_MAX))
         while numbers := self.numbers(kind, state, before=before, limit=_STEP):
             for item in map(self.item, numbers):
                 if (
@@ -331,8 +334,11 @@ class IssueStore:
         """Adds the operations that replace `former` with `item` to `plan`, and a compare that `former` is
         current.
         """
-        identity, number, operations = self.repository.id, item.number, plan.operations
-        count, event_key = item.event_count, self.key(rows.EVENT, number)
+        identity = self.repository.id
+        number = item.number
+        operations = plan.operations
+        count = item.event_count
+        event_key = self.key(rows.EVENT, number)
         key = self.key(rows.ITEM, number)
         plan.compares.append(kv.absent(key) if former is None else self.same(former))
         for event in events:
@@ -341,7 +347,8 @@ class IssueStore:
             if count > EVENTS_KEPT:
                 operations.append(kv.delete(event_key + (count - EVENTS_KEPT).to_bytes(4)))
         operations.append(kv.put(key, _pack_item(item._replace(event_count=count))))
-        activity, now_ns = self.key(rows.ACTIVITY, number), events[-1].created_ns
+        activity = self.key(rows.ACTIVITY, number)
+        now_ns = events[-1].created_ns
         operations.append(
             kv.merge(activity, kv.max_(0, now_ns))
             if former
@@ -359,7 +366,8 @@ class IssueStore:
 
     def remove(self, plan: TxnBuilder, item: TrackerItem) -> None:
         """Adds the operations that delete an item with its rows and refs, if nobody has added to it since."""
-        identity, number = self.repository.id, item.number
+        identity = self.repository.id
+        number = item.number
         plan.compares += [self.same(item), unchanged(self.store, self.key(rows.ACTIVITY, number))]
         keys = [self.key(kind, number) for kind in (rows.ITEM, rows.BODY, rows.ACTIVITY)]
         starts = [self.key(kind, number) for kind in (rows.COMMENT, rows.THREAD, rows.EVENT)]
@@ -381,7 +389,8 @@ class IssueStore:
 
         Raises TooLarge if the item has reached its limit of comments.
         """
-        former, value = self.store.get(key), pack_comment(comment)
+        former = self.store.get(key)
+        value = pack_comment(comment)
         more, more_bytes = (0, len(value) - len(former.value)) if former else (1, len(value))
         _, count, size = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
         if count + more > COMMENTS_MAX or size + more_bytes > COMMENTS_BYTES_MAX:

@@ -130,9 +130,14 @@ class PatchPush:
         """
         if change.new is None or change.new.startswith(SYMBOLIC):
             raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` closes a patch")
-        self._repository, self._issues, self._who = repository, IssueStore(repository), who
-        self._name, self._commit, self._number = change.name, change.new, NUMBER_MAX if trial else 0
-        self._trial, self._source = trial, source
+        self._repository = repository
+        self._issues = IssueStore(repository)
+        self._who = who
+        self._name = change.name
+        self._commit = change.new
+        self._number = NUMBER_MAX if trial else 0
+        self._trial = trial
+        self._source = source
         path = check_text("refs/for/", change.name.removeprefix(FOR).decode(errors="surrogateescape"))
         self._ref, rest = _branch(repository, path)
         self._branch = check_text("branch", self._ref.removeprefix(HEADS).decode(errors="surrogateescape"))
@@ -228,7 +233,8 @@ class PatchPush:
         """Returns the lookup keys that tie this push to a patch, strongest first: topic, Change-Id, amended
         commit.
         """
-        found, author = {}, self._who.name
+        found = {}
+        author = self._who.name
         if self._options["topic"]:
             found["topic"] = f"{author} {self._options['topic']}"
         if ids := _CHANGE_ID.findall(description.rstrip().rpartition("\n\n")[2]):
@@ -248,7 +254,8 @@ class PatchPush:
         Adds compares to `plan` that fail if a patch with one of the same lookup keys is opened before the
         commit.
         """
-        ledger, wanted = self._issues, self._options.get("patch")
+        ledger = self._issues
+        wanted = self._options.get("patch")
         if wanted is not None:
             return None if wanted == "new" else self._named(wanted)
         explicit = [marks[kind] for kind in ("topic", "change") if kind in marks]
@@ -270,7 +277,8 @@ class PatchPush:
         """Returns the open patch that follows the source branch already, or else the user's own one that has
         the same head and follows none.
         """
-        issues, ref = self._issues, HEADS + self._source.encode()
+        issues = self._issues
+        ref = HEADS + self._source.encode()
         if self._repository.refs.get(ref) != self._commit:
             raise errors.Stale(f"the branch {self._source} has moved meanwhile: try again")
         plan.compares.append(unchanged(issues.store, rows.REF + self._repository.id + ref))
@@ -311,7 +319,8 @@ async def follow_source(
     Nor does a branch without new commits. `Tracker.obstacles` then prevents the merge.
     """
     assert change.new is not None
-    commit, repository = change.new.decode(), issues.repository
+    commit = change.new.decode()
+    repository = issues.repository
     try:
         is_new = bool(OBJECT_ID.fullmatch(base)) and not await is_ancestor(repository, change.new, base)
     except (errors.InvalidArgument, errors.TooLarge):  # a broken history
@@ -332,7 +341,8 @@ async def follow_source(
 def _refs(patch: TrackerItem, revision: PatchRevision) -> list[RefChange]:
     if revision.number > REVISIONS_MAX:
         raise errors.TooLarge(f"patch {patch.number} has {REVISIONS_MAX} revisions: close it and push again")
-    start, commit = PATCHES + b"%d/" % patch.number, revision.commit.encode()
+    start = PATCHES + b"%d/" % patch.number
+    commit = revision.commit.encode()
     return [
         RefChange(start + b"head", patch.head.encode() or None, commit),
         RefChange(start + b"%d" % revision.number, None, commit),

@@ -68,7 +68,9 @@ class PatchChanges:
     """Compares the revisions of patches. It needs git on the host, like the diffs of `GitHistory`."""
 
     def __init__(self, repository: Repository, git: GitRunner) -> None:
-        self._repository, self._git, self._history = repository, git, GitHistory(repository, git)
+        self._repository = repository
+        self._git = git
+        self._history = GitHistory(repository, git)
 
     def shown_revision(self, patch: TrackerItem, number: int | None = None) -> PatchRevision:
         """Returns a revision like `revision_of`. The latest one gets the commit that it would be merged into
@@ -89,7 +91,8 @@ class PatchChanges:
         """Returns the sides of a revision's diff: against the revision `since`, or else its base and the
         trial merge into that. If there can be no merge, they are the merge base and the revision.
         """
-        fork, new = await self.fork(revision), revision.commit.encode()
+        fork = await self.fork(revision)
+        new = revision.commit.encode()
         if since is None:
             if fork != (tip := revision.base.encode()):
                 with suppress(errors.NotSupported):
@@ -112,17 +115,20 @@ class PatchChanges:
         """
         if merge is None:
             return position
-        history, (path, side, line) = self._history, position
+        history = self._history
+        path, side, line = position
         if b"\0" in path or len(path) > PATH_BYTES_MAX:
             return None
         fork = await history.merge_base(await history.commit(merge.tip), await history.commit(merge.head))
-        own, merged = (fork, merge.head), (merge.tip, merge.tree)
+        own = (fork, merge.head)
+        merged = (merge.tip, merge.tree)
         source, goal = (merged, own) if to_revision else (own, merged)
         if side == OLD:
             path = next(
                 (old for old, new in (await history.renames(*source, merge)).items() if new == path), path
             )
-        origin, target = source[side == NEW], goal[side == NEW]
+        origin = source[side == NEW]
+        target = goal[side == NEW]
         moved = (await history.renames(origin, target, merge)).get(path, path)
         try:
             line = await history.follow_line(origin + b":" + path, target + b":" + moved, line, merge)
@@ -160,7 +166,8 @@ class PatchChanges:
     async def anchor(self, revision: PatchRevision, position: LinePosition) -> LineAnchor:
         """Returns the anchor for a new thread. Raises InvalidArgument unless the revision has such a line."""
         path, side, line = position
-        commit, path = revision.commit.encode(), b"/".join(filter(None, path.split(b"/")))
+        commit = revision.commit.encode()
+        path = b"/".join(filter(None, path.split(b"/")))
         if check_choice("side", side, SIDES) == OLD:
             head, commit = commit, await self.fork(revision)
             renamed = await self._history.renames(commit, head)
@@ -203,9 +210,12 @@ class PatchChanges:
         return found
 
     async def _position(self, anchor: LineAnchor, revision: PatchRevision) -> LinePosition | None:
-        history, head = self._history, revision.commit.encode()
-        origin, target = anchor.commit.encode(), await self.fork(revision) if anchor.side == OLD else head
-        path, line = anchor.path, anchor.line
+        history = self._history
+        head = revision.commit.encode()
+        origin = anchor.commit.encode()
+        target = await self.fork(revision) if anchor.side == OLD else head
+        path = anchor.path
+        line = anchor.line
         if origin != target:
             before, after = await self._blob(origin, path), await self._blob(target, path)
             if after is None:

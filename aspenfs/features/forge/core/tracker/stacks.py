@@ -63,7 +63,8 @@ async def retarget_stacked(issues: IssueStore, merged: TrackerItem, who: Princip
         await issues.store.require_level(levels.DRAFTS)
         retry = retry_of("a patch")
         while retry.attempt():
-            patch, plan = issues.item(number), TxnBuilder([issues.repository.still_exists()])
+            patch = issues.item(number)
+            plan = TxnBuilder([issues.repository.still_exists()])
             if (patch.state, patch.branch) != (OPEN, merged.source):
                 break
             issues.write(plan, patch, issues.retargeted(plan, patch, merged.branch), [event])

@@ -106,7 +106,9 @@ class Tracker(IssueStore):
         """`is_known` tells whether this host knows a user or @group. Without it, each name is accepted."""
         super().__init__(repository)
         self._is_known = is_known
-        self._clock, self._entropy, self._merger = clock, entropy, merger
+        self._clock = clock
+        self._entropy = entropy
+        self._merger = merger
 
     def may_edit(self, entry: TrackerItem | ItemComment, who: Principal) -> bool:
         """Returns whether the user may edit an item or comment.
@@ -202,7 +204,8 @@ class Tracker(IssueStore):
         options = [f"{name}={value}" for name, value in given.items() if value is not None]
         await self.store.require_level(levels.REVIEWS)
         change = RefChange(FOR + goal.removeprefix(HEADS), None, self.repository.refs.get(origin))
-        source, now_ns = origin.removeprefix(HEADS).decode(errors="replace"), self._clock.time_ns()
+        source = origin.removeprefix(HEADS).decode(errors="replace")
+        now_ns = self._clock.time_ns()
         result = await change_refs(self.repository, [change], who, now_ns, options, source=source)
         await self.store.committed(self.store.revision)
         return self.item(result.patches[0].number)
@@ -343,7 +346,8 @@ class Tracker(IssueStore):
             item = changed(former)
             old, new = ({*(one.labels if action == "labeled" else one.assignees)} for one in (former, item))
             if old != new:
-                added, removed = ", ".join(sorted(new - old)), ", ".join(sorted(old - new))
+                added = ", ".join(sorted(new - old))
+                removed = ", ".join(sorted(old - new))
                 self.write(plan, former, item, [self._event(action, who, added=added, removed=removed)])
 
         await self._commit(who, build)
@@ -391,7 +395,8 @@ class Tracker(IssueStore):
         text = check_text("comment", text)
 
         def build(plan: TxnBuilder) -> None:
-            item, former = self.item(number), self.comment(number, comment_number)
+            item = self.item(number)
+            former = self.comment(number, comment_number)
             self._require(self.may_edit(former, who), who, "is neither the comment's author nor an admin")
             if expected not in (None, former.text):
                 raise errors.Stale(f"comment {comment_number} has changed: read it again")
@@ -416,7 +421,8 @@ class Tracker(IssueStore):
         place = {"side": anchor.side, "line": str(anchor.line), "path": anchor.path.decode(errors="replace")}
 
         def open_it(plan: TxnBuilder) -> int:
-            patch, thread = self.item(number, PATCH), self.thread_count(number) + 1
+            patch = self.item(number, PATCH)
+            thread = self.thread_count(number) + 1
             event = self._event("thread-opened", who, thread=str(thread), **place)
             self.write(plan, patch, patch, [event])  # its compare also guards the thread's number
             self.write_thread(plan, number, ReviewThread(thread, anchor, who.name, event.created_ns))
@@ -436,7 +442,8 @@ class Tracker(IssueStore):
         is_resolved = check_choice("state", state, items.THREAD_STATES) == items.RESOLVED
 
         def build(plan: TxnBuilder) -> int:
-            patch, former = self.item(number, PATCH), self.thread(number, thread)
+            patch = self.item(number, PATCH)
+            former = self.thread(number, thread)
             refusal = "is neither the author of the thread or the patch, nor a writer"
             self._require(self.may_resolve(patch, former, who), who, refusal)
             if former.state != state:
@@ -499,7 +506,8 @@ class Tracker(IssueStore):
 
         def build(plan: TxnBuilder) -> None:
             self.repository.settings.check_admin(who, "dismiss a request for changes")
-            former, lifted = self._open_patch(number), (reviewer, items.REQUEST_CHANGES)
+            former = self._open_patch(number)
+            lifted = (reviewer, items.REQUEST_CHANGES)
             reviews = tuple(one for one in former.reviews if (one.author, one.verdict) != lifted)
             if reviews == former.reviews:
                 raise errors.InvalidArgument(f"{reviewer!r:.100} requests no changes to patch {number}")
@@ -608,7 +616,8 @@ class Tracker(IssueStore):
 
     async def status(self, patch: TrackerItem) -> list[str]:
         """Returns all reasons why the patch cannot be merged now: `obstacles`, and that of a trial merge."""
-        reasons, tip = self.obstacles(patch), self._tip(patch)
+        reasons = self.obstacles(patch)
+        tip = self._tip(patch)
         if patch.state == OPEN and tip is not None and self._merger is not None:
             try:
                 await self._merger.check(self.repository, tip.decode(), patch.head)
@@ -674,7 +683,8 @@ class Tracker(IssueStore):
         Raises Stale if `head` is no longer the patch's head or `target` its branch, and InvalidArgument if
         the patch conflicts with the branch.
         """
-        method, message = check_choice("method", method, items.METHODS), check_text("message", message)
+        method = check_choice("method", method, items.METHODS)
+        message = check_text("message", message)
         await self.store.barrier()
         self._check_reader(who)
         retry = Retry(
@@ -682,7 +692,9 @@ class Tracker(IssueStore):
         )
         while retry.attempt():
             patch = self._open_patch(number, head, target)
-            head, target, tip = patch.head, patch.branch, self._tip(patch)
+            head = patch.head
+            target = patch.branch
+            tip = self._tip(patch)
             self._check_merger(patch, who)
             if tip is None:
                 raise errors.InvalidArgument(f"patch {number}: the branch {patch.branch} does not exist")
@@ -726,7 +738,9 @@ class Tracker(IssueStore):
     async def _merged_tip(
         self, patch: TrackerItem, tip: bytes, who: Principal, method: str, message: str
     ) -> bytes:
-        repository, head, squash = self.repository, patch.head.encode(), method == items.SQUASH
+        repository = self.repository
+        head = patch.head.encode()
+        squash = method == items.SQUASH
         if await is_ancestor(repository, head, tip):
             return tip
         if reasons := self.obstacles(patch):  # spares the work; `change_refs` decides

@@ -128,7 +128,9 @@ class WaitingIndex:
     def __init__(
         self, store: Store, by_id: Callable[[bytes], Repository], pause: Callable[[], Awaitable[None]]
     ) -> None:
-        self._store, self._by_id, self._pause = store, by_id, pause
+        self._store = store
+        self._by_id = by_id
+        self._pause = pause
         self.forget()
 
     def forget(self) -> None:
@@ -228,8 +230,10 @@ class WaitingIndex:
                 yield start, prefix_end(start)
 
     def _read(self, item_id: bytes) -> None:
-        identity, number = item_id[: rows.ID_BYTES], int.from_bytes(item_id[rows.ID_BYTES :])
-        record, summaries = self._store.get(rows.ITEM + item_id), self._summaries.setdefault(identity, {})
+        identity = item_id[: rows.ID_BYTES]
+        number = int.from_bytes(item_id[rows.ID_BYTES :])
+        record = self._store.get(rows.ITEM + item_id)
+        summaries = self._summaries.setdefault(identity, {})
         item = read_item(record.value) if record else None
         if item is not None and item.state == OPEN and (item.kind == PATCH or item.assignees):
             threads = self._store.range(rows.THREAD + item_id, prefix_end(rows.THREAD + item_id))

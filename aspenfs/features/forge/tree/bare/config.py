@@ -51,7 +51,8 @@ class _Setting(NamedTuple):
 
 def _parse(content: bytes) -> list[_Setting]:
     """Parses the part of git-config(1)'s syntax that git itself writes."""
-    found, section = [], None
+    found = []
+    section = None
     for number, line in enumerate(map(bytes.strip, content.splitlines()), 1):
         if matched := _SECTION.fullmatch(line):
             section = matched
@@ -118,7 +119,9 @@ def has_any_settings(repository: Repository) -> bool:
 
 async def store_settings(repository: Repository, uid: int, former: bytes, settings: bytes) -> None:
     """Stores a user's settings without credentials. Raises Stale unless the stored ones are `former`."""
-    store, key, value = repository.store, _key(repository, uid), strip_credentials(settings)
+    store = repository.store
+    key = _key(repository, uid)
+    value = strip_credentials(settings)
     if value == former:
         return
     await store.require_level(levels.GIT_CONFIG)

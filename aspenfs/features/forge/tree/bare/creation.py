@@ -40,15 +40,19 @@ class Makers:
     """
 
     def __init__(self, made: dict[bytes, RepositoryMaker]) -> None:
-        self.made, self.missed = made, Lru[tuple[str, int], int](MISSES_MAX)
+        self.made = made
+        self.missed = Lru[tuple[str, int], int](MISSES_MAX)
 
 
 class Creation:
     """The making of one repository on this host."""
 
     def __init__(self, forge: Forge, identity: bytes, host: ForgeHost, makers: Makers) -> None:
-        self._forge, self._id, self._host = forge, identity, host
-        self._makers, self._missed = makers.made, makers.missed
+        self._forge = forge
+        self._id = identity
+        self._host = host
+        self._makers = makers.made
+        self._missed = makers.missed
         self._headless: tuple[int, int] | None = None  # the uid and pid that find no HEAD
         self._hidden_ns = 0
         self._cloner: tuple[int, int] | None = None  # the uid and pid of a clone that has yet to set HEAD
@@ -165,7 +169,8 @@ class Creation:
 
     async def store_copy(self, local: LocalFileTable, path: bytes, file: LocalFile) -> None:
         """Verifies and stores a pack or a loose object. Other files derive from those, and are dropped."""
-        host, now_ns = self._host, self._forge.clock.time_ns()
+        host = self._host
+        now_ns = self._forge.clock.time_ns()
         file.is_sealed = True
         if loose := LOOSE_FILE.fullmatch(path):
             name = bytes.fromhex((loose[1] + loose[2]).decode())

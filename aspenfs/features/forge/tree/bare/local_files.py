@@ -124,7 +124,11 @@ class LocalFile:
         self, spool: Spool, mode: int, uid: int, gid: int, pid: int, now_ns: int, bytes_max: int
     ) -> None:
         self._bytes_max = bytes_max
-        self.spool, self.mode, self.uid, self.gid, self.pid = spool, mode, uid, gid, pid
+        self.spool = spool
+        self.mode = mode
+        self.uid = uid
+        self.gid = gid
+        self.pid = pid
         self.time_ns = now_ns
         self.names = 0
         self.open = 0
@@ -193,7 +197,10 @@ class LocalDirectory:
     """A host-local quarantine directory of a push."""
 
     def __init__(self, uid: int, gid: int, pid: int, now_ns: int) -> None:
-        self.uid, self.gid, self.pid, self.time_ns = uid, gid, pid, now_ns
+        self.uid = uid
+        self.gid = gid
+        self.pid = pid
+        self.time_ns = now_ns
 
 
 LocalEntry = LocalFile | LocalDirectory
@@ -214,7 +221,9 @@ class OpenLocalFile(OpenFile):
         direct_io: bool = False,
         at_close: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self.file, self.direct_io, self._at_close = file, direct_io, at_close
+        self.file = file
+        self.direct_io = direct_io
+        self._at_close = at_close
         self.needs_flush = at_close is not None
         self.is_local = not self.needs_flush
         self.keep_cache = False  # a writer has bypassed the pages
@@ -253,7 +262,8 @@ class LocalFileTable:
 
     def __init__(self, repository: bytes, records: dict[tuple[bytes, bytes], Any]) -> None:
         """`records` is a table of the ledger, by repository and path."""
-        self._id, self._records = repository, records
+        self._id = repository
+        self._records = records
         self._known: dict[bytes, LocalEntry] = {}
         self._below: dict[bytes, set[bytes]] = {}  # names by directory
         self._inside: Counter[bytes] = Counter()  # by directory in refs/: the locks at any depth
@@ -377,7 +387,8 @@ class LocalFileTable:
         if closed is None:
             file.is_lost = True
         else:
-            file.base, file.is_synced = closed[0], True
+            file.base = closed[0]
+            file.is_synced = True
             file.spool.write(0, closed[1])
             file.changed()
 

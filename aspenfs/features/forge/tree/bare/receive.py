@@ -82,9 +82,13 @@ class GitWriteHandler:
     """
 
     def __init__(self, area: MountedRepository, caller: Caller) -> None:
-        self.area, self.local, self._caller = area, area.local, caller
-        self._user, self._pid = UserIds(caller.uid, caller.gid), caller.pid
-        self._who, settings = area.who(self._user), area.repository.settings
+        self.area = area
+        self.local = area.local
+        self._caller = caller
+        self._user = UserIds(caller.uid, caller.gid)
+        self._pid = caller.pid
+        self._who = area.who(self._user)
+        settings = area.repository.settings
         if not settings.may_push(self._who):
             with recorded_push(settings.name, self._who):
                 raise errors.AccessDenied(f"{settings.name}: not a writer")
@@ -374,10 +378,13 @@ class GitWriteHandler:
             await self._take_lfs(file, oid)
 
     async def _take_lfs(self, file: LocalFile, oid: bytes) -> None:
-        area, pointer = self.area, Pointer(oid.decode(), file.size)
+        area = self.area
+        pointer = Pointer(oid.decode(), file.size)
         if file.lfs_object != pointer or area.repository.lfs.open(pointer) is None:
             await area.host.take_lfs(area.repository, pointer, file.spool, area.forge.clock)
-            file.lfs_object, file.is_sealed, file.is_synced = pointer, True, True
+            file.lfs_object = pointer
+            file.is_sealed = True
+            file.is_synced = True
 
     async def _take_index(self, file: LocalFile, new_path: bytes, name: bytes) -> bool:
         """Stores a pack when its index gets its final name. Returns False if the index has to stay on this
@@ -400,7 +407,8 @@ class GitWriteHandler:
         """Verifies and stores a pack whose index is `file`. Returns False if this host still needs both
         files.
         """
-        area, given = self.area, bytes.fromhex(name.decode())
+        area = self.area
+        given = bytes.fromhex(name.decode())
         if pack.wait_for_index is None:
             pack.is_sealed = True
             pack.wait_for_index = area.host.begin_index(pack.spool)

@@ -51,7 +51,9 @@ class RefTransaction:
     """The ref transaction of the process `pid`. Methods raise what `change_refs` raises."""
 
     def __init__(self, area: MountedRepository, who: Principal, pid: int) -> None:
-        self._area, self._local, self._pid = area, area.local, pid
+        self._area = area
+        self._local = area.local
+        self._pid = pid
         self._who = who._replace(subject=by_process(who.subject, pid))
         # The committed changes that git will report as rejected if this transaction fails.
         self._unreported = area.push_deletions.get((who.uid, pid), [])
@@ -66,7 +68,8 @@ class RefTransaction:
         """Commits the transaction of a lock or of packed-refs.new, unless an earlier rename has."""
         if file.base == _COMMITTED:
             return
-        files, verified = {path: file}, {}
+        files = {path: file}
+        verified = {}
         for other, one in self._local.files_of(self._pid) if self._pid else ():
             if one.uid != file.uid or one.base == _COMMITTED or one.is_lost:
                 continue
@@ -78,7 +81,8 @@ class RefTransaction:
             lock.check_kept()  # the deletions were lost with it
         await self.change([change for one in files.items() for change in self._changes_of(*one)], verified)
         for one in files.values():
-            one.base, one.is_sealed = _COMMITTED, True
+            one.base = _COMMITTED
+            one.is_sealed = True
             one.changed()
 
     async def change(self, changes: Sequence[RefChange], verified: Mapping[bytes, bytes | None] = {}) -> None:
@@ -86,10 +90,12 @@ class RefTransaction:
 
         Changes beyond one transaction of the store take several. The first one compares all refs.
         """
-        area, lock = self._area, self._local.file(IMPORT_LOCK.encode())
+        area = self._area
+        lock = self._local.file(IMPORT_LOCK.encode())
         is_import = lock is not None and lock.uid == self._who.uid and not is_left(lock, area.host.callers)
         verified = {**verified, **{one.name: one.old for one in changes}}
-        at, count = 0, CHANGES_MAX
+        at = 0
+        count = CHANGES_MAX
         async with self._undoing():
             await self._check(changes[CHANGES_MAX:])
             while some := changes[at : at + count]:
@@ -104,7 +110,8 @@ class RefTransaction:
                     continue
                 self._unreported += [one for one in some if one.old != one.new]
                 self._with_patches.update(one.ref for one in result.patches)
-                at, verified = at + count, {}
+                at = at + count
+                verified = {}
         if any(one.new for one in changes):
             self._unreported.clear()
         if len(changes) == 1 and changes[0].new:
@@ -130,7 +137,8 @@ class RefTransaction:
 
     async def _check(self, changes: Sequence[RefChange]) -> None:
         for start in range(0, len(changes), CHANGES_MAX):
-            some, now_ns = changes[start : start + CHANGES_MAX], self._area.forge.clock.time_ns()
+            some = changes[start : start + CHANGES_MAX]
+            now_ns = self._area.forge.clock.time_ns()
             await check_refs(self._area.repository, some, self._who, now_ns, self._pending)
 
     def _pending(self, name: bytes) -> RefChange | None:
@@ -154,10 +162,8 @@ class RefTransaction:
         if lock is None or (lock.uid, lock.pid) != (file.uid, file.pid):
             raise errors.InvalidArgument("packed-refs is replaced by whoever has locked it")
         lock.check_kept()
-        locked, wanted = (
-            dict(lock.packed.refs if lock.packed else ()),
-            parse(file.content(PACKED_REFS_BYTES_MAX)),
-        )
+        locked = dict(lock.packed.refs if lock.packed else ())
+        wanted = parse(file.content(PACKED_REFS_BYTES_MAX))
         changes = []
         for name in sorted(locked.keys() | wanted.keys()):
             old, new = locked.get(name), wanted.get(name)

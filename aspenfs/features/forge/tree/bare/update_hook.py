@@ -34,7 +34,9 @@ class OpenUpdateHookFile(OpenFile):
     is_local = True
 
     def __init__(self, area: MountedRepository, who: Principal, unread: bytes = b"") -> None:
-        self._area, self._who, self._unread = area, who, unread
+        self._area = area
+        self._who = who
+        self._unread = unread
 
     def describe_privately(self) -> UpdateHookRecord:
         return UpdateHookRecord(UNFINISHED, self._who.uid, self._who.subject.identity.gid, self._unread)
@@ -58,7 +60,9 @@ class OpenUpdateHookFile(OpenFile):
         repository = self._area.repository
         name = symbolic_ref_chain(repository, name)[-1]
         change = RefChange(name, repository.refs.get(name), new)  # git compares the old value under its lock
-        accepted, uid, now_ns = self._area.accepted, self._who.uid, self._area.forge.clock.time_ns()
+        accepted = self._area.accepted
+        uid = self._who.uid
+        now_ns = self._area.forge.clock.time_ns()
         if is_patch_deletion(change):
             return
         await check_refs(repository, [change], self._who, now_ns, lambda ref: accepted.get((uid, push, ref)))
@@ -68,5 +72,6 @@ class OpenUpdateHookFile(OpenFile):
             accepted.keep((uid, push, name), change, len(name))
 
     async def read(self, offset: int, size: int) -> bytes:
-        data, self._unread = self._unread[:size], self._unread[size:]
+        data = self._unread[:size]
+        self._unread = self._unread[size:]
         return data

@@ -45,7 +45,10 @@ class WorkFiles:
     """
 
     def __init__(self, forge: Forge, identity: bytes, host: ForgeHost) -> None:
-        self._forge, self._id, self._host, self._clock = forge, identity, host, forge.clock
+        self._forge = forge
+        self._id = identity
+        self._host = host
+        self._clock = forge.clock
         self.table = LocalFileTable(identity, {})
         self.heads = OwnHeads(forge, identity, host)
         self._committers: dict[int, int] = {}  # by uid: the process that has last passed `check_commit`
@@ -161,13 +164,15 @@ class WorkFiles:
             self._host.indexes.set_base(self._id, uid, commit)
 
     async def _check_branch(self, head: bytes, caller: Caller) -> None:
-        repository, base = self._forge.by_id(self._id), self._host.indexes.base(self._id, caller.uid)
+        repository = self._forge.by_id(self._id)
+        base = self._host.indexes.base(self._id, caller.uid)
         ref = symbolic_ref_chain(repository, head)[-1]
         value = repository.refs.get(ref)
         try:
             is_reset = not value or (base and await is_ancestor(repository, value, base))
         except (errors.NotFound, errors.InvalidArgument):  # the base has been pruned
-            is_reset, base = False, b""
+            is_reset = False
+            base = b""
         if not is_reset:
             raise _outdated(ref, base)
         for page in reflog.pages(repository):

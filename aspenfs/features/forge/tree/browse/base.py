@@ -101,7 +101,9 @@ class BrowseNode(ForgeNode):
     is_live = False  # other hosts change it: a lookup or listing waits for a barrier
 
     def __init__(self, view: BrowseContext, key: Hashable, time_ns: int) -> None:
-        self.view, self.key, self.time_ns = view, (view.key, key), time_ns
+        self.view = view
+        self.key = (view.key, key)
+        self.time_ns = time_ns
 
     @property
     def size(self) -> int:
@@ -170,7 +172,8 @@ class StaticTextFile(BrowseNode):
         kept: ForgeCacheTimeouts = ForgeNode.kept,
     ) -> None:
         super().__init__(view, key, time_ns)
-        self.content, self.kept = content, kept
+        self.content = content
+        self.kept = kept
 
     @property
     def size(self) -> int:
@@ -204,7 +207,8 @@ class _OpenComputedFile(FrozenFile):
 
     def __init__(self, content: bytes, workspace: EditWorkspace, caller: Caller) -> None:
         super().__init__(content)
-        self._workspace, self._uid = workspace, caller.uid
+        self._workspace = workspace
+        self._uid = caller.uid
         self._description = describe_reader(caller, content)
         workspace.hold(caller.uid, len(content))
 
@@ -227,7 +231,8 @@ class ComputedFile(BrowseNode):
         self, view: BrowseContext, key: Hashable, make: Callable[[], Awaitable[bytes]], time_ns: int
     ) -> None:
         super().__init__(view, key, time_ns)
-        self._make, self._size = make, 0
+        self._make = make
+        self._size = 0
 
     @property
     def size(self) -> int:

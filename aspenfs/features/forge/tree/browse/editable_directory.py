@@ -99,7 +99,8 @@ class EditableDirectory(BrowseNode):
     ) -> None:
         if flags & ~RENAME_NOREPLACE:  # which the kernel has checked
             raise errors.InvalidArgument("flags of renameat2(2)")
-        source, workspace = await self.find(name, caller), self.view.workspace
+        source = await self.find(name, caller)
+        workspace = self.view.workspace
         is_temporary = _TEMPORARY.fullmatch(new_name)
         if isinstance(source, FieldFile) and target.key == self.key and is_temporary:
             # An editor moves the file aside before it writes it anew. The field stays.
@@ -124,7 +125,8 @@ class EditableDirectory(BrowseNode):
                 file = self._new_file(name, caller)
             if not isinstance(file, FieldFile):
                 raise errors.ReadOnly(f"{os.fsdecode(name)!r} cannot be written")
-            who, base = self.view.who(caller), draft.bases.get(file.key, file.base_for(caller))
+            who = self.view.who(caller)
+            base = draft.bases.get(file.key, file.base_for(caller))
             file.field.check(who)
             await file.field.store(who, decode_text(draft.buffer.whole_for_rename()), base)
             draft.is_saved = True
@@ -136,7 +138,8 @@ class EditorDraftFile(BrowseNode):
 
     def __init__(self, view: BrowseContext, draft: EditorDraft) -> None:
         super().__init__(view, draft, draft.time_ns)
-        self.draft, self.owner = draft, (draft.uid, draft.gid)
+        self.draft = draft
+        self.owner = (draft.uid, draft.gid)
 
     @property
     def size(self) -> int:

@@ -91,7 +91,8 @@ class NewPatchField(EditableField):
 
     async def store(self, who: Principal, text: str, base: str) -> str:
         branches, rest = _first_line(text)
-        matched, (title, body) = _COMMAND.fullmatch(branches.strip()), _first_line(rest)
+        matched = _COMMAND.fullmatch(branches.strip())
+        title, body = _first_line(rest)
         if matched is None:
             raise errors.InvalidArgument("the first line must be BRANCH, or BRANCH TARGET")
         texts = (title.removeprefix("# "), body) if title else (None, None)
@@ -120,7 +121,9 @@ class ItemTextField(ItemField):
 
     def __init__(self, view: BrowseContext, number: int, name: str) -> None:
         super().__init__(view, number)
-        self._name, self.is_line, self.may_be_empty = name, name != "body", name == "body"
+        self._name = name
+        self.is_line = name != "body"
+        self.may_be_empty = name == "body"
 
     def read(self) -> str:
         return self.base() + "\n" if self.is_line else self.base()
@@ -184,7 +187,8 @@ class NewThreadField(ItemField):
 
     async def store(self, who: Principal, text: str, base: str) -> str:
         (first, text), (place, *saved) = _first_line(text), base.split(" ", 2)
-        position, tracker = parse_position(first), self.view.tracker
+        position = parse_position(first)
+        tracker = self.view.tracker
         if saved[1:] == [str(position)]:
             await tracker.edit_comment(self.number, int(saved[0]), who, text)
             return base
@@ -292,7 +296,8 @@ class CheckResultField(EditableField):
 
     def __init__(self, view: BrowseContext, commit: str, name: str) -> None:
         super().__init__(view)
-        self._commit, self._name = commit, name
+        self._commit = commit
+        self._name = name
 
     def read(self) -> str:
         for one in self.view.tracker.checks(self._commit):

@@ -58,7 +58,8 @@ class ItemListDirectory(EditableDirectory):
         return [*self.fields()]
 
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
-        tracker, found = self.view.tracker, []
+        tracker = self.view.tracker
+        found = []
         if matched := _ITEM.fullmatch(name):
             found = [tracker.item(int(matched[1]), self.kind)]
         elif name == b"last" and caller is not None:
@@ -70,7 +71,8 @@ class ItemListDirectory(EditableDirectory):
         return BrowseSymlink(self.view, (self.key, name), item_name(found[0]), found[0].created_ns)
 
     async def names(self) -> Sequence[bytes]:
-        tracker, listed = self.view.tracker, self._listed
+        tracker = self.view.tracker
+        listed = self._listed
         if listed[0] != (revision := tracker.store.revision):
             pages = [await tracker.items(self.kind, state, limit=LISTED_MAX) for state in STATES]
             names = {item.number: item_name(item) for page in pages for item in page}
@@ -96,7 +98,8 @@ class ItemNode(BrowseNode):
 
     def __init__(self, view: BrowseContext, number: int, which: str = "") -> None:
         super().__init__(view, (type(self).__name__, number, which), 0)
-        self.number, self.which = number, which
+        self.number = number
+        self.which = which
 
     @property
     def item(self) -> TrackerItem:
@@ -121,7 +124,8 @@ class ItemDirectory(ItemNode, EditableDirectory):
         return {b"title": part("title"), b"state": part("state"), b"body.md": part("body")}
 
     def others(self) -> Mapping[bytes, Callable[[], ForgeNode]]:
-        view, number = self.view, self.number
+        view = self.view
+        number = self.number
         return {
             b"assignees": lambda: AssigneesDirectory(view, number),
             b"author": lambda: self.line("author", self.item.author),

@@ -62,7 +62,8 @@ class PatchDirectory(ItemDirectory):
         }
 
     def others(self) -> Mapping[bytes, Callable[[], ForgeNode]]:
-        view, patch = self.view, self.item
+        view = self.view
+        patch = self.item
 
         def link(target: str) -> ForgeNode:
             return BrowseSymlink(view, self.key, target.encode(), patch.revisions[-1].created_ns)
@@ -110,7 +111,8 @@ class RevisionsDirectory(ItemNode):
 class RevisionDirectory(ItemNode):
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         revisions = {revision.number: revision for revision in self.item.revisions}
-        revision, key = revisions.get(int(self.which)), (self.key, name)
+        revision = revisions.get(int(self.which))
+        key = (self.key, name)
         since = revisions.get(int(matched[1])) if (matched := _SINCE.fullmatch(name)) else None
         if revision is None or not (since or name in await self.names()):
             raise errors.NotFound(name)

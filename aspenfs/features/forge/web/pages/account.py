@@ -55,7 +55,8 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
     requester = requester_of(visit, visitor)
     if not visit.is_post:
         return await _page(visit, requester)
-    form, action = visit.form, visit.form.get("action", "")
+    form = visit.form
+    action = visit.form.get("action", "")
     if action not in _FORMS:
         raise errors.InvalidArgument("this page has no such form: reload it")
     place, names = _FORMS[action]

@@ -29,7 +29,8 @@ async def perform(place: RepositoryVisit, item: TrackerItem) -> str:
 
     The form keeps the texts that were not sent.
     """
-    who, form = place.visitor.author(place.repository), place.visit.form
+    who = place.visitor.author(place.repository)
+    form = place.visit.form
     try:
         fragment = await _perform(place, item, who, form)
     except errors.Stale:
@@ -49,7 +50,9 @@ async def _send(
     """Sends all comments on lines and all replies, or `only` the one of that field. Each leaves the form
     once it is stored, so a refusal shows the others again. Returns the last one's URL fragment.
     """
-    tracker, changes, fragment = place.tracker, place.changes, ""
+    tracker = place.tracker
+    changes = place.changes
+    fragment = ""
     anchors = {
         one.field: await changes.anchor(changes.shown_revision(item, one.revision), one.position)
         for one in unsent.line_comments(form)

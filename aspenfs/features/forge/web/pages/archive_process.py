@@ -52,7 +52,8 @@ def _members(source: tarfile.TarFile) -> Iterator[Member]:
             if data.startswith(b"version ") and b"\noid sha256:" in data:
                 _send(True, member.name.partition("/")[2].encode(errors="surrogateescape"))
                 if (size := SIZE.unpack(sys.stdin.buffer.read(SIZE.size))[0]) >= 0:
-                    member.size, content = size, sys.stdin.buffer
+                    member.size = size
+                    content = sys.stdin.buffer
         yield member, content
 
 

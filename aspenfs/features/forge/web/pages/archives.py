@@ -35,7 +35,8 @@ async def archive(place: RepositoryVisit) -> Response:
     named = re.fullmatch(rb"(.+)\.(tar\.gz|zip)", place.rest)
     if named is None:
         raise errors.NotFound("the name of an archive is a branch, a tag or a commit id, and .tar.gz or .zip")
-    commit, form = await place.history.resolve(named[1]), named[2].decode()
+    commit = await place.history.resolve(named[1])
+    form = named[2].decode()
     stem = f"{place.repository.settings.name.rpartition('/')[2]}-{named[1].decode(errors='replace')}"
     stem = re.sub(r"[^\w.+-]", "-", stem, flags=re.ASCII)[:200]
     headers = {**INERT, "content-disposition": f'attachment; filename="{stem}.{form}"'}
@@ -47,7 +48,8 @@ async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str,
     arguments = ["archive", f"--prefix={prefix}", commit.id.decode()]
     async with place.git.copy_for_archive(place.repository) as path:
         if await _has_pointers(place, commit, path):
-            code, cause = await _write_with_lfs(place, commit, path, [form, *arguments], sink), ""
+            code = await _write_with_lfs(place, commit, path, [form, *arguments], sink)
+            cause = ""
         else:
             level = [] if form == "zip" else [f"-{archive_process.GZIP_LEVEL}"]
             code, cause = await stream_git(

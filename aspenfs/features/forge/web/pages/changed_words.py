@@ -23,9 +23,12 @@ def partners(removed: Sequence[str], added: Sequence[str]) -> list[tuple[int, in
         return [(old, new) for new, old in partners(added, removed)]
     if len(removed) in (0, len(added)):
         return [(at, at) for at in range(len(removed))]
-    found, first, others = [], 0, [set(_words(line)) for line in added]
+    found = []
+    first = 0
+    others = [set(_words(line)) for line in added]
     for at, line in enumerate(removed):
-        words, spare = set(_words(line)), min(len(added) - first - (len(removed) - at), _SKIPPED_MAX)
+        words = set(_words(line))
+        spare = min(len(added) - first - (len(removed) - at), _SKIPPED_MAX)
         scores = [len(words & one) / (len(words | one) or 1) for one in others[first : first + spare + 1]]
         first += scores.index(max(scores)) + 1
         found.append((at, first - 1))
@@ -51,7 +54,8 @@ def _common(before: Sequence[str], after: Sequence[str]) -> list[tuple[int, int]
     shorter = min(len(before), len(after))
     head = next((at for at in range(shorter) if before[at] != after[at]), shorter)
     tail = next((at for at in range(shorter - head) if before[~at] != after[~at]), shorter - head)
-    old_end, new_end = len(before) - tail, len(after) - tail
+    old_end = len(before) - tail
+    new_end = len(after) - tail
     blocks = [(0, 0, head), (old_end, new_end, tail)]
     if head < min(old_end, new_end) and max(old_end, new_end) - head <= _WORDS_MAX:
         matcher = SequenceMatcher(None, before[head:old_end], after[head:new_end], autojunk=False)
@@ -63,7 +67,8 @@ def _common(before: Sequence[str], after: Sequence[str]) -> list[tuple[int, int]
 
 def _wrapped(line: str, kept: set[int], tag: str) -> Markup:
     """Puts the words whose indexes are not in `kept` into `tag`, which never contains another tag."""
-    pieces, count = [], 0
+    pieces = []
+    count = 0
     for piece in _PIECE.findall(line):
         is_word = piece[0] != "<"
         pieces.append((is_word and count not in kept, piece))

@@ -25,7 +25,8 @@ RANGE_COMMITS_MAX: Final = 250  # listed for a patch or a comparison
 async def log(place: RepositoryVisit) -> WebPage:
     if unborn := place.unborn("log"):
         return unborn
-    at, page = await place.position(), place.visit.page_number
+    at = await place.position()
+    page = place.visit.page_number
     found = await place.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
     shown = [summary(one) for one in found[:ROWS]]
     return place.page(
@@ -59,7 +60,8 @@ async def commit(place: RepositoryVisit) -> WebPage | Response:
 
 async def compare(place: RepositoryVisit) -> WebPage | Response:
     """Shows the commits and changes that the revision `to` has added since it diverged from `from`."""
-    query, default = place.visit.query, place.revision_of(place.default_ref)
+    query = place.visit.query
+    default = place.revision_of(place.default_ref)
     names = [query.get(field, "").strip().encode() or default for field in ("from", "to")]
     try:
         old, new = [(await place.history.resolve(name)).id for name in names]
@@ -83,7 +85,8 @@ async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, A
     listed = await place.git.run(place.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old)
     if listed.code:
         raise errors.Unavailable(f"git rev-list failed: {listed.stderr.strip()[:200]!r}")
-    identities, found = listed.stdout.split(), []
+    identities = listed.stdout.split()
+    found = []
     for identity in identities[:RANGE_COMMITS_MAX]:
         found.append(summary(await place.history.commit(identity)))
         await trio.lowlevel.checkpoint()
@@ -152,8 +155,10 @@ async def _annotation(place: RepositoryVisit, ref: bytes) -> dict[str, Any] | No
 
 async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
     """Lists the branches by name, with the default branch first, or the tags by version or date."""
-    wanted, page = place.visit.query.get("q", "").strip().encode().lower(), place.visit.page_number
-    repository, default = place.repository, place.default_ref
+    wanted = place.visit.query.get("q", "").strip().encode().lower()
+    page = place.visit.page_number
+    repository = place.repository
+    default = place.default_ref
     tags = newest_tags if place.visit.query.get("sort") == "date" else highest_tags
     names = list(repository.refs.below(prefix) if prefix == HEADS else await tags(repository))
     if wanted:

@@ -76,7 +76,8 @@ async def tree(place: RepositoryVisit) -> WebPage:
             last=(await _last_commits(place, at._replace(path=folder), [entry])).get(entry.name),
             **await location_values(place, at),
         )
-    entries, page = await place.history.entries(entry.id), place.visit.page_number
+    entries = await place.history.entries(entry.id)
+    page = place.visit.page_number
     shown = sorted(
         islice(entries.values(), (page - 1) * ENTRIES, page * ENTRIES), key=lambda one: not one.is_directory
     )
@@ -108,7 +109,8 @@ async def _last_commits(
     place: RepositoryVisit, at: CommitPath, entries: Sequence[GitTreeEntry]
 ) -> dict[bytes, dict[str, Any] | None]:
     """Returns the last commit of each entry: None if it is too far back, and no item while it is unknown."""
-    names, finder = [entry.name for entry in entries], place.visitor.service.host.last_commits
+    names = [entry.name for entry in entries]
+    finder = place.visitor.service.host.last_commits
     found = await finder.of(place.repository, place.git, at.commit, at.path, names)
     commits = {}
     for count, identity in enumerate(set(filter(None, map(found.get, names)))):
@@ -124,7 +126,8 @@ async def _readme(
 ) -> dict[str, Any] | None:
     """Returns the values of a directory's README, with its `path`. Links are followed within the commit."""
     for name in filter(entries.__contains__, _READMES):
-        entry, path = entries[name], posixpath.join(at.path, name)
+        entry = entries[name]
+        path = posixpath.join(at.path, name)
         with suppress(errors.NotFound):
             for _ in range(_LINKS_MAX):
                 if entry.is_link:
@@ -138,7 +141,9 @@ async def _readme(
 
 async def _file(place: RepositoryVisit, entry: GitTreeEntry, *, with_lfs: bool = True) -> dict[str, Any]:
     """Returns the template values for a file. `content` is None if the file is too large to show."""
-    size, content, large = 0, None, await place.history.lfs_object(entry) if with_lfs else None
+    size = 0
+    content = None
+    large = await place.history.lfs_object(entry) if with_lfs else None
     if not entry.is_submodule:
         size = large.size if large else await place.history.size(entry.id)
     if not entry.is_submodule and size <= SHOWN_BYTES_MAX:
@@ -185,11 +190,13 @@ async def raw(place: RepositoryVisit) -> Response:
     """
     _, entry = await _blob(place)
     reader = await place.history.open_file(entry)
-    kind, disposition = _image_type(entry), "inline"
+    kind = _image_type(entry)
+    disposition = "inline"
     if kind == _SVG and place.visit.request.headers.get("sec-fetch-dest") != "image":
         kind = None  # only within <img> does a browser run none of its scripts
     if kind is None and b"\0" in await reader.read(0, min(reader.size, 8000)):
-        kind, disposition = "application/octet-stream", "attachment"
+        kind = "application/octet-stream"
+        disposition = "attachment"
     headers = {
         **INERT,
         "content-length": str(reader.size),

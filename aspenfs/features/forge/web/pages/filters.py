@@ -143,7 +143,8 @@ def _marked_pairs(removed: Sequence[DiffRow], added: Sequence[DiffRow]) -> list[
         pairs += zip_longest(removed[old_next:old], added[new_next:new])
         before, after = marked(removed[old].content, added[new].content)
         pairs.append((removed[old]._replace(content=before), added[new]._replace(content=after)))
-        old_next, new_next = old + 1, new + 1
+        old_next = old + 1
+        new_next = new + 1
     return [*pairs, *zip_longest(removed[old_next:], added[new_next:])]
 
 

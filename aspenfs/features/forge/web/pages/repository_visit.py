@@ -36,7 +36,10 @@ class RepositoryVisit:
     """
 
     def __init__(self, visit: Visit, visitor: Visitor, repository: Repository, rest: bytes) -> None:
-        self.visit, self.visitor, self.repository, self.rest = visit, visitor, repository, rest
+        self.visit = visit
+        self.visitor = visitor
+        self.repository = repository
+        self.rest = rest
         host = visitor.service.host
         self.git = host.anonymous_page_git if visitor.is_anonymous else host.page_git
         self.history = GitHistory(repository, self.git)
@@ -90,7 +93,8 @@ class RepositoryVisit:
         return self.page("unborn.html", tab, has_branches=any(self.repository.refs.below(HEADS)))
 
     def page(self, template: str, tab: str, **values: Any) -> WebPage:
-        settings, visitor = self.repository.settings, self.visitor
+        settings = self.repository.settings
+        visitor = self.visitor
         may_comment = visitor.may_author(self.repository) and settings.may_comment(visitor.who)
         ssh = visitor.service.host.ssh.settings
         shared = {
@@ -113,7 +117,8 @@ class RepositoryVisit:
 
 def badges(repository: Repository) -> dict[str, str]:
     """Returns the words beside a repository's name, each with its explanation."""
-    settings, mirror = repository.settings, mirrors.find(repository)
+    settings = repository.settings
+    mirror = mirrors.find(repository)
     if ANONYMOUS in settings.readers:
         found = {"Public": "Anybody may read it, without signing in."}
     elif any("*" in getattr(settings, role) for role in ROLES):

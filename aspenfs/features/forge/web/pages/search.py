@@ -28,7 +28,8 @@ async def search(place: RepositoryVisit) -> WebPage:
     """Shows the lines below a path that contain the query's `q`; with `case`, in the same case."""
     if unborn := place.unborn("code"):
         return unborn
-    at, text = await place.position(), place.visit.query.get("q", "")
+    at = await place.position()
+    text = place.visit.query.get("q", "")
     await place.history.entry(at.commit, at.path)
     values = await location_values(place, at)
     if len(text) > TEXT_CHARS_MAX or "\n" in text or "\0" in text:
@@ -39,7 +40,9 @@ async def search(place: RepositoryVisit) -> WebPage:
 
 async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, Any]:
     """Returns git's output, and `cut`: why it is incomplete ("size" or "time"), or empty."""
-    kept, lines, cut = bytearray(), 0, "size"
+    kept = bytearray()
+    lines = 0
+    cut = "size"
 
     async def keep(data: bytes) -> None:
         nonlocal lines
@@ -69,9 +72,12 @@ async def find(place: RepositoryVisit) -> WebPage:
     """Shows the files below a path whose paths contain all words of the query's `q`, in any case."""
     if unborn := place.unborn("code"):
         return unborn
-    at, words = await place.position(), place.visit.query.get("q", "")[:TEXT_CHARS_MAX].casefold().split()
+    at = await place.position()
+    words = place.visit.query.get("q", "")[:TEXT_CHARS_MAX].casefold().split()
     await place.history.entry(at.commit, at.path)
-    found, unread, is_cut = list[bytes](), b"", True
+    found = list[bytes]()
+    unread = b""
+    is_cut = True
 
     async def keep(data: bytes) -> None:
         nonlocal unread

@@ -56,8 +56,10 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
 
 
 def add_to(site: Site, service: ForgeService) -> None:
-    answer, identify = partial(_answer, service), partial(_identify, service)
-    package, for_me = "aspenfs.features.forge.web.pages", partial(_waiting, service)
+    answer = partial(_answer, service)
+    identify = partial(_identify, service)
+    package = "aspenfs.features.forge.web.pages"
+    for_me = partial(_waiting, service)
     shows = partial(_is_of_use, service)
     site.add(SiteSection("forge", "Repositories", package, answer, identify, shows, rank=10, is_public=True))
     site.add(
@@ -112,7 +114,8 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
         return _go_import(visit, visitor, given.decode(errors="replace"))
     page, _, rest = below.partition(b"/")
     try:
-        name, handler = check_repository(given.decode(errors="replace")), _PAGES[page]
+        name = check_repository(given.decode(errors="replace"))
+        handler = _PAGES[page]
     except (errors.InvalidArgument, KeyError):
         raise no_page() from None
     if not below:
@@ -143,17 +146,18 @@ def _go_import(visit: Visit, visitor: authentication.Visitor, path: str) -> WebP
 
 def _to_new_name(visit: Visit, name: str, below: bytes) -> Response:
     """Redirects to the same page of a renamed repository, but not for good: the name can be taken again."""
-    path, query = (
-        f"/forge/{quote(name)}" + (f"/-/{quote(below)}" if below else ""),
-        visit.address.partition("?")[2],
-    )
+    path = f"/forge/{quote(name)}" + (f"/-/{quote(below)}" if below else "")
+    query = visit.address.partition("?")[2]
     return RedirectResponse(f"{path}?{query}" if query else path, 307)
 
 
 async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: str) -> WebPage:
     """Lists the repositories in a folder that the visitor may read. `is_known` is False if there are none."""
-    forge, words = visitor.service.forge, visit.query.get("q", "").casefold().split()
-    page, is_known, found = visit.page_number, False, []
+    forge = visitor.service.forge
+    words = visit.query.get("q", "").casefold().split()
+    page = visit.page_number
+    is_known = False
+    found = []
     for name in forge.names(folder):
         with suppress(errors.NotFound, errors.Stale):  # deleted meanwhile
             repository = forge.find(name)
@@ -165,6 +169,7 @@ async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: s
         if len(found) > page * ROWS:
             break
         await trio.lowlevel.checkpoint()
-    shown, has_more = found[(page - 1) * ROWS : page * ROWS], len(found) > page * ROWS
+    shown = found[(page - 1) * ROWS : page * ROWS]
+    has_more = len(found) > page * ROWS
     values = {"folder": folder, "is_known": is_known, "found": shown, "page": page, "has_more": has_more}
     return WebPage("repositories.html", values | {"may_create": bool(visitor.folders())})

@@ -22,7 +22,8 @@ from aspenfs.features.site.api import Visit, WebPage, no_page, number, redirect
 
 
 async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:
-    requester, form = requester_of(visit, visitor), visit.form
+    requester = requester_of(visit, visitor)
+    form = visit.form
     page = WebPage("new_repository.html", {"folders": visitor.folders()})
     if not visit.is_post:
         return page
@@ -54,7 +55,8 @@ async def answer(place: RepositoryVisit) -> WebPage | Response:
 
 
 def _page(place: RepositoryVisit) -> WebPage:
-    settings, visitor = place.repository.settings, place.visitor
+    settings = place.repository.settings
+    visitor = place.visitor
     if visitor.authorizer is None or not settings.may_administer(visitor.who):
         raise errors.NotPermitted(f"the settings are for the admins of {settings.name}")
     if not visitor.may_manage(place.repository):
@@ -77,7 +79,8 @@ def _edition(settings: RepositorySettings) -> str:
 
 async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[str, str]) -> str | WebPage:
     """Carries out a form, and returns the page that shows the result, or its address."""
-    settings, action = place.repository.settings, form.get("action", "")
+    settings = place.repository.settings
+    action = form.get("action", "")
     given: dict[str, Any] = {"name": settings.name}
     match action:
         case "general":
@@ -112,7 +115,8 @@ def _policy_change(settings: RepositorySettings, form: Mapping[str, str]) -> dic
     """Returns the roles or the rules as a form wants them. Rules are counted from 0; the next one is new."""
     if form["action"] == "access":
         return {role: words_in(form.get(role, "")) for role in ROLES}
-    rules, at = [asdict(rule) for rule in settings.rules], number(form, "rule")
+    rules = [asdict(rule) for rule in settings.rules]
+    at = number(form, "rule")
     if form["action"] == "remove-rule":
         return {"rules": rules[:at] + rules[at + 1 :]}
     refs = form.get("refs", "").strip()

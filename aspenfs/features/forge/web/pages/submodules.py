@@ -26,7 +26,8 @@ async def addresses(
 ) -> dict[bytes, str]:
     """Returns an address by name for those of a directory's `entries` that are submodules with a page."""
     modules = [entry for entry in entries if entry.is_submodule]
-    urls, found = await _urls(place, commit) if modules else {}, {}
+    urls = await _urls(place, commit) if modules else {}
+    found = {}
     for entry in modules:
         url = urls.get(posixpath.join(folder, entry.name), "").rstrip("/").removesuffix(".git")
         if address := await _local(place, url, entry.id) or _foreign(url):
@@ -39,7 +40,8 @@ async def _urls(place: RepositoryVisit, commit: Commit) -> dict[bytes, str]:
     entry = (await place.history.entries(commit.tree)).get(b".gitmodules")
     if entry is None or entry.is_submodule or await place.history.size(entry.id) > _FILE_BYTES_MAX:
         return {}
-    content, urls = await (await place.history.open(entry.id)).read(0, _FILE_BYTES_MAX), {}
+    content = await (await place.history.open(entry.id)).read(0, _FILE_BYTES_MAX)
+    urls = {}
     for section in content.split(b"[submodule"):
         settings = {name: value.strip().strip(b'"') for name, value in _SETTING.findall(section)}
         urls[settings.get(b"path", b"")] = settings.get(b"url", b"").decode(errors="replace")

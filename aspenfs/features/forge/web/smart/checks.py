@@ -15,15 +15,18 @@ _FIELDS: Final = ("name", "state", "url", "description")
 
 
 async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
-    tracker, commit = visitor.service.forge.tracker(repository), exchange.request.path_params["commit"]
+    tracker = visitor.service.forge.tracker(repository)
+    commit = exchange.request.path_params["commit"]
     result: Mapping[str, Any]
     if exchange.request.scope["method"] == "POST":
         who = visitor.checker(repository)
         fields = _fields(parse(await exchange.read_all(HTTP_SMALL_BODY_BYTES)))
-        status, result = 201, (await tracker.report(commit, who, **fields))._asdict()
+        status = 201
+        result = (await tracker.report(commit, who, **fields))._asdict()
     else:
         commit = await tracker.checked_commit(commit)
-        status, result = 200, {"checks": [check._asdict() for check in tracker.checks(commit)]}
+        status = 200
+        result = {"checks": [check._asdict() for check in tracker.checks(commit)]}
     await exchange.begin("application/json", status)
     await exchange.end(json.dumps(result).encode() + b"\n")
 

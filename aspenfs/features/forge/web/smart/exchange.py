@@ -21,7 +21,8 @@ class HttpExchange:
         self.request = HTTPConnection(scope)
         self.is_begun = False  # the answer's status is sent
         self.headers = list(_HEADERS)  # of the answer
-        self._receive, self._send = receive, send
+        self._receive = receive
+        self._send = send
         self._has_more = True
         self._rest = memoryview(b"")  # of the last piece of the body
         self._encoding = self.request.headers.get("content-encoding", "identity").lower()

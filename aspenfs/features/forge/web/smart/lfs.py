@@ -37,8 +37,10 @@ Json = Mapping[str, Any]
 
 
 async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
-    method, path = exchange.request.scope["method"], exchange.request.path_params["rest"]
-    oid, status = path.removeprefix("objects/"), 200
+    method = exchange.request.scope["method"]
+    path = exchange.request.path_params["rest"]
+    oid = path.removeprefix("objects/")
+    status = 200
     names_object = oid != path and OID.fullmatch(oid)
     if names_object and method in ("GET", "HEAD"):
         return await _download(exchange, visitor, repository, oid)
@@ -53,7 +55,8 @@ async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     elif (method, path) == ("POST", "locks/verify"):
         result = _verify_locks(await _body(exchange), pusher(visitor, repository), repository)
     elif method == "POST" and (matched := _UNLOCK.fullmatch(path)):
-        who, force = visitor.changer(repository), (await _body(exchange)).get("force") is True
+        who = visitor.changer(repository)
+        force = (await _body(exchange)).get("force") is True
         result = {"lock": describe_lock(await locks.unlock(repository, matched[1], who, force=force))}
     else:
         raise errors.NotFound("Git LFS has no such request")
@@ -70,7 +73,8 @@ async def _body(exchange: HttpExchange) -> Json:
 def pusher(visitor: Visitor, repository: Repository) -> Principal:
     """Returns the principal for an upload. Raises AccessDenied or NotPermitted."""
     with recorded_push(repository.settings.name, visitor.who, act="lfs.write"):
-        who, settings = visitor.changer(repository), repository.settings
+        who = visitor.changer(repository)
+        settings = repository.settings
         if not settings.may_push(who):
             raise errors.NotPermitted(f"{settings.name}: {who.name} may not write")
     return who
@@ -81,7 +85,9 @@ def pusher(visitor: Visitor, repository: Repository) -> Principal:
 
 async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repository) -> Json:
     given = await _body(exchange)
-    operation, objects, transfers = given.get("operation"), given.get("objects"), given.get("transfers")
+    operation = given.get("operation")
+    objects = given.get("objects")
+    transfers = given.get("transfers")
     if operation not in ("upload", "download"):
         raise errors.InvalidArgument("operation: must be upload or download")
     if not isinstance(objects, list) or not all(isinstance(one, dict) for one in objects):
@@ -95,7 +101,8 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     if operation == "upload":
         pusher(visitor, repository)
         await repository.store.require_level(levels.LFS)
-    request, answers = exchange.request, []
+    request = exchange.request
+    answers = []
     # Behind a proxy that ends TLS. The header changes only the answer to the client that has sent it.
     scheme = "https" if request.headers.get("x-forwarded-proto") == "https" else request.scope["scheme"]
     base = f"{scheme}://{request.headers.get('host', '')[:300]}{quote(request.scope['path'])}"
@@ -143,10 +150,12 @@ async def _upload(exchange: HttpExchange, visitor: Visitor, repository: Reposito
 
 
 async def _download(exchange: HttpExchange, visitor: Visitor, repository: Repository, oid: str) -> None:
-    stored, headers = repository.lfs.find(oid), exchange.request.headers
+    stored = repository.lfs.find(oid)
+    headers = exchange.request.headers
     if stored is None:
         raise missing_error(repository, oid)
-    reader, tag = LfsReader(repository.lfs, stored), f'"{oid}"'
+    reader = LfsReader(repository.lfs, stored)
+    tag = f'"{oid}"'
     part = _range(headers.get("range", ""), stored.size) if headers.get("if-range", tag) == tag else None
     status, span = (200, range(stored.size)) if part is None else (206 if part else 416, part)
     more = {"content-length": str(len(span)), "accept-ranges": "bytes", "etag": tag}
@@ -182,7 +191,8 @@ def describe_lock(lock: locks.LfsLock) -> Json:
 
 
 async def create_lock(given: Json, visitor: Visitor, repository: Repository) -> tuple[int, Json]:
-    who, now_ns = visitor.changer(repository), visitor.service.forge.clock.time_ns()
+    who = visitor.changer(repository)
+    now_ns = visitor.service.forge.clock.time_ns()
     lock, is_new = await locks.lock(repository, given.get("path"), who, now_ns)
     if is_new:
         return 201, {"lock": describe_lock(lock)}
@@ -198,7 +208,8 @@ def _page(given: Json, repository: Repository) -> tuple[list[locks.LfsLock], Jso
 
 
 def list_locks(given: Json, repository: Repository) -> Json:
-    path, identity = given.get("path"), given.get("id")
+    path = given.get("path")
+    identity = given.get("id")
     if not path and not identity:
         found, more = _page(given, repository)
         return {"locks": list(map(describe_lock, found)), **more}

@@ -123,8 +123,10 @@ class PushQuarantine:
     """Holds the pack of a push in a private copy of the repository until its connectivity is verified."""
 
     def __init__(self, copy: Path) -> None:
-        self._copy, self._file = copy, copy / "incoming"
-        self._size, self._is_empty = 0, False
+        self._copy = copy
+        self._file = copy / "incoming"
+        self._size = 0
+        self._is_empty = False
 
     async def receive(self, exchange: HttpExchange) -> None:
         """Writes the rest of the request, which is the pack, to disk.
@@ -186,7 +188,8 @@ class PushQuarantine:
 
 class ReceivePackServer:
     def __init__(self, service: ForgeService) -> None:
-        self._service, self._turns = service, ConcurrencyLimit(PUSHES_MAX, "pushes")
+        self._service = service
+        self._turns = ConcurrencyLimit(PUSHES_MAX, "pushes")
 
     async def advertise(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
         visitor.pusher(repository)
@@ -229,8 +232,11 @@ class _Push:
     def __init__(
         self, service: ForgeService, exchange: HttpExchange, visitor: Visitor, repository: Repository
     ) -> None:
-        self._service, self._exchange, self._visitor = service, exchange, visitor
-        self._repository, self._name = repository, repository.settings.name
+        self._service = service
+        self._exchange = exchange
+        self._visitor = visitor
+        self._repository = repository
+        self._name = repository.settings.name
         self._who = visitor.pusher(repository)
         self._commands = PushCommands()
         self._results: dict[bytes, str] = {}  # by ref: the reason of its refusal; "" once it is committed
@@ -290,14 +296,17 @@ class _Push:
         """Redirects each update of a symbolic ref to its target, as git does. A deletion removes the symbolic
         ref.
         """
-        repository, changes = self._repository, self._commands.changes
+        repository = self._repository
+        changes = self._commands.changes
         for name in sorted(repository.refs.symbolic & changes.keys() - {b"HEAD"}):
-            change, target = changes[name], symbolic_ref_chain(repository, name)[-1]
+            change = changes[name]
+            target = symbolic_ref_chain(repository, name)[-1]
             if change.new is None:
                 if change.old == _resolve(repository, name):
                     changes[name] = change._replace(old=repository.refs.get(name))
             elif target not in changes:
-                changes[target], self._aliases[name] = change._replace(name=target), target
+                changes[target] = change._replace(name=target)
+                self._aliases[name] = target
                 self._followed.add(target)
             elif changes[target] == change._replace(name=target):
                 self._aliases[name] = target
@@ -329,7 +338,8 @@ class _Push:
             raise errors.NotPermitted("another ref of this atomic push was refused")
 
     def _check(self, change: RefChange) -> None:
-        repository, name = self._repository, check_ref(change.name)
+        repository = self._repository
+        name = check_ref(change.name)
         if name == b"HEAD" or (change.new is None and repository.refs.get(b"HEAD") == SYMBOLIC + name):
             raise errors.NotPermitted(
                 "this is the default branch: `aspen forge set --branch` chooses another"
@@ -342,7 +352,8 @@ class _Push:
             check_not_mirrored(repository, name)
 
     async def _take_objects(self, tips: set[bytes]) -> None:
-        host, copied_ns = self._service.host, self._service.forge.clock.time_ns()
+        host = self._service.host
+        copied_ns = self._service.forge.clock.time_ns()
         proven = ProvenIds(self._repository)
         async with host.git.of(self._repository) as copy:
             quarantine = PushQuarantine(copy)
@@ -366,7 +377,8 @@ class _Push:
         """Updates the refs in one transaction. If that is refused and the push is not atomic, retries each
         ref alone.
         """
-        forge, options = self._service.forge, self._commands.options
+        forge = self._service.forge
+        options = self._commands.options
         try:
             changed = await change_refs(
                 self._repository,
@@ -463,7 +475,8 @@ class _Push:
 
     def _proposals(self) -> Iterator[str]:
         """Yields where to open a patch for each new branch, unless the push makes many of them."""
-        repository, pages = self._repository, self._patch_pages()
+        repository = self._repository
+        pages = self._patch_pages()
         default = symbolic_ref_chain(repository, b"HEAD")[-1]
         made = [
             one

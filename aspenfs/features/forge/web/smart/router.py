@@ -84,7 +84,9 @@ class _Endpoint:
         self, service: ForgeService, handler: Handler, *, checks_itself: bool = False, kind: str = GIT
     ) -> None:
         self._checks_itself = checks_itself  # so that no recheck cancels its commit
-        self._service, self._handler, self._kind = service, handler, kind
+        self._service = service
+        self._handler = handler
+        self._kind = kind
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         exchange = HttpExchange(scope, receive, send)

@@ -44,7 +44,8 @@ class UploadPackServer:
         self._capabilities = b""  # of version 2: the same for every repository
 
     async def advertise(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
-        version, content_type = _version(exchange), f"application/x-{SERVICE}-advertisement"
+        version = _version(exchange)
+        content_type = f"application/x-{SERVICE}-advertisement"
         if version == 2:
             if not self._capabilities:
                 await self._ask_capabilities(visitor, repository)

@@ -45,7 +45,8 @@ class SshCommand(NamedTuple):
 
 class SshCommands:
     def __init__(self, service: ForgeService) -> None:
-        self._service, git = service, GitTransfers(service)
+        self._service = service
+        git = GitTransfers(service)
         self._commands: Mapping[str, SshCommand] = {
             "git-upload-pack": SshCommand(git.fetch),
             "git-receive-pack": SshCommand(git.push, checks_itself=True),
@@ -54,7 +55,8 @@ class SshCommands:
             "git-lfs-authenticate": SshCommand(lfs_transfer.authenticate, 1),
             "pijul": SshCommand(remote.converse, kind=PIJUL),
         }
-        self._sessions, self._sessions_max = Counter[str](), descriptors.connections_max(SESSIONS_MAX)
+        self._sessions = Counter[str]()
+        self._sessions_max = descriptors.connections_max(SESSIONS_MAX)
 
     async def serve(self, stream: trio.abc.Stream) -> None:
         """Serves one connection of the account that this host trusts to name keys."""
@@ -74,7 +76,8 @@ class SshCommands:
     @contextmanager
     def _observed(self, session: SshSession) -> Iterator[EntranceRequest]:
         """Times a session for the metrics and `aspen top`. `_run` adds its person and its command."""
-        entrances, failure = self._service.resources.entrances, None
+        entrances = self._service.resources.entrances
+        failure = None
         key = "ssh", "lookup" if session.is_lookup else "other", ""
         request = entrances.begin(key, Requester(address=session.remote or "sshd"))
         try:
@@ -118,7 +121,8 @@ class SshCommands:
             )
             return
         verb, name, more = self._parse(session.command)
-        command, request.key = self._commands[verb], ("ssh", verb, "")
+        command = self._commands[verb]
+        request.key = ("ssh", verb, "")
         with self._counted(visitor.who.name):
             repository = visitor.find(name)
             repository.settings.check_kind(command.kind)

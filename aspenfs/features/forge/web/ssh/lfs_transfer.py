@@ -56,7 +56,9 @@ async def authenticate(session: SshSession, visitor: Visitor, repository: Reposi
 
 class _Transfer:
     def __init__(self, session: SshSession, repository: Repository, operation: str) -> None:
-        self._session, self._repository, self._operation = session, repository, operation
+        self._session = session
+        self._repository = repository
+        self._operation = operation
         self._mark = pkt_line.FLUSH  # what has ended the last section of the request; empty within a section
         self._buffer = bytearray()
         self._missing: set[str] = set()  # the oids of the last batch that the repository lacks
@@ -88,7 +90,8 @@ class _Transfer:
             return (
                 _message(200, {}, []) if word == "1" else _message(400, {}, ["only version 1 is supported"])
             )
-        visitor, repository = await self._session.visitor(), self._repository
+        visitor = await self._session.visitor()
+        repository = self._repository
         repository.settings.check_exists()
         if not visitor.may_read(repository):
             raise errors.NotFound("you may not read this repository any more")
@@ -99,7 +102,8 @@ class _Transfer:
                 return await self._send_object(_pointer(word, given.get("size", "")))
             case "put-object":
                 lfs.pusher(visitor, repository)
-                pointer, clock = _pointer(word, given.get("size", "")), visitor.service.forge.clock
+                pointer = _pointer(word, given.get("size", ""))
+                clock = visitor.service.forge.clock
                 try:
                     async with visitor.lasting(repository, pushes=True):
                         await receive(repository, pointer, self._read_data, clock)
@@ -126,7 +130,8 @@ class _Transfer:
         return answer
 
     async def _batch(self, visitor: Visitor, given: Mapping[str, str]) -> bytes:
-        repository, answers = self._repository, []
+        repository = self._repository
+        answers = []
         if given.get("hash-algo", "sha256") != "sha256":
             raise errors.Conflict("hash-algo: only sha256 is supported")
         if self._operation == "upload":
@@ -135,7 +140,8 @@ class _Transfer:
         missing = set()
         for line in await self._read_lines():
             oid, size, *_ = *line.split(" "), ""
-            pointer, action = _pointer(oid, size), self._operation
+            pointer = _pointer(oid, size)
+            action = self._operation
             try:
                 if not await lfs.needs_transfer(repository, action, pointer._asdict()):
                     action = "noop"
@@ -153,7 +159,8 @@ class _Transfer:
             raise lfs.missing_error(self._repository, pointer.oid)
         await self._session.write(_lines(["status 200", f"size={pointer.size}"]) + _DELIMITER)
         try:
-            write, span = self._session.write, range(pointer.size)
+            write = self._session.write
+            span = range(pointer.size)
             await send_range(
                 content.read, span, CHUNK_BYTES_MAX, lambda data: write(pkt_line.band(b"", data))
             )
@@ -162,7 +169,9 @@ class _Transfer:
         return pkt_line.FLUSH
 
     def _list_locks(self, visitor: Visitor, given: Mapping[str, str]) -> bytes:
-        found, lines, who = lfs.list_locks(given, self._repository), [], visitor.who
+        found = lfs.list_locks(given, self._repository)
+        lines = []
+        who = visitor.who
         for lock in found["locks"]:
             fields = _fields(lock)
             held = locks.of_id(self._repository, identity := fields.pop("id"))
@@ -184,7 +193,8 @@ class _Transfer:
 
     async def _read_lines(self) -> list[str]:
         """Returns the lines up to the next delimiter or flush."""
-        lines, left = list[str](), HTTP_SMALL_BODY_BYTES
+        lines = list[str]()
+        left = HTTP_SMALL_BODY_BYTES
         while self._mark != pkt_line.FLUSH and (data := await self._packet()):
             if (left := left - len(data) - pkt_line.HEAD_BYTES) < 0:
                 raise errors.ProtocolError("the request is too long: lower lfs.transfer.batchSize")

@@ -28,7 +28,9 @@ class SshSession:
     """Reading and writing raise Closed if the client has gone, or takes too long. Call `begin` first."""
 
     def __init__(self, service: ForgeService, settings: SshSettings, stream: trio.abc.Stream) -> None:
-        self.service, self.settings, self._stream = service, settings, stream
+        self.service = service
+        self.settings = settings
+        self._stream = stream
         self.is_lookup = False  # sshd asks about a key that nobody has proved to have yet
         self.key = b""  # or certificate, in SSH's wire format
         self.remote = self.protocol = self.command = ""

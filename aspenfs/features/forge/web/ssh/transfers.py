@@ -42,7 +42,8 @@ Answer = Callable[[HttpExchange, Visitor, Repository], Awaitable[None]]
 
 class GitTransfers:
     def __init__(self, service: ForgeService) -> None:
-        self._fetches, self._pushes = UploadPackServer(service.host.git), ReceivePackServer(service)
+        self._fetches = UploadPackServer(service.host.git)
+        self._pushes = ReceivePackServer(service)
 
     async def fetch(self, session: SshSession, visitor: Visitor, repository: Repository) -> None:
         if "version=2" not in session.protocol.split(":"):
@@ -64,7 +65,8 @@ class GitTransfers:
         request = await _Request(session).exchange(repository).read_all(ARGUMENTS_BYTES_MAX)
         rest = memoryview(request)
         while size := pkt_line.data_size(bytes(rest[: pkt_line.HEAD_BYTES])):
-            line, rest = bytes(rest[pkt_line.HEAD_BYTES :][:size]), rest[pkt_line.HEAD_BYTES + size :]
+            line = bytes(rest[pkt_line.HEAD_BYTES :][:size])
+            rest = rest[pkt_line.HEAD_BYTES + size :]
             if not _ARCHIVE_ARGUMENT.fullmatch(line.removesuffix(b"\n")):
                 raise errors.NotSupported("git archive takes only --format, --prefix and -0 to -9 here")
         await self._fetches.archive(*await _again(session, repository), request, session.write)
@@ -87,7 +89,9 @@ class _Request:
     def __init__(self, session: SshSession) -> None:
         self._session = session
         self._sections = 1  # that are left
-        self._has_more, self._is_answered, self._gone = True, False, trio.Event()
+        self._has_more = True
+        self._is_answered = False
+        self._gone = trio.Event()
 
     def exchange(self, repository: Repository) -> HttpExchange:
         pages = urlsplit(self._session.settings.url)
@@ -140,8 +144,10 @@ class _PushRequest(_Request):
 
     def __init__(self, session: SshSession) -> None:
         super().__init__(session)
-        self._in_commands, self._has_pack = True, False
-        self._digest, self._tail = hashlib.sha1(usedforsecurity=False), b""
+        self._in_commands = True
+        self._has_pack = False
+        self._digest = hashlib.sha1(usedforsecurity=False)
+        self._tail = b""
 
     async def _next_piece(self) -> bytes:
         if self._sections:

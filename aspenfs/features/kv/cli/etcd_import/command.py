@@ -43,7 +43,10 @@ class KeyImport:
     """One run of the import. `counts` has the keys by outcome, and `notes` names each that was not copied."""
 
     def __init__(self, client: ControlClient, *, overwrite: bool, leased: str | None, dry_run: bool) -> None:
-        self._client, self._overwrite, self._leased, self._dry_run = client, overwrite, leased, dry_run
+        self._client = client
+        self._overwrite = overwrite
+        self._leased = leased
+        self._dry_run = dry_run
         self._batch: list[_Write] = []
         self._batch_bytes = 0
         self.counts: Counter[str] = Counter()
@@ -62,7 +65,8 @@ class KeyImport:
                 *([] if self._dry_run else [("comparing", self._compare)]),
             ]:
                 spool.seek(0)
-                start, done = prefix, 0
+                start = prefix
+                done = 0
                 for page in msgpack.Unpacker(spool):
                     keys = [SourceKey(*fields) for fields in page]
                     end = keys[-1].key + b"\0"
@@ -96,7 +100,8 @@ class KeyImport:
 
     def _copy(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
         """Copies `keys`, which are all that etcd has in [start, end)."""
-        wanted, here = {one.key: one for one in keys}, dict[bytes, tuple[int, bool]]()
+        wanted = {one.key: one for one in keys}
+        here = dict[bytes, tuple[int, bool]]()
         for record in self._records(start, end):
             if one := wanted.get(record.key):
                 here[record.key] = record.mod_revision, record.value == one.value and not record.lease
@@ -138,7 +143,8 @@ class KeyImport:
     def _flush(self) -> None:
         if self._batch:
             self._write(self._batch)
-        self._batch, self._batch_bytes = [], 0
+        self._batch = []
+        self._batch_bytes = 0
 
     def _write(self, batch: list[_Write]) -> None:
         """Writes keys unless they have changed since they were read. If that fails, it tries each alone."""
@@ -148,7 +154,8 @@ class KeyImport:
             if self._dry_run or self._client.txn(compares, puts).result["succeeded"]:
                 self.counts.update("replaced" if write.mod_revision else "imported" for write in batch)
                 return
-            outcome, reason = "differs", "it was changed here during the import"
+            outcome = "differs"
+            reason = "it was changed here during the import"
         except errors.AccessDenied as error:
             outcome, reason = "failed", str(error)
         if len(batch) == 1:

@@ -60,7 +60,9 @@ class SourceEtcd:
         if url.scheme == "http" and tls is not None:
             raise click.UsageError("--ca and --cert need an address with https://.")
         self.address = f"{url.scheme}://{url.host}:{url.port or 2379}"
-        self._client, self._login, self._token = HttpClient(self.address, _LIMITS, tls), login, ""
+        self._client = HttpClient(self.address, _LIMITS, tls)
+        self._login = login
+        self._token = ""
         if login and self._client.is_exposed:
             click.echo(f"aspen: {url.host} is asked by http: the network sees the password", err=True)
 
@@ -72,7 +74,10 @@ class SourceEtcd:
 
         Raises SourceCompacted if etcd discards that revision before the last page.
         """
-        start, end, revision, limit = prefix or b"\0", prefix_end(prefix) or b"\0", 0, PAGE_KEYS_FIRST
+        start = prefix or b"\0"
+        end = prefix_end(prefix) or b"\0"
+        revision = 0
+        limit = PAGE_KEYS_FIRST
         while True:
             try:
                 answer = self._range(key=_text(start), range_end=_text(end), limit=limit, revision=revision)
@@ -94,7 +99,8 @@ class SourceEtcd:
             yield Page(revision, keys, remaining)
             if not answer.get("more"):
                 return
-            start, size = keys[-1].key + b"\0", sum(len(one.key) + len(one.value) for one in keys)
+            start = keys[-1].key + b"\0"
+            size = sum(len(one.key) + len(one.value) for one in keys)
             limit = max(1, min(4 * limit, PAGE_KEYS_MAX, limit * PAGE_BYTES // size))
 
     def present(self, prefix: bytes) -> tuple[int, int]:

@@ -60,14 +60,17 @@ class Notifications:
             os.environb[b"NOTIFY_SOCKET"] = b"@" + self.socket.getsockname()[1:]
 
     def begin_restart(self) -> None:
-        self._is_restarting, self._feed_until_s = True, math.inf
+        self._is_restarting = True
+        self._feed_until_s = math.inf
         if self._stores_descriptors:
             say("only systemd can return stored descriptors: use --signal TERM with Restart=always")
 
     def end_restart(self) -> None:
         """Call it between the end of the old program and the start of the new one."""
         self.feed_watchdog()
-        self._is_restarting, self.main_pid, now_s = False, 0, time.monotonic()
+        self._is_restarting = False
+        self.main_pid = 0
+        now_s = time.monotonic()
         self.ready_at_s = math.inf if self._reports_readiness else now_s
         self._feed_until_s = now_s + _START_S_MAX if self._reports_readiness else 0
 
@@ -119,7 +122,8 @@ class Notifications:
                     continue
                 case [b"READY", b"1"] if not self._is_restarting:
                     self.feed_watchdog()
-                    self._reports_readiness, self._feed_until_s = True, 0
+                    self._reports_readiness = True
+                    self._feed_until_s = 0
                     self.ready_at_s = min(self.ready_at_s, time.monotonic())
                 case [b"EXTEND_TIMEOUT_USEC", amount] if self._feed_until_s:
                     self._feed_until_s = max(self._feed_until_s, time.monotonic() + _seconds(amount))

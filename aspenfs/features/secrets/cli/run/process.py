@@ -55,7 +55,8 @@ def execute(command: Sequence[str], variables: Mapping[bytes, bytes]) -> NoRetur
 
 def fork(work: Callable[[], None]) -> int:
     """Runs `work` in a child that dies with this process, and returns its pid."""
-    parent, code = os.getpid(), EXIT_FAILED
+    parent = os.getpid()
+    code = EXIT_FAILED
     if pid := os.fork():
         return pid
     try:

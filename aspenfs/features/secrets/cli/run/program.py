@@ -49,7 +49,10 @@ class Program:
     """The command as a child of this process, which ends when and how that child does."""
 
     def __init__(self, command: Sequence[str], inputs: Inputs, state: InputState, reaction: Reaction) -> None:
-        self._command, self._inputs, self._state, self._reaction = command, inputs, state, reaction
+        self._command = command
+        self._inputs = inputs
+        self._state = state
+        self._reaction = reaction
         self._callers_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         self._callers_sigchld = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, codes are lost
         self._pending = linux.signalfd()

@@ -63,7 +63,8 @@ class Turns:
     def note_start(self, line: bytes, state: InputState) -> None:
         """Takes the line of `verify`, and the inputs that were read after it."""
         if line:
-            self._seen, self._suspect = line, state
+            self._seen = line
+            self._suspect = state
             say(f"{escape_bytes(line)} has not succeeded, but a start always gets the newest values")
 
     def observe(self, read_inputs: Callable[[], InputState]) -> None:

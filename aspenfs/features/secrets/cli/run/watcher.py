@@ -38,7 +38,8 @@ class Precautions(NamedTuple):
 
 def run_check(command: str, state: InputState) -> None:
     """Runs a shell's command with the variables, and its output on stderr. Raises Failure if it fails."""
-    parent, variables = os.getpid(), environment(state.variables)
+    parent = os.getpid()
+    variables = environment(state.variables)
     variables.pop(b"NOTIFY_SOCKET", None)
 
     def prepare() -> None:
@@ -78,7 +79,10 @@ class Watcher:
     def __init__(
         self, parent: Connection, inputs: Inputs, state: InputState, precautions: Precautions
     ) -> None:
-        self._parent, self._inputs, self._state, self._precautions = parent, inputs, state, precautions
+        self._parent = parent
+        self._inputs = inputs
+        self._state = state
+        self._precautions = precautions
         self._is_on_trial = False  # the program has yet to stay up, so this host keeps its turn
         self._not_before_s = 0.0
         self._failed: _FailedCheck | None = None
@@ -89,7 +93,8 @@ class Watcher:
             while (answer := self._parent.recv()) is Progress.STAYED_UP:
                 self._is_on_trial = False
             if answer is Progress.APPLIED:
-                self._state, self._is_on_trial = state, True
+                self._state = state
+                self._is_on_trial = True
             else:
                 self._not_before_s = answer
 
@@ -103,7 +108,8 @@ class Watcher:
         turns.observe(self._read)
 
     def admit(self, state: InputState) -> None:
-        check, turns = self._precautions.check, self._precautions.turns
+        check = self._precautions.check
+        turns = self._precautions.turns
         if turns:
             turns.forget_unless(state)
         if self._failed and not state.has_values_of(self._failed.state):

@@ -76,7 +76,10 @@ class AccessImport:
         copied: Mapping[str, str] = {},
     ) -> None:
         self._copied = copied
-        self._source, self._destination, self._importer, self._attempt = there, here, importer, attempt
+        self._source = there
+        self._destination = here
+        self._importer = importer
+        self._attempt = attempt
         self.unlike: dict[str, str] = {}
         self._methods: list[_Method] = []
         self._ids: dict[str, str] = {}  # accessors and ids of the source, with the local ones
@@ -118,7 +121,8 @@ class AccessImport:
             self._make_group(group)
 
     def _method(self, path: str, theirs: JSON) -> ImportResult:
-        kind, name = theirs["type"], path.removeprefix("auth/")
+        kind = theirs["type"]
+        name = path.removeprefix("auth/")
         ours = self._destination.read("sys/auth").get(f"{name}/")
         if ours is not None and ours["type"] != kind:
             self.unlike[path] = f"is of type {ours['type']} here and {kind} there"
@@ -207,7 +211,9 @@ class AccessImport:
 
     def _all_policies(self, theirs: JSON) -> set[str]:
         """Returns the policies of an entity or a group of the source, with those of all groups above it."""
-        groups, found, seen = self._theirs["group"], set[str](), set[str]()
+        groups = self._theirs["group"]
+        found = set[str]()
+        seen = set[str]()
         waiting = [theirs]
         while waiting:
             one = waiting.pop()
@@ -235,7 +241,8 @@ class AccessImport:
 
     def _aliases(self, aliases: Iterable[JSON]) -> tuple[Mapping[tuple[str, str], JSON], str]:
         """Returns the aliases whose auth methods are here, ready to be written, and a note on the others."""
-        found, lost = {}, []
+        found = {}
+        lost = []
         for alias in aliases:
             if (accessor := self._ids.get(alias["mount_accessor"])) is None:
                 lost.append(str(alias.get("mount_path") or alias["mount_accessor"]))
@@ -250,7 +257,8 @@ class AccessImport:
         """Writes an entity or a group, and makes its aliases equal to `aliases`."""
         path = f"identity/{kind}" + (f"/id/{ours['id']}" if ours else "")
         answer = self._destination("update", path, data)
-        key, own = (ours or answer)["id"], _own_aliases(ours or {})
+        key = (ours or answer)["id"]
+        own = _own_aliases(ours or {})
         for name, alias in own.items():
             if name not in aliases or _differences(aliases[name], alias):
                 self._destination("delete", f"identity/{kind}-alias/id/{alias['id']}")
@@ -265,7 +273,8 @@ class AccessImport:
         self._check_policies(data)
         ours = self._ours[kind].get(theirs["name"].lower())
         aliases, lost = self._aliases(_own_aliases(theirs).values())
-        own, grants = _own_aliases(ours or {}), _grants(ours or {})
+        own = _own_aliases(ours or {})
+        grants = _grants(ours or {})
         data = {**data, "policies": [*data["policies"], *grants]}
         if ours is not None and not is_unset:
             has_others = any(name not in aliases or _differences(aliases[name], own[name]) for name in own)
@@ -352,7 +361,8 @@ class AccessImport:
     # --- roles ---
 
     def _roles_of(self, method: _Method) -> None:
-        hindrance, path = self._hindrance, method.path
+        hindrance = self._hindrance
+        path = method.path
         if method.type in ("jwt", "oidc", "cert"):
             result = self._attempt("settings", f"{path}/config", partial(self._config, method))
             if result.outcome in (DIFFERS, FAILED, LEFT_OUT):
@@ -369,7 +379,8 @@ class AccessImport:
             self._attempt("roles", f"{directory}/{name}", partial(take, name))
 
     def _config(self, method: _Method) -> ImportResult:
-        path, lost = f"{method.path}/config", ""
+        path = f"{method.path}/config"
+        lost = ""
         try:
             found = self._source.read(path) or {}
             theirs = {name: value for name, value in found.items() if not name.endswith("_cache_size")}
@@ -397,8 +408,10 @@ class AccessImport:
     def _role(self, method: _Method, hindrance: ImportResult | None, name: str) -> ImportResult:
         below = f"{ROLE_LISTS[method.type]}/{name}"
         path = f"{method.path}/{below}"
-        theirs, ours = _without_older_names(self._source.object(path)), self._find(path)
-        first, lost = {}, ""
+        theirs = _without_older_names(self._source.object(path))
+        ours = self._find(path)
+        first = {}
+        lost = ""
         if method.type == "approle":
             theirs["role_id"] = self._source.object(f"{path}/role-id")["role_id"]
             ours = ours and {**ours, **self._destination.read(f"{path}/role-id")}
@@ -462,10 +475,8 @@ class AccessImport:
                 theirs[field] = self.translate(theirs.get(field) or "")
             extensions = theirs.get("default_extensions") or {}
             theirs["default_extensions"] = {key: self.translate(value) for key, value in extensions.items()}
-            path, data = (
-                f"{mount.here}/roles/{name}",
-                _supported(ssh.ROUTES.find(f"roles/{name}", _UPDATE), theirs),
-            )
+            path = f"{mount.here}/roles/{name}"
+            data = _supported(ssh.ROUTES.find(f"roles/{name}", _UPDATE), theirs)
             origin = Origin(f"{mount.there}/roles/{name}", path, mount.there, "ssh")
             return self._write_role(path, data, self._find(path), hindrance, {})._replace(origin=origin)
 

@@ -99,7 +99,8 @@ def left_behind(there: SourceVault) -> Mapping[str, str]:
 
 def _of_table(path: str, table: Any) -> Iterator[tuple[str, str]]:
     for name, entry in sorted(table.items()) if isinstance(table, dict) else ():
-        kind, name = entry.get("type") if isinstance(entry, dict) else "unknown", name.strip("/")
+        kind = entry.get("type") if isinstance(entry, dict) else "unknown"
+        name = name.strip("/")
         if path == "sys/audit":
             yield f"{path}/{name}", f"audit device of type {kind}"
         elif kind in ("token", "ns_token"):
@@ -131,9 +132,14 @@ class ImportRun:
         copies: Copies | None = None,
         copied: Mapping[str, str] = {},
     ) -> None:
-        self._copies, self._copied = copies, copies.local_paths() if copies else copied
-        self._source, self._destination, self._importer, self._reporter = there, here, taking, reporter
-        self._renames, self._policies_here = renames, cache(here.policies)
+        self._copies = copies
+        self._copied = copies.local_paths() if copies else copied
+        self._source = there
+        self._destination = here
+        self._importer = taking
+        self._reporter = reporter
+        self._renames = renames
+        self._policies_here = cache(here.policies)
         self._rights: PolicyPlan | None = None
         self._access = AccessImport(there, here, taking, self._attempt, self._copied)
         self.counts: dict[str, Counter[str]] = {}
@@ -177,7 +183,8 @@ class ImportRun:
 
     def compare(self, wanted: Sequence[str]) -> None:
         """Reads both sides again after `run`, as a dry run, and notes each item that this would write."""
-        there, here = ListedSource(self._source), self._destination
+        there = ListedSource(self._source)
+        here = self._destination
         looking = Importer(
             there, here, overwrites=self._importer.overwrites, dry_run=True, compares_values=True
         )
@@ -240,13 +247,16 @@ class ImportRun:
                 for name, text in self._policies_here().items()
             )
         )
-        result, kind = self._importer.mount(target, mount, replaces=replaces), kind_of(mount)
+        result = self._importer.mount(target, mount, replaces=replaces)
+        kind = kind_of(mount)
         items = f"{target}/{_ITEMS[kind]}" if kind in _ITEMS else ""
         origin = Origin(f"sys/mounts/{path}", f"sys/mounts/{target}", items=items)
         return result._replace(origin=origin) if result.outcome == IMPORTED else result
 
     def _fill(self, mount: MountPaths, kind: str) -> None:
-        taking, prefix, below = self._importer, f"{mount.there}/", _ITEMS.get(kind, "")
+        taking = self._importer
+        prefix = f"{mount.there}/"
+        below = _ITEMS.get(kind, "")
         if kind == "ssh":
             self._access.ssh(mount)
             return
@@ -366,7 +376,8 @@ class ImportRun:
         """Calls `take` for each name in a thread pool, since each call waits for two servers, and records the
         results.
         """
-        done, waiting = 0, iter(names)
+        done = 0
+        waiting = iter(names)
         with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
             while page := list(islice(waiting, _AT_ONCE)):
                 futures = {pool.submit(self._try, take, name): name for name in page}

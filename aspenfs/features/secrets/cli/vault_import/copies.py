@@ -43,8 +43,11 @@ class Copies:
     """The records of the source `name`. Raises NotFound if the daemon is too old to keep any."""
 
     def __init__(self, name: str, there: SourceVault, here: LocalSecrets, importer: Importer) -> None:
-        self._source, self._destination, self._importer = there, here, importer
-        self._listed, self._holders = cache(lambda folder: {*there.names(folder)}), cache(here.holders)
+        self._source = there
+        self._destination = here
+        self._importer = importer
+        self._listed = cache(lambda folder: {*there.names(folder)})
+        self._holders = cache(here.holders)
         self._folder = f"sys/imports/{_digest(name)}"
         self._copies: dict[str, Copy] = {}  # by local path
         self._unsaved: set[int] = set()
@@ -59,7 +62,8 @@ class Copies:
 
     def note(self, kind: str, path: str, result: ImportResult) -> None:
         """Records an item that both sides have now. One that was here before it came gets no digest."""
-        origin, outcome = result.origin, result.outcome
+        origin = result.origin
+        outcome = result.outcome
         if origin is None or self._importer.dry_run or outcome not in (IMPORTED, OVERWRITTEN, UNCHANGED):
             return
         former = self._copies.get(origin.here)
@@ -82,7 +86,8 @@ class Copies:
         """Yields the copies that the source does not list. `mounts` has the types of those being imported."""
         groups_first = sorted(self._copies.values(), key=lambda one: ("/group/" not in one.path, one.path))
         for copy in sorted(groups_first, key=lambda one: _KINDS.index(one.kind)):
-            origin, (folder, _, name) = copy.origin, copy.origin.there.rpartition("/")
+            origin = copy.origin
+            folder, _, name = copy.origin.there.rpartition("/")
             if not (mounts[origin.mount] == origin.type if origin.mount in mounts else is_whole):
                 continue  # also after an upgrade of KV, which changes all paths
             with suppress(Refused):
@@ -137,7 +142,8 @@ class Copies:
         return ""
 
     def _has_local_ties(self, path: str) -> bool:
-        found, known = self._destination.read(path), self._copies.keys() | self._removed
+        found = self._destination.read(path)
+        known = self._copies.keys() | self._removed
         ids = (one for kind in ("direct", "parent", "member") for one in found.get(f"{kind}_group_ids") or ())
         return "num_ssh_keys" in found or any(f"identity/group/id/{one}" not in known for one in ids)
 

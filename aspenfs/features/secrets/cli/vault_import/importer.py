@@ -25,8 +25,12 @@ from aspenfs.host import exact_json
 
 PART_BYTES_MAX: Final = 512 * 1024  # of values in one request here; a larger one comes alone
 PART_VERSIONS_MAX: Final = 50
-IMPORTED, OVERWRITTEN, UNCHANGED = "imported", "overwritten", "unchanged"
-DIFFERS, LEFT_OUT, FAILED = "differs", "left out", "failed"
+IMPORTED = "imported"
+OVERWRITTEN = "overwritten"
+UNCHANGED = "unchanged"
+DIFFERS = "differs"
+LEFT_OUT = "left out"
+FAILED = "failed"
 DELETED = "deleted"  # in the source alone
 REMOVED = "removed"  # in the source, and here too
 OUTCOMES: Final = (IMPORTED, OVERWRITTEN, REMOVED, UNCHANGED, DIFFERS, DELETED, LEFT_OUT, FAILED)
@@ -182,9 +186,13 @@ class Importer:
         prunes: bool = False,
         destroys_keys: bool = False,
     ) -> None:
-        self.prunes, self.destroys_keys = prunes, destroys_keys
-        self._source, self._destination = there, here
-        self.overwrites, self.dry_run, self._compares_values = overwrites, dry_run, compares_values
+        self.prunes = prunes
+        self.destroys_keys = destroys_keys
+        self._source = there
+        self._destination = here
+        self.overwrites = overwrites
+        self.dry_run = dry_run
+        self._compares_values = compares_values
         self._mounts = here("read", "sys/mounts")
         self._unmade: set[str] = set()  # mounts that a dry run would have created
         self.other_fields: dict[tuple[str, str], set[str]] = {}  # by path and kind
@@ -231,7 +239,8 @@ class Importer:
         """Creates a local mount like the source's mount `theirs`. With `replaces`, it replaces an unused
         mount at `path`.
         """
-        kind, config = kind_of(theirs), theirs.get("config") or {}
+        kind = kind_of(theirs)
+        config = theirs.get("config") or {}
         if not replaces and (obstacle := self.obstacle(path, kind)):
             return ImportResult(FAILED, f"it {obstacle}; --rename {path}=NAME imports it under another name")
         self.note_fields(path, "mount", theirs, config, theirs.get("options") or {})
@@ -297,7 +306,8 @@ class Importer:
         in defaults.
         """
         self.note_fields(mount.here, "settings", found)
-        theirs, target = known(found), f"{mount.here}/{path}"
+        theirs = known(found)
+        target = f"{mount.here}/{path}"
         ours = known({} if self._is_new(mount) else self._destination("read", target))
         differs = "its settings are others here" if ours != theirs else ""
         is_unset = bool(differs) and ours == known({})
@@ -325,7 +335,8 @@ class Importer:
         request = {"metadata": metadata, "overwrite": self.overwrites, "keep": True, "dry_run": self.dry_run}
         send = partial(self._destination, "update", f"{mount.here}/import/{path}")
         answer = send(request)
-        differs, changed = "; ".join(answer["differs"]), answer["changed"]
+        differs = "; ".join(answer["differs"])
+        changed = answer["changed"]
         if differs and not self.overwrites:
             return ImportResult(DIFFERS, differs)
         missing = answer["missing"]
@@ -353,7 +364,8 @@ class Importer:
 
     def _other_value(self, mount: MountPaths, path: str, metadata: JSON, origins: Mapping[int, int]) -> str:
         """Returns the number of a readable version whose value differs between the two sides, or ""."""
-        deleted, local = _deleted(metadata), {origin: number for number, origin in origins.items()}
+        deleted = _deleted(metadata)
+        local = {origin: number for number, origin in origins.items()}
         for number, version in (metadata.get("versions") or {}).items():
             if (
                 not version.get("destroyed")
@@ -379,7 +391,8 @@ class Importer:
             more = len(exact_json.dumps(data))
             if part and (size + more > PART_BYTES_MAX or len(part) == PART_VERSIONS_MAX):
                 yield part
-                part, size = {}, 0
+                part = {}
+                size = 0
             part[str(number)] = data
             size += more
         if part:
@@ -387,7 +400,8 @@ class Importer:
 
     def plain_secret(self, mount: MountPaths, path: str) -> ImportResult:
         """Imports a KV version 1 secret."""
-        data, target = self._source.object(f"{mount.there}/{check_path(path)}"), f"{mount.here}/{path}"
+        data = self._source.object(f"{mount.there}/{check_path(path)}")
+        target = f"{mount.here}/{path}"
         found = None if self._is_new(mount) else self._destination.find(target)
         differs = (
             "its value is another one here, and KV version 1 keeps no earlier one"
@@ -412,12 +426,15 @@ class Importer:
         self.note_fields(mount.here, "keys", shown)
         has_older = min(versions) > max(1, fields.integer(shown, "min_available_version"))
         lost = f"its versions below {min(versions)}; lower min_decryption_version there" if has_older else ""
-        differs, is_older, destroys = "", False, ours is not None
+        differs = ""
+        is_older = False
+        destroys = ours is not None
         if ours is not None and not ours["exportable"]:
             differs = "it may not be exported here"
         elif ours is not None:
             own_key, own = read_export(*_export(self._destination.read, mount.here, ours), time.time_ns())
-            secrets, own_secrets = _secrets(versions), _secrets(own)
+            secrets = _secrets(versions)
+            own_secrets = _secrets(own)
             hidden = range(max(1, fields.integer(ours, "min_available_version")), min(own))
             destroys = not (own_secrets.items() <= secrets.items() and {*hidden} <= secrets.keys())
             if own_secrets != secrets:

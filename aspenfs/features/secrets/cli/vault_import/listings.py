@@ -13,7 +13,8 @@ class ListedSource(SourceVault):
     """Passes requests on to a source, and keeps each of its listings."""
 
     def __init__(self, source: SourceVault) -> None:
-        self._source, self._listings = source, dict[str, Sequence[str]]()
+        self._source = source
+        self._listings = dict[str, Sequence[str]]()
 
     def read(self, path: str, **query: Any) -> Any:
         return self._source.read(path, **query)

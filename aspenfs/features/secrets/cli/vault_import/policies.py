@@ -112,8 +112,11 @@ class PolicyPlan:
         overwrites: bool,
         is_from_aspenfs: bool = False,
     ) -> None:
-        self._theirs, self._texts, self._holders = theirs, ours, holders
-        self._unlike, self._overwrites = unlike, overwrites
+        self._theirs = theirs
+        self._texts = ours
+        self._holders = holders
+        self._unlike = unlike
+        self._overwrites = overwrites
         self._only_here = () if is_from_aspenfs else _ONLY_HERE
         self._ours = {name: _rules_here(text) for name, text in ours.items()}
         self._kept: dict[str, ImportResult] = {}  # local policies that differ and stay unchanged
@@ -193,7 +196,8 @@ class PolicyPlan:
         ]
 
     def _default(self, policy: SourcePolicy) -> ImportResult:
-        lost, there = self._lost(DEFAULT), {rule.path for rule in policy.rules}
+        lost = self._lost(DEFAULT)
+        there = {rule.path for rule in policy.rules}
         advice = "edit the policy `default` here"
         if any(rule.allows & DENY or _has_limits(rule) for rule in lost):
             return ImportResult(DIFFERS, f"it has restrictions that are missing here: {advice}")
@@ -428,7 +432,8 @@ def _overlap(one: str, other: str) -> bool:
     """Whether one request could match both patterns. A listing matches a directory's path with and without
     '/'.
     """
-    start, other_start = _literal(one).rstrip("/"), _literal(other).rstrip("/")
+    start = _literal(one).rstrip("/")
+    other_start = _literal(other).rstrip("/")
     if not start.startswith(other_start) and not other_start.startswith(start):
         return False
     return any(_meet(a.split("/"), b.split("/")) for a in _forms(one) for b in _forms(other))

@@ -77,7 +77,8 @@ class StoredDirectories:
 
     def without_history(self, secret: str) -> dict[str, None]:
         """Returns the changes that go with the permanent removal of a secret, so that no name is left."""
-        changes, path = dict[str, None](), secret
+        changes = dict[str, None]()
+        path = secret
         while path := path.rpartition("/")[0]:
             if self.is_removed(path) and not any(islice(self._storage.walk(f"{METADATA}{path}/"), 1, 2)):
                 changes[_REMOVED + path] = None

@@ -91,7 +91,8 @@ class KvEngine(FolderEngine):
         return await found.answer(request, self._handle)
 
     async def _handle(self, request: SecretsRequest) -> SecretsResponse:
-        operation, data = request.operation, request.data
+        operation = request.operation
+        data = request.data
         if request.path == "config":
             return await self._config(operation, data)
         kind, _, path = request.path.partition("/")
@@ -101,7 +102,8 @@ class KvEngine(FolderEngine):
             case "data", SecretsOperation.READ:
                 return await self._read(path, fields.integer(data, "version"))
             case "data", SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                secret, cas = _object(data, "data"), _cas(data)
+                secret = _object(data, "data")
+                cas = _cas(data)
                 if "like_version" in (options := data.get("options") or {}):
                     return await self._write_like(path, secret, cas, fields.integer(options, "like_version"))
                 return _written(*await self.versions.write_fields(path, secret, cas))
@@ -194,7 +196,8 @@ class KvEngine(FolderEngine):
         """
         if "root" not in caller.policies:
             raise errors.AccessDenied("permission denied: only root imports versions")
-        given, now_ns = _object(data, "metadata"), self.versions.clock.time_ns()
+        given = _object(data, "metadata")
+        now_ns = self.versions.clock.time_ns()
         theirs = SecretMetadata(now_ns, now_ns)
         _change_metadata(theirs, given, patches=False)
         read_versions(theirs, given)

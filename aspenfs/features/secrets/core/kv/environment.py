@@ -38,7 +38,9 @@ def environment_file(fields: Mapping[str, object]) -> bytes:
 
     A parser that misreads a value may take the following lines for a part of it, so such values come last.
     """
-    comments, plain, awkward = list[str](), list[str](), list[str]()
+    comments = list[str]()
+    plain = list[str]()
+    awkward = list[str]()
     for name, value in fields.items():
         if reason := _refusal(name, text := variable_text(value)):
             shown = re.sub(r"[^\w.-]", "?", name, flags=re.ASCII)

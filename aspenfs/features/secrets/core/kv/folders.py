@@ -21,7 +21,8 @@ class KvFolders:
     """Implements `Folders`. `data` precedes a secret's name in the engine's paths."""
 
     def __init__(self, versions: VersionStore, data: str) -> None:
-        self._versions, self._data = versions, data
+        self._versions = versions
+        self._data = data
 
     async def is_live(self, secret: str) -> bool:
         metadata = await self._versions.metadata(secret)
@@ -41,11 +42,13 @@ class KvFolders:
         return False
 
     def _may_use(self, subject: Subject, mount: str, secret: str) -> bool:
-        path, uses = f"{mount}/{self._data}{secret}", (SecretsOperation.READ, SecretsOperation.UPDATE)
+        path = f"{mount}/{self._data}{secret}"
+        uses = (SecretsOperation.READ, SecretsOperation.UPDATE)
         return any(decide(subject, one, path, data=None).is_allowed for one in uses)
 
     async def way(self, subject: Subject, mount: str, path: str) -> list[str]:
-        found, start = [], f"{path}/" if path else ""
+        found = []
+        start = f"{path}/" if path else ""
         for name in subject.acl.named_in(f"{mount}/{self._data}{path}"):
             with suppress(errors.InvalidArgument, errors.NameTooLong):  # a rule can name any text
                 if self._may_use(subject, mount, below := start + name) and await self.is_live(below):

@@ -37,17 +37,16 @@ class UnversionedEngine(FolderEngine):
     """The engine of a KV version 1 mount. `default_ttl_s` returns the mount's default lease TTL."""
 
     def __init__(self, storage: EngineStorage, clock: Clock, default_ttl_s: Callable[[], int]) -> None:
-        self.versions, self._default_ttl_s = (
-            VersionStore(storage, clock, KvSettings(max_versions=1)),
-            default_ttl_s,
-        )
+        self.versions = VersionStore(storage, clock, KvSettings(max_versions=1))
+        self._default_ttl_s = default_ttl_s
         self.folders: KvFolders = KvFolders(self.versions, "")
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         return await ROUTES.answer(request, self._handle)
 
     async def _handle(self, request: SecretsRequest) -> SecretsResponse:
-        path, data = request.path, request.data
+        path = request.path
+        data = request.data
         match request.operation:
             case SecretsOperation.LIST:
                 return self.versions.listed(path, data)

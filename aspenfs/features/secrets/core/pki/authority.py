@@ -27,7 +27,8 @@ class PkiAuthority:
     """
 
     def __init__(self, state: PkiState, revision: int) -> None:
-        self.state, self.revision = state, revision
+        self.state = state
+        self.revision = revision
         self._certificates: dict[str, x509.Certificate] = {}
         self._private_keys: dict[str, PrivateKey] = {}
         self._chains: dict[str, Sequence[Issuer]] = {}
@@ -107,7 +108,8 @@ class PkiAuthority:
     def _chain(self, issuer: Issuer) -> Sequence[Issuer]:
         if issuer.manual_chain:
             return [self.state.issuers[id] for id in issuer.manual_chain if id in self.state.issuers]
-        chain, last = [issuer], self.certificate(issuer)
+        chain = [issuer]
+        last = self.certificate(issuer)
         while not has_signed(last, last):  # a root ends the chain, also if another one has signed its key
             parent = self.parent(last)
             if parent is None or parent in chain:

@@ -75,7 +75,8 @@ def _is_within(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
             assert isinstance(subtree.value, ipaddress.IPv4Network | ipaddress.IPv6Network)
             return name.value in subtree.value
         case x509.RFC822Name(), x509.RFC822Name():
-            wanted, address = subtree.value.lower(), name.value.lower()
+            wanted = subtree.value.lower()
+            address = name.value.lower()
             if "@" in wanted:
                 return wanted == address
             return _is_host(address.rpartition("@")[2], wanted)
@@ -88,7 +89,8 @@ def _may_overlap(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
     """Whether `name` is a wildcard that matches the domain of `subtree`, or cannot be compared with it."""
     match name, subtree:
         case x509.DNSName(), x509.DNSName():
-            pattern, domain = name.value.lower(), subtree.value.lower()
+            pattern = name.value.lower()
+            domain = subtree.value.lower()
             return pattern.count(".") == domain.count(".") and fnmatchcase(domain, pattern)
         case x509.UniformResourceIdentifier(), x509.UniformResourceIdentifier():
             return not _host(name.value)
@@ -98,7 +100,8 @@ def _may_overlap(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
 
 
 def _is_below(host: str, domain: str) -> bool:
-    host, domain = host.lower(), domain.lower().lstrip(".")
+    host = host.lower()
+    domain = domain.lower().lstrip(".")
     return not domain or host == domain or host.endswith("." + domain)
 
 

@@ -91,8 +91,10 @@ async def _extend_entries(
     Finished generations never grow, so only new entries are encoded. Full pages are encoded off the event
     loop.
     """
-    prefix, end = f"crl/{signer}/", generation_path(signer, edition.number)
-    found, names = [known.der], []
+    prefix = f"crl/{signer}/"
+    end = generation_path(signer, edition.number)
+    found = [known.der]
+    names = []
     for path in mount.storage.walk(prefix, after=f"{prefix}{known.until:08x}"):
         if path >= end:
             break
@@ -108,7 +110,8 @@ def _next_head(
     head: CrlHead, settings: CrlConfig, now_s: int, has_new: Callable[[CrlEdition], bool], rotate: str
 ) -> CrlHead:
     """Returns the successor of `head` if a new complete or delta CRL is due, otherwise `head` itself."""
-    complete, delta = head.complete, head.delta
+    complete = head.complete
+    delta = head.delta
     if complete is None or rotate == "complete" or complete.is_empty != settings.disable:
         return renewed(head, settings, now_s)
     grace_s = _grace_s(settings)
@@ -148,7 +151,8 @@ def _grace_s(settings: CrlConfig) -> int:
 def _sign_crl(
     authority: PkiAuthority, issuer: Issuer, edition: CrlEdition, base: CrlEdition | None, entries: bytes
 ) -> bytes:
-    key, certificate = authority.private_key(issuer), authority.certificate(issuer)
+    key = authority.private_key(issuer)
+    certificate = authority.certificate(issuer)
     algorithm = keys.signing_hash(key, 0)
     identifier = x509.AuthorityKeyIdentifier(key_identifier(certificate), None, None)
     extensions: list[x509.Extension[Any]] = [extension(identifier), extension(x509.CRLNumber(edition.number))]

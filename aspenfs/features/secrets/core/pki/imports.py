@@ -78,7 +78,8 @@ async def import_key(mount: PkiMount, request: SecretsRequest) -> SecretsRespons
 
 async def _split_bundle(mount: PkiMount, text: str) -> tuple[list[x509.Certificate], list[keys.PrivateKey]]:
     name = "pem_bundle"
-    certificates, private = [], []
+    certificates = []
+    private = []
     for label, der in pem.blocks(text, name):
         if label in _CERTIFICATES or (not label and _is_certificate(der)):
             certificates.append(pem.certificate_of(der, name))

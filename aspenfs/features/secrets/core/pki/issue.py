@@ -82,7 +82,8 @@ async def _resolve_context(
     """Resolves role and issuer from the path parameters `where`: (role) or (issuer, role). The path's issuer
     wins. Raises InvalidArgument if `data` names another.
     """
-    role, authority = await mount.role(where[-1]), await mount.authority()
+    role = await mount.role(where[-1])
+    authority = await mount.authority()
     if role is None:
         raise errors.InvalidArgument(f"unknown role: {where[-1]}")
     issuer = authority.signing(where[0] if len(where) > 1 else role.issuer_ref)
@@ -114,7 +115,8 @@ async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> Secret
 
 async def sign(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
     place = await _resolve_context(mount, where, request.caller, request.data)
-    role, data = place.role, request.data
+    role = place.role
+    data = request.data
     output_formats.chosen_format(data)
     csr = pem.request(fields.text(data, "csr"))
     role_checks.check_key(role, keys.kind_of(csr.public_key()))
@@ -229,7 +231,8 @@ async def reissue(
     Raises InvalidArgument if role or issuer refuse it, or if no successor can outlast `former`.
     """
     place = await _resolve_context(mount, [role_name], owner)
-    role, issuer = place.role, place.authority.certificate(place.issuer)
+    role = place.role
+    issuer = place.authority.certificate(place.issuer)
     role_checks.check_key(role, keys.kind_of(former.public_key()))
     names = _names_for(role, data, pem.request(data["csr"])) if "csr" in data else sans.from_request(data)
     role_checks.check(role, names, owner)
@@ -282,7 +285,8 @@ def _subject(role: PkiRole, names: CertificateNames) -> x509.Name:
 
 
 def _validity(mount: PkiMount, data: Mapping[str, Any], place: IssuanceContext) -> Validity:
-    role, tuned = place.role, mount.tuned()
+    role = place.role
+    tuned = mount.tuned()
     limits = LifetimeLimits(
         role.ttl or tuned.default_s,
         role.max_ttl or tuned.max_s,
@@ -339,7 +343,8 @@ def _answer(
     warnings: Sequence[str],
     key: PrivateKey | None = None,
 ) -> SecretsResponse:
-    authority, expiration = place.authority, expiry_s(certificate)
+    authority = place.authority
+    expiration = expiry_s(certificate)
     chain = authority.chain(place.issuer)
     shown = output_formats.certificate(
         data, certificate.public_bytes(Encoding.DER), [issuer.der for issuer in chain], key

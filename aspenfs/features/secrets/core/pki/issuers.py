@@ -116,7 +116,8 @@ async def read_issuer_json(mount: PkiMount, request: SecretsRequest, reference: 
 
 async def update_issuer(mount: PkiMount, request: SecretsRequest, reference: str) -> SecretsResponse:
     """Updates an issuer. POST resets omitted fields to their defaults; PATCH keeps them."""
-    data, is_patch = request.data, request.operation == "patch"
+    data = request.data
+    is_patch = request.operation == "patch"
 
     def decide(authority: PkiAuthority) -> tuple[PkiState, str]:
         issuer = authority.issuer(reference)

@@ -55,7 +55,8 @@ async def update_key(mount: PkiMount, request: SecretsRequest, reference: str) -
 
 async def delete_key(mount: PkiMount, request: SecretsRequest, reference: str) -> SecretsResponse:
     def decide(authority: PkiAuthority) -> tuple[PkiState, None]:
-        present, id = authority.state, authority.key(reference).id
+        present = authority.state
+        id = authority.key(reference).id
         users = [issuer.id for issuer in present.issuers.values() if issuer.key_id == id]
         if users:
             raise errors.InvalidArgument(f"Failed to Delete Key. Key in Use by Issuer: {', '.join(users)}")

@@ -74,8 +74,11 @@ class PkiMount:
         work: Executor,
         tuned: Callable[[], Tuning],
     ) -> None:
-        self.storage, self.clock, self.entropy = storage, clock, entropy
-        self.work, self.tuned = work, tuned
+        self.storage = storage
+        self.clock = clock
+        self.entropy = entropy
+        self.work = work
+        self.tuned = tuned
         self._authority = PkiAuthority(PkiState(), 0)
         self._roles: Lru[str, tuple[int, PkiRole]] = Lru(_ROLES_MAX)
         self.crls: dict[tuple[str, bool], BuiltCrl] = {}
@@ -128,7 +131,8 @@ class PkiMount:
 
     async def role(self, name: str) -> PkiRole | None:
         path = f"role/{name}"
-        stat, kept = self.storage.stat(path), self._roles.get(name)
+        stat = self.storage.stat(path)
+        kept = self._roles.get(name)
         if stat is None or (kept is not None and kept[0] == stat.revision):
             return kept[1] if stat is not None and kept is not None else None
         entry = await self.storage.get(path)
@@ -182,9 +186,11 @@ class PkiMount:
 
 async def requested_by(mount: PkiMount, marks: Set[str]) -> list[str]:
     """Returns the serial numbers of the valid certificates that a holder has requested."""
-    found, after = list[str](), f"{mount.now_s():010x}"
+    found = list[str]()
+    after = f"{mount.now_s():010x}"
     while names := mount.storage.names("expiry/", after=after, limit=_PAGE_ROWS):
-        after, entries = names[-1], await mount.storage.get_many([f"expiry/{name}" for name in names])
+        after = names[-1]
+        entries = await mount.storage.get_many([f"expiry/{name}" for name in names])
         found += (
             name.partition(".")[2]
             for name, entry in zip(names, entries, strict=True)

@@ -55,7 +55,8 @@ def glob(pattern: str, text: str) -> bool:
     last = middle.pop()
     if not text.startswith(first) or not text.endswith(last) or len(text) < len(first) + len(last):
         return False
-    at, end = len(first), len(text) - len(last)
+    at = len(first)
+    end = len(text) - len(last)
     for part in middle:
         at = text.find(part, at, end)
         if at < 0:

@@ -46,8 +46,13 @@ class Renewal:
         owned: OwnedCertificate,
         revision: int,
     ) -> None:
-        self._core, self._path, self._mount, self._name = core, path, mount, name
-        self.owned, self.revision, self._certificates = owned, revision, owned.certificates()
+        self._core = core
+        self._path = path
+        self._mount = mount
+        self._name = name
+        self.owned = owned
+        self.revision = revision
+        self._certificates = owned.certificates()
         self._request_path = f"{path}/{'issue' if owned.key else 'sign'}/{name.role}"
         self._data: JSON = {"common_name": name.name} if owned.key else {"csr": owned.csr}
 
@@ -89,7 +94,8 @@ class Renewal:
         return not self.owned.is_revoked and any(map(self._mount.storage.stat, rows))
 
     async def mark_revoked(self) -> None:
-        row, marked = self._name.row, replace(self.owned, is_revoked=True)
+        row = self._name.row
+        marked = replace(self.owned, is_revoked=True)
         await self._mount.storage.commit({row: marked.packed()}, {row: self.revision})
 
     async def _export(self) -> Authorizer:
@@ -102,7 +108,9 @@ class Renewal:
 
     def _gid(self) -> int:
         """Returns the owner's gid. Raises AccessDenied if the uid may be somebody else on this host."""
-        core, owned, account = self._core, self.owned, self._core.account(self._name.uid)
+        core = self._core
+        owned = self.owned
+        account = self._core.account(self._name.uid)
         user, groups = (account.name, account.groups) if account else ("", ())
         if owned.user is None:  # another host may know the name under which the owner is disabled
             is_owner = bool(user) or core.store.is_only_member or not core.opened().identities.index.revision
@@ -131,12 +139,14 @@ class Renewal:
         )
 
     async def _renew(self, who: Authorizer, owner: Subject, owned: OwnedCertificate, kind: str) -> None:
-        mount, row = self._mount, self._name.row
+        mount = self._mount
+        row = self._name.row
         with who.record(SecretsOperation.UPDATE, self._request_path) as entry:
             entry.add(details=json.dumps({"renewal": kind}))
             await self._check_key()
             response, rows = await (await self._plan(owner)).sign(mount)
-            data, now_s = response.data or {}, mount.now_s()
+            data = response.data or {}
+            now_s = mount.now_s()
             valid = [one for one in self._certificates if expiry_s(one) >= now_s]
             expired = [one for one in self._certificates if expiry_s(one) < now_s]
             renewed = replace(

@@ -111,7 +111,8 @@ async def status(mount: PkiMount, serial: str) -> RevocationRecord | None:
 
 async def is_revoked(mount: PkiMount, certificate: x509.Certificate) -> bool:
     """Returns whether this mount has revoked a certificate, which any authority may have issued."""
-    authority, signed = await mount.authority(), certificate.tbs_certificate_bytes
+    authority = await mount.authority()
+    signed = certificate.tbs_certificate_bytes
     revoked = [authority.certificate(one) for one in authority.state.issuers.values() if one.revoked_s]
     if any(one.tbs_certificate_bytes == signed for one in revoked):
         return True
@@ -125,7 +126,8 @@ async def record(mount: PkiMount, serial: str, signer: str, rows: Rows) -> Revoc
     """Commits a revocation together with `rows`, and returns it. If the serial is already revoked, returns
     that record.
     """
-    path, head_path = f"revoked/{serial}", f"crl/{signer}"
+    path = f"revoked/{serial}"
+    head_path = f"crl/{signer}"
 
     async def attempt() -> RevocationRecord:
         known, head = await mount.storage.get_many([path, head_path])
@@ -184,7 +186,8 @@ async def _certificate(mount: PkiMount, data: Mapping[str, Any]) -> tuple[x509.C
     """Returns the certificate that a revoke request names or contains, and the rows to write if it is not
     stored yet.
     """
-    has_serial, has_certificate = bool(data.get("serial_number")), bool(data.get("certificate"))
+    has_serial = bool(data.get("serial_number"))
+    has_certificate = bool(data.get("certificate"))
     if has_serial == has_certificate:
         raise errors.InvalidArgument("either serial_number or certificate must be given, and not both")
     if has_certificate:

@@ -126,7 +126,8 @@ def expand_identity_template(template: str, caller: CallerIdentity) -> str | Non
     Returns None if a value is missing or has special characters: a caller named `*` must not match every
     name.
     """
-    found, values = template, dict(caller.person.values)
+    found = template
+    values = dict(caller.person.values)
     # A token's own metadata counts only for AppRoles and callers without an entity: its creator chooses it.
     own = caller.metadata if not caller.person.is_linked or ":" in caller.entity else {}
     for match in _TEMPLATE.finditer(template):

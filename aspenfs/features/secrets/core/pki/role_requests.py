@@ -12,7 +12,8 @@ from aspenfs.features.secrets.core.pki.roles import PkiRole
 
 
 async def list_roles(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
-    after, limit = fields.text(request.data, "after", ""), max(0, fields.integer(request.data, "limit"))
+    after = fields.text(request.data, "after", "")
+    limit = max(0, fields.integer(request.data, "limit"))
     found = mount.storage.names("role/", after=after, limit=limit)
     if not found:
         raise errors.NotFound

@@ -62,7 +62,8 @@ def from_request(data: Mapping[str, Any], *, common_name: str | None = None) -> 
     dns, emails = _split_alt_names(fields.texts(data, "alt_names"))
     if common and not fields.boolean(data, "exclude_cn_from_sans"):
         own_dns, own_emails = _of_common_name(common)
-        dns, emails = own_dns + dns, own_emails + emails
+        dns = own_dns + dns
+        emails = own_emails + emails
     found = CertificateNames(
         common_name=common,
         dns=_unique(dns),

@@ -68,8 +68,11 @@ class SshEngine(SpecialPaths):
         work: Executor,
         tuned: Callable[[], Tuning],
     ) -> None:
-        self._storage, self._clock, self._entropy = storage, clock, entropy
-        self._work, self._tuned = work, tuned
+        self._storage = storage
+        self._clock = clock
+        self._entropy = entropy
+        self._work = work
+        self._tuned = tuned
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         found = ROUTES.find(request.path, request.operation)
@@ -157,11 +160,13 @@ class SshEngine(SpecialPaths):
     async def _certify(self, name: str, request: SecretsRequest, *, issues: bool) -> SecretsResponse:
         """Signs the request's public key, or with `issues` a new key, which is returned and not stored."""
         try:
-            role, data = await self.role(name), request.data
+            role = await self.role(name)
+            data = request.data
         except errors.NotFound:
             raise errors.InvalidArgument(f"unknown role: {name[:80]}") from None
         checked = CertificateRequest(name, role, data, request.caller, self._tuned())
-        authority, shown = await self._authority(), {}
+        authority = await self._authority()
+        shown = {}
         if issues:
             kind = keys.kind(
                 fields.text(data, "key_type", "") or "rsa", fields.integer(data, "key_bits"), 4096

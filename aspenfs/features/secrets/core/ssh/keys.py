@@ -164,7 +164,8 @@ def sign(authority: PrivateKey, signer: str, key: PublicKey | SubjectKey, serial
         builder = builder.add_extension(name.encode(), value.encode())
     label, body = builder.sign(authority).public_bytes().split()
     if signer == "rsa-sha2-256" or subject.application is not None:  # the library can write neither
-        certificate, (key_type, *public) = base64.b64decode(body), _split(subject.wire)
+        certificate = base64.b64decode(body)
+        key_type, *public = _split(subject.wire)
         head = list(islice(_split(certificate), 2 + len(public) - (subject.application is not None)))
         last = _strings(wire_form(authority.public_key()))  # the field before the signature
         terms = certificate[len(_strings(*head)) : certificate.rindex(last) + len(last)]

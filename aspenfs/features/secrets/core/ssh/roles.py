@@ -125,7 +125,8 @@ def _options(data: JSON, name: str) -> dict[str, str]:
 
 
 def _key_lengths(data: JSON) -> dict[str, list[int]]:
-    name, found = "allowed_user_key_lengths", {}
+    name = "allowed_user_key_lengths"
+    found = {}
     for key_type, sizes in _object(data, name).items():
         if key_type not in (*keys.KINDS, "dsa", "ssh-dss"):  # Vault's roles may list DSA; it is never signed
             raise errors.InvalidArgument(f"{name}: {key_type[:40]!r} is not one of {', '.join(keys.KINDS)}")
@@ -170,7 +171,10 @@ class CertificateRequest:
     """
 
     def __init__(self, name: str, role: SshRole, data: JSON, caller: CallerIdentity, tuning: Tuning) -> None:
-        self._name, self._role, self._data, self._caller = name, role, data, caller
+        self._name = name
+        self._role = role
+        self._data = data
+        self._caller = caller
         self.warnings: list[str] = []
         self._is_host = self._cert_type() == "host"
         self._principals, self._ttl_s = self._checked_principals(), self._checked_ttl_s(tuning)
@@ -206,7 +210,8 @@ class CertificateRequest:
         return wanted
 
     def _checked_principals(self) -> Sequence[str]:
-        role, wanted = self._role, fields.texts(self._data, "valid_principals")
+        role = self._role
+        wanted = fields.texts(self._data, "valid_principals")
         if not wanted and not self._is_host and role.default_user:
             wanted = _names(role.default_user, role.default_user_template, self._caller)
             if not wanted:  # it must not become a certificate for everybody
@@ -246,7 +251,8 @@ class CertificateRequest:
 
     def _checked_options(self) -> Mapping[str, str]:
         """Returns the critical options. They restrict a certificate, so a request cannot shed the role's."""
-        defaults, allowed = self._role.default_critical_options, _split(self._role.allowed_critical_options)
+        defaults = self._role.default_critical_options
+        allowed = _split(self._role.allowed_critical_options)
         wanted = _options(self._data, "critical_options")
         refused = [
             name

@@ -99,7 +99,8 @@ class RsaMaterial(PairMaterial):
             if len(data) > self.private_key.key_size // 8 - 11:
                 raise errors.InvalidArgument(f"input: {len(data)} bytes are too many to sign without a hash")
             return data
-        digest, size = how.digest(data), ALGORITHMS[how.hash].digest_size
+        digest = how.digest(data)
+        size = ALGORITHMS[how.hash].digest_size
         if len(digest) != size:
             raise errors.InvalidArgument(f"input: a {how.hash} hash has {size} bytes, not {len(digest)}")
         return digest
@@ -218,7 +219,8 @@ class BoxMaterial(RawMaterial):
     def __init__(self, secret: bytes, kem: hpke.KEM, key: Any, public: bytes) -> None:
         super().__init__(secret, public)
         self._suite = hpke.Suite(kem, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-        self._key, self._public_key = key, key.public_key()
+        self._key = key
+        self._public_key = key.public_key()
 
     def encrypt(self, plaintext: bytes, associated: bytes, entropy: Entropy) -> bytes:
         return self._suite.encrypt(plaintext, self._public_key, associated or None)

@@ -195,7 +195,8 @@ def _entries(
     version.
     """
     first = fields.integer(policy, "archive_min_version")
-    keys, archived = policy.get("keys") or {}, archive.get("keys") or []
+    keys = policy.get("keys") or {}
+    archived = archive.get("keys") or []
     if not isinstance(keys, dict) or not isinstance(archived, list):
         raise errors.InvalidArgument("backup: keys: are not an object")
     found = dict(enumerate(archived, first))

@@ -83,7 +83,8 @@ async def perform(
     """Parses each item with `read` and processes it with `do`. Returns each item's result or error,
     in order.
     """
-    count, kind = len(items.items), found.key.key_type
+    count = len(items.items)
+    kind = found.key.key_type
     if count * kind.operation_us > BATCH_US_MAX:
         most = BATCH_US_MAX // kind.operation_us
         raise errors.InvalidArgument(f"batch_input: {count} items; {most} are possible with {kind.name}")

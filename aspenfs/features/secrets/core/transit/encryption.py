@@ -30,7 +30,9 @@ DATA_KEY_BITS: Final = (128, 256, 512)
 
 class EncryptionHandlers:
     def __init__(self, keys: KeyStore, entropy: Entropy, work: Executor) -> None:
-        self._keys, self._entropy, self._work = keys, entropy, work
+        self._keys = keys
+        self._entropy = entropy
+        self._work = work
 
     async def encrypt(self, found: StoredKey, data: JSON) -> SecretsResponse:
         items = BatchItems.of(data)

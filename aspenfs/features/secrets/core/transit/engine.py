@@ -39,7 +39,10 @@ class TransitEngine:
     def __init__(
         self, storage: EngineStorage, clock: Clock, entropy: Entropy, work: Executor = run_inline
     ) -> None:
-        self._storage, self._clock, self._entropy, self._work = storage, clock, entropy, work
+        self._storage = storage
+        self._clock = clock
+        self._entropy = entropy
+        self._work = work
         self._keys = KeyStore(storage, clock, entropy, work)
         self._management = KeyManagementHandlers(self._keys, work)
         self._encryption = EncryptionHandlers(self._keys, entropy, work)
@@ -51,7 +54,8 @@ class TransitEngine:
 
     async def _handle(self, request: SecretsRequest) -> SecretsResponse:
         """Dispatches a request whose path, verb and fields were validated against `ROUTES`."""
-        parts, data = request.path.strip("/").split("/"), request.data
+        parts = request.path.strip("/").split("/")
+        data = request.data
         if parts[0] not in _WITH_KEY:
             return await self._manage(parts, request.operation, data)
         response = await self._serve(parts, request.operation, data)

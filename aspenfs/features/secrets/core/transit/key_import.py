@@ -31,7 +31,8 @@ _HASHES: Final = {"SHA1": hashes.SHA1(), "SHA224": hashes.SHA224(), "SHA256": ha
 
 class KeyImportHandlers:
     def __init__(self, keys: KeyStore, work: Executor) -> None:
-        self._keys, self._work = keys, work
+        self._keys = keys
+        self._work = work
 
     async def public_key(self) -> str:
         """Returns the public wrapping key in PEM. The first call generates the key, which takes
@@ -112,11 +113,14 @@ def secret_of(key_type: KeyType, key: bytes) -> bytes:
         raise errors.InvalidArgument("error parsing asymmetric key: it is not PKCS #8 in DER") from None
     name = ""
     if isinstance(pair, Ed25519PrivateKey):
-        name, key = "ed25519", ed25519_secret(pair.private_bytes_raw())
+        name = "ed25519"
+        key = ed25519_secret(pair.private_bytes_raw())
     elif isinstance(pair, rsa.RSAPrivateKey):
-        name, key = f"rsa-{pair.key_size}", to_der(pair)
+        name = f"rsa-{pair.key_size}"
+        key = to_der(pair)
     elif isinstance(pair, ec.EllipticCurvePrivateKey) and pair.curve.name == f"secp{pair.key_size}r1":
-        name, key = f"ecdsa-p{pair.key_size}", to_der(pair)
+        name = f"ecdsa-p{pair.key_size}"
+        key = to_der(pair)
     if name != key_type.name:
         raise errors.InvalidArgument(
             f"invalid key type: expected {key_type.name}, got {name or 'another one'}"

@@ -25,7 +25,8 @@ EXPORTS: Final = ("encryption-key", "signing-key", "hmac-key", "public-key")
 
 class KeyManagementHandlers:
     def __init__(self, keys: KeyStore, work: Executor) -> None:
-        self._keys, self._work = keys, work
+        self._keys = keys
+        self._work = work
 
     async def create(self, name: str, data: JSON) -> SecretsResponse:
         context = fields.decoded(data, "context", b"")
@@ -107,7 +108,8 @@ def read_new(name: str, data: JSON, *, imported: bool = False) -> TransitKey:
         type_name += "-" + fields.text(data, "parameter_set", "44")
     elif (parameters := fields.text(data, "parameter_set", "")) and type_name != f"ml-dsa-{parameters}":
         raise errors.InvalidArgument(f"parameter_set: keys of type {type_name[:40]} have none; leave it out")
-    derived, convergent = fields.boolean(data, "derived"), fields.boolean(data, "convergent_encryption")
+    derived = fields.boolean(data, "derived")
+    convergent = fields.boolean(data, "convergent_encryption")
     check_derivation(find_type(type_name), derived, convergent)
     size = fields.integer(data, "key_size")
     if size and type_name != "hmac":

@@ -53,7 +53,10 @@ class StoredKey:
 
 class KeyStore:
     def __init__(self, storage: EngineStorage, clock: Clock, entropy: Entropy, work: Executor) -> None:
-        self.storage, self._clock, self._entropy, self._work = storage, clock, entropy, work
+        self.storage = storage
+        self._clock = clock
+        self._entropy = entropy
+        self._work = work
         self._kept: Lru[str, StoredKey] = Lru(VERSIONS_KEPT_MAX)
 
     # --- reading ---
@@ -318,7 +321,8 @@ def _pages(key_id: str, versions: Sequence[tuple[int, KeyVersion]]) -> Iterable[
         row = version.packed()
         if page and (len(page) == ROWS_AT_ONCE or size + len(row) > BYTES_AT_ONCE):
             yield page
-            page, size = {}, 0
+            page = {}
+            size = 0
         page[version_row(key_id, number)] = row
         size += len(row)
     yield page

@@ -44,7 +44,8 @@ ALGORITHMS: Final[dict[str, hashes.HashAlgorithm]] = {
     "sha3-384": hashes.SHA3_384(),
     "sha3-512": hashes.SHA3_512(),
 }
-SALT_AUTO, SALT_AS_HASH = 0, -1
+SALT_AUTO = 0
+SALT_AS_HASH = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +100,8 @@ class RawMaterial(KeyMaterial):
     """A key that is exported as its raw bytes, in base64."""
 
     def __init__(self, secret: bytes, public: bytes = b"") -> None:
-        self._secret, self._public = secret, public
+        self._secret = secret
+        self._public = public
 
     def private(self, form: str) -> str:
         check_form(form, "", "raw")

@@ -108,7 +108,8 @@ def unused_with(key: TransitKey, path: Sequence[str], data: JSON) -> list[str]:
     """Returns warnings about request fields that had no effect with this key. `path` has the request path's
     segments.
     """
-    items, found = BatchItems.of(data), []
+    items = BatchItems.of(data)
+    found = []
 
     def add(names: str, reason: str) -> None:
         found.extend(unused(data, names, reason, **_DEFAULTS))

@@ -37,10 +37,12 @@ _WRONG: Final = {"valid": False}
 
 class SignatureHandlers:
     def __init__(self, keys: KeyStore, work: Executor) -> None:
-        self._keys, self._work = keys, work
+        self._keys = keys
+        self._work = work
 
     async def sign(self, name: str, algorithm: str, data: JSON) -> SecretsResponse:
-        how, items = read_signing(data, algorithm), BatchItems.of(data)
+        how = read_signing(data, algorithm)
+        items = BatchItems.of(data)
         found = await self._find(name, "signing key not found")
         key = check_signs(found.key, how, "signing")
 
@@ -69,7 +71,8 @@ class SignatureHandlers:
         key = check_signs(found.key, how, "verification")
 
         def read(item: JSON) -> BatchTask | ItemResult:
-            message, context = read_input(item, items.one), fields.decoded(item, "context", b"")
+            message = read_input(item, items.one)
+            context = fields.decoded(item, "context", b"")
             number, text = _split(item, "signature")
             signature = read_signature(text, how)
             if signature is None or not 0 < number <= key.latest_version:
@@ -85,7 +88,8 @@ class SignatureHandlers:
         return respond(items, await perform(self._keys, self._work, found, items, read, do), _WRONG)
 
     async def hmac(self, name: str, algorithm: str, data: JSON) -> SecretsResponse:
-        hash_name, items = read_hash(data, algorithm), BatchItems.of(data)
+        hash_name = read_hash(data, algorithm)
+        items = BatchItems.of(data)
         found = await self._find(name, ABSENT)
         key = found.key
 

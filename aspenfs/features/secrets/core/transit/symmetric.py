@@ -36,7 +36,9 @@ class AeadMaterial(RawMaterial):
 
     def __init__(self, secret: bytes, cipher: Aead, nonce_bytes: int, nonce_key: bytes = b"") -> None:
         super().__init__(secret)
-        self._cipher, self._nonce_bytes, self._nonce_key = cipher, nonce_bytes, nonce_key
+        self._cipher = cipher
+        self._nonce_bytes = nonce_bytes
+        self._nonce_key = nonce_key
 
     def encrypt(self, plaintext: bytes, associated: bytes, entropy: Entropy) -> bytes:
         if self._nonce_key:
@@ -48,7 +50,8 @@ class AeadMaterial(RawMaterial):
     def decrypt(self, ciphertext: bytes, associated: bytes) -> bytes:
         if len(ciphertext) < self._nonce_bytes + TAG_BYTES:
             raise errors.InvalidArgument("invalid ciphertext length")
-        nonce, sealed = ciphertext[: self._nonce_bytes], ciphertext[self._nonce_bytes :]
+        nonce = ciphertext[: self._nonce_bytes]
+        sealed = ciphertext[self._nonce_bytes :]
         try:
             return self._cipher.decrypt(nonce, sealed, associated or None)
         except InvalidTag:
@@ -106,6 +109,7 @@ def hchacha20(key: bytes, nonce: bytes) -> bytes:
     state.
     """
     stream = Cipher(algorithms.ChaCha20(key, nonce), None).encryptor().update(bytes(64))
-    block, begun = struct.unpack("<16L", stream), struct.unpack("<16L", b"expand 32-byte k" + key + nonce)
+    block = struct.unpack("<16L", stream)
+    begun = struct.unpack("<16L", b"expand 32-byte k" + key + nonce)
     rounds = [(after - before) & 0xFFFFFFFF for after, before in zip(block, begun, strict=True)]
     return struct.pack("<8L", *rounds[:4], *rounds[12:])

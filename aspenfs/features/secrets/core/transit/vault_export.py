@@ -32,7 +32,8 @@ def read_export(
     `secrets` and `hmacs` are the `keys` of the two exports, by version. `now_ns` is used where Vault reports
     no creation time, as for type hmac. Raises InvalidArgument, whose message has no key material.
     """
-    name, type_name = fields.text(key, "name"), fields.text(key, "type")
+    name = fields.text(key, "name")
+    type_name = fields.text(key, "type")
     check_name(name)
     find_type(type_name)
     if fields.boolean(key, "derived") and fields.text(key, "kdf", "") != "hkdf_sha256":
