@@ -12,6 +12,7 @@ import zipfile
 from pathlib import Path
 
 from aspenfs.cli.install_system import LINKS, copies
+from tests.support.waiting import DEADLINE_S
 
 ROOT = Path(__file__).parents[1]
 
@@ -33,7 +34,7 @@ def test_installed_from_a_wheel_everything_can_be_put_in_place(tmp_path: Path) -
     assert (place / "aspenfs/fuse/libtap.so").exists()
     run = "import sys; sys.path.insert(0, sys.argv.pop(1)); from aspenfs.cli.aspen import main; main()"
     command = [sys.executable, "-P", "-c", run, str(place), "install-system", "--root", str(root)]
-    done = subprocess.run(command, cwd="/", capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, cwd="/", capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr
     for path in (*LINKS, *(copy.path for copy in copies())):
         assert (root / path).is_symlink() or (root / path).exists()

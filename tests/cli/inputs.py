@@ -10,6 +10,7 @@ from aspenfs.fuse import mounts
 from aspenfs.host import identity
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
+from tests.support.waiting import DEADLINE_S
 
 TICKET = JoinTicket(b"c" * 16, "demo", ("node1.example:7420",), b"f" * 32, b"s" * 20, 2_000_000_000).encode()
 COMMAND = [sys.executable, "-m", "aspenfs.cli.mount"]
@@ -35,7 +36,7 @@ class Place:
             env=environ,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert mounts.find_mount(self.mountpoint) is None

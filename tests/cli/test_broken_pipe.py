@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+from tests.support.waiting import DEADLINE_S
+
 PROGRAM = """
 import socket
 from aspenfs.cli import aspen
@@ -21,5 +23,7 @@ aspen.main()
 
 
 def test_a_connection_that_was_reset_is_an_error_and_no_signal():
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, timeout=DEADLINE_S, check=False
+    )
     assert (done.returncode, done.stdout) == (0, b"reported\n")

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.cli.inputs import TICKET
+from tests.support.waiting import DEADLINE_S
 
 PRINTED = f"ticket 0e3f, good for one node until 12:00; on the host run:\r\n  aspen join {TICKET} /mnt\r\n"
-DEADLINE_S = 30
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -19,8 +19,9 @@ from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
 from tests.support.control.calling import REFUSED, USAGE, Aspen
-from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
+from tests.support.control.controlled import Daemon, Raw, short_directory
 from tests.support.control.scripted import HELLO, failed, scripted
+from tests.support.waiting import DEADLINE_S
 
 QUIET = {"start": b"quiet/", "end": b"quiet0"}
 
@@ -127,7 +128,7 @@ def test_a_holder_renews_its_lease_on_the_connection_of_its_watch(path: Path) ->
             assert daemon.server.figures()["control_connections"] == 1
         finally:
             change(daemon, b"quiet/a")
-            reading.join(DEADLINE_SECONDS)
+            reading.join(DEADLINE_S)
 
 
 def test_a_holder_at_the_bound_of_connections_asks_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:

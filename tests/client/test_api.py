@@ -14,7 +14,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.client import Client, If, Op, connection, locks
 from aspenfs.state_machine.memory_store import MemoryStore
-from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
+from tests.support.control.controlled import Daemon, short_directory
+from tests.support.waiting import DEADLINE_S
 
 
 class Troubled(MemoryStore):
@@ -125,7 +126,7 @@ def test_closing_ends_the_loop_of_another_thread(aspen):
     reader = threading.Thread(target=list, args=[changes], daemon=True)
     reader.start()
     aspen.close()
-    reader.join(DEADLINE_SECONDS)
+    reader.join(DEADLINE_S)
     assert not reader.is_alive()
     assert list(aspen.follow("")) == []
 
@@ -155,10 +156,10 @@ def test_a_lease_is_renewed_after_a_restart_and_its_loss_is_reported(daemon, asp
     daemon.stop()
     daemon.store.renewed = threading.Semaphore(0)
     daemon.start()
-    assert daemon.store.renewed.acquire(timeout=DEADLINE_SECONDS)
+    assert daemon.store.renewed.acquire(timeout=DEADLINE_S)
     with contextlib.suppress(errors.LeaseNotFound):  # on a slow machine it has expired
         revoke(daemon, lease.id)
-    assert lease.wait_lost(DEADLINE_SECONDS)
+    assert lease.wait_lost(DEADLINE_S)
     with pytest.raises(errors.LeaseNotFound), lease:
         pass
 
@@ -172,7 +173,7 @@ def test_a_lock_excludes_others_over_a_restart_until_it_is_taken_away(daemon, as
     (claim,) = aspen.ls("locks/")  # the second has left the queue
     lock.check()
     revoke(daemon, claim.lease)
-    assert lock.wait_lost(DEADLINE_SECONDS)
+    assert lock.wait_lost(DEADLINE_S)
     assert not aspen.txn([lock.fence], []).succeeded
     with pytest.raises(errors.LockLost, match="deleted"), lock:
         pass

@@ -9,7 +9,8 @@ from aspenfs import errors
 from aspenfs.client import locks
 from aspenfs.console.options import GlobalOptions
 from aspenfs.state_machine.memory_store import MemoryStore
-from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
+from tests.support.control.controlled import Daemon, short_directory
+from tests.support.waiting import DEADLINE_S
 
 TTL_S = 3600
 
@@ -47,19 +48,19 @@ def test_a_claim_outlives_its_ttl_until_it_is_released(
     monkeypatch.setattr(locks, "time", time)
     with short_directory() as directory, Daemon(directory / "ctl.sock", store=store):
         claim = locks.LockClaim(
-            GlobalOptions(str(directory), DEADLINE_SECONDS).client, b"locks/a/", b"me", TTL_S * 1000
+            GlobalOptions(str(directory), DEADLINE_S).client, b"locks/a/", b"me", TTL_S * 1000
         )
         others = set(threading.enumerate())
         claim.start(changed.set)
         try:
-            assert changed.wait(DEADLINE_SECONDS)
+            assert changed.wait(DEADLINE_S)
             assert claim.holder is not None
             assert claim.holder.key == claim.key
-            assert time.stopped.wait(DEADLINE_SECONDS)
+            assert time.stopped.wait(DEADLINE_S)
             assert claim.spent == pytest.approx(1 / locks.RENEWALS_PER_TTL)
         finally:
             claim.release()
             time.resumed.set()
             for thread in set(threading.enumerate()) - others:
-                thread.join(DEADLINE_SECONDS)
+                thread.join(DEADLINE_S)
     assert isinstance(claim.failure, errors.LockLost | errors.LeaseNotFound)

@@ -35,7 +35,7 @@ from aspenfs.limits import (
 )
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import TxnResult
-from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
+from tests.support.control.controlled import Daemon, Raw, short_directory
 from tests.support.sizes import sized
 from tests.support.waiting import DEADLINE_S
 
@@ -206,7 +206,7 @@ def test_memory_is_given_back_when_a_client_that_did_not_read_has_left(
         with Raw(daemon.path) as other:
             other.ask("status")
         assert not given_back.is_set()
-    assert given_back.wait(DEADLINE_SECONDS)
+    assert given_back.wait(DEADLINE_S)
 
 
 # --- greeting and hostile bytes ---

@@ -18,8 +18,8 @@ import pytest
 import trio
 
 from aspenfs.fuse import idle, loop, turns
-from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
-from tests.support.waiting import pause, trio_pause, wait_for
+from tests.support.fuse.toydaemon import ToyDaemon
+from tests.support.waiting import DEADLINE_S, pause, trio_pause, wait_for
 
 pytestmark = pytest.mark.mount
 
@@ -159,7 +159,7 @@ print("done")
 """
     with ToyDaemon(mountpoint) as toy, contextlib.ExitStack() as stack:
         children = [stack.enter_context(toy.client(f"CLIENT = {n}\n{code}")) for n in range(4)]
-        assert [child.communicate(timeout=60)[0] for child in children] == ["done\n"] * 4
+        assert [child.communicate(timeout=DEADLINE_S)[0] for child in children] == ["done\n"] * 4
 
 
 # --- ends ---

@@ -13,8 +13,8 @@ import pytest
 
 from aspenfs.cli.mount import _check_mounted
 from aspenfs.fuse import mounts
-from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
-from tests.support.waiting import wait_for
+from tests.support.fuse.toydaemon import ToyDaemon
+from tests.support.waiting import DEADLINE_S, wait_for
 
 on_mount = pytest.mark.mount
 

@@ -10,8 +10,8 @@ import pytest
 
 from aspenfs.fuse import expiry
 from aspenfs.fuse.notifier import Notifier
-from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
-from tests.support.waiting import wait_for
+from tests.support.fuse.toydaemon import ToyDaemon
+from tests.support.waiting import DEADLINE_S, wait_for
 
 
 class Kernel:

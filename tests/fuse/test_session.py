@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from aspenfs.fuse import mounts, session
-from tests.support.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
+from tests.support.fuse.toydaemon import ROOT, ToyDaemon
 from tests.support.mount.mounting import sleeps_in
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.mount
 

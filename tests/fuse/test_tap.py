@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from aspenfs.fuse import mounts
-from tests.support.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
+from tests.support.fuse.toydaemon import ROOT, ToyDaemon
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.mount
 
@@ -187,6 +188,8 @@ finally: pyfuse3.close(unmount=True)
 
 def test_a_change_of_a_reply_is_refused_when_the_table_is_full() -> None:
     code = "from aspenfs.fuse import tap\nfor unique in range(1, 100): tap.patch(unique, 0, 1); print(unique)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, timeout=DEADLINE_S
+    )
     assert done.stdout.split()[-1] == "8"
     assert "TapError: replies that were to be changed were never sent" in done.stderr

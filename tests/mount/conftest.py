@@ -20,7 +20,7 @@ from tests.support.mount.mounting import ROOT, Mount
 from tests.support.mount.networks import Network, usable_network
 from tests.support.mount.on_client import ON_CLIENT, is_left_out
 from tests.support.mount.places import Place, ext4_directory
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_DISK_BYTES: Final = 384 << 20  # 128 MiB are for the log, 48 are kept back
 NODES: Final = 3
@@ -159,7 +159,7 @@ def disk(mkfs: list[str]) -> Iterator[Path]:
     mountpoint.mkdir()
     with image.open("wb") as file:
         file.truncate(SMALL_DISK_BYTES)
-    subprocess.run([*mkfs, str(image)], check=True, timeout=60)
+    subprocess.run([*mkfs, str(image)], check=True, timeout=DEADLINE_S)
     subprocess.run(["mount", "-o", "loop", str(image), str(mountpoint)], check=True, timeout=30)
     try:
         yield mountpoint

@@ -12,9 +12,9 @@ from starlette.routing import BaseRoute, Route
 
 from aspenfs.errors import InvalidArgument
 from aspenfs.web.certificate import ReloadingCertificate
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tests.support.web.self_signed import make
-from tests.support.web.serving import DEADLINE_S, Served, served
+from tests.support.web.serving import Served, served
 
 
 def routes() -> list[BaseRoute]:

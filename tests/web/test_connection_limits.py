@@ -21,6 +21,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from aspenfs.host import descriptors
 from aspenfs.limits import HTTP_CONNECTIONS_MAX, HTTP_REST_S, HTTP_SILENT_S
 from aspenfs.web.server import HttpServer
+from tests.support.waiting import DEADLINE_S
 
 
 async def sized(request: Request) -> Response:
@@ -201,4 +202,7 @@ def test_the_soft_limit_is_raised_and_a_low_hard_one_lowers_the_bound(hard: int,
         f"setrlimit({resource.RLIMIT_NOFILE}, (1024, {hard})); raise_limit()\n"
         f"print(getrlimit(RLIMIT_NOFILE)[0], connections_max({HTTP_CONNECTIONS_MAX}))"
     )
-    assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60).strip() == expected
+    assert (
+        subprocess.check_output([sys.executable, "-c", script], text=True, timeout=DEADLINE_S).strip()
+        == expected
+    )

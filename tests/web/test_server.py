@@ -17,8 +17,8 @@ from aspenfs.errors import Busy
 from aspenfs.limits import HTTP_HEADER_BYTES_MAX
 from aspenfs.web.server import HttpServer
 from aspenfs.web.worker import client_of
-from tests.support.waiting import wait_for
-from tests.support.web.serving import DEADLINE_S, Served, drain, served
+from tests.support.waiting import DEADLINE_S, wait_for
+from tests.support.web.serving import Served, drain, served
 
 GET = b"GET /peer HTTP/1.1\r\nHost: x\r\n\r\n"
 LARGE = 50 << 20
@@ -213,7 +213,9 @@ async def main():
         nursery.cancel_scope.cancel()
 trio.run(main)
 """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, timeout=DEADLINE_S, check=False
+    )
     assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
 
 

@@ -15,8 +15,8 @@ from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker
 from tests.support.forge.hosted import in_trio
-from tests.support.waiting import until
-from tests.support.web.serving import DEADLINE_S, drain, served
+from tests.support.waiting import DEADLINE_S, until
+from tests.support.web.serving import drain, served
 
 
 def test_a_route_that_refuses_a_long_body_unread_comes_to_its_end() -> None:

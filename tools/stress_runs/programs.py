@@ -25,11 +25,11 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN
 from tests.support.mount.networks import usable_network
 from tests.support.mount.watching import Watcher
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness import conda
 from tools.harness.dispatch import CLEANUP
 
@@ -159,7 +159,7 @@ class Revisions:
                     values[path].append(read(self.member.mountpoint / version) if is_write else None)
             return ends <= values.keys()
 
-        assert wait_for(has_all, 3 * WAIT_S), "a watch has ended"
+        assert wait_for(has_all, 3 * DEADLINE_S), "a watch has ended"
         return values
 
 

@@ -34,7 +34,6 @@ from aspenfs.limits import (
 from tests.support.cluster.nodes import (
     CLOCK,
     CLUSTER_ID,
-    SECONDS_MAX,
     Background,
     Node,
     Row,
@@ -95,12 +94,12 @@ class Target:
         assert self.background.run(ask) == 7
         network = self.node.network
         assert wait_for(
-            lambda: not (network._server.strangers or {c.peer for c in network._incoming} != {2}), SECONDS_MAX
+            lambda: not (network._server.strangers or {c.peer for c in network._incoming} != {2}), DEADLINE_S
         )
-        assert wait_for(lambda: descriptors() == self.open, SECONDS_MAX)
+        assert wait_for(lambda: descriptors() == self.open, DEADLINE_S)
 
     def connect(self) -> socket.socket:
-        sock = socket.create_connection(("127.0.0.1", self.port), timeout=SECONDS_MAX)
+        sock = socket.create_connection(("127.0.0.1", self.port), timeout=DEADLINE_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return sock
 
@@ -250,9 +249,7 @@ def test_connections_that_say_nothing_are_bounded_and_keep_no_member_out(
     monkeypatch.setattr("aspenfs.cluster.peers.server.PEER_HANDSHAKE_S", NEVER_S)  # so none is given up
     idle = [target.connect() for _ in range(2 * PEER_UNAUTHENTICATED_MAX)]
     try:
-        assert wait_for(
-            lambda: target.node.network._server.strangers == PEER_UNAUTHENTICATED_MAX, SECONDS_MAX
-        )
+        assert wait_for(lambda: target.node.network._server.strangers == PEER_UNAUTHENTICATED_MAX, DEADLINE_S)
         target.greeted().close()
         assert target.node.network._server.strangers <= PEER_UNAUTHENTICATED_MAX
         until_closed(idle[0])  # the oldest made room

@@ -11,6 +11,7 @@ from aspenfs import errors
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.settings import PeerSettings, current, decide, effective
 from tests.support.machine import require
+from tests.support.waiting import DEADLINE_S
 
 SAID = PeerSettings("db1", "192.0.2.7:7421", ("db1.example.net:7421", "[2001:db8::7]:7420"), False)
 
@@ -95,7 +96,7 @@ def found_with(*commands: str) -> list[str]:
     script = "from aspenfs.cluster.peers import settings; print(*settings.decide('a').advertise)"
     lines = "; ".join(["ip link set lo up", *commands, f'{sys.executable} -c "{script}"'])
     command = ["unshare", "--net", "--map-root-user", "sh", "-ec", lines]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
     return done.stdout.split()
 
 

@@ -22,6 +22,7 @@ from aspenfs.errors import Corrupt
 from aspenfs.limits import CHECKSUM_BACKFILL_ROWS
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.cluster.old_state import unseal
+from tests.support.waiting import DEADLINE_S
 
 Items = dict[bytes, Record]
 
@@ -210,7 +211,7 @@ def test_sealing_on_a_full_disk_changes_nothing_and_stops_nothing(tmp_path: Path
         applier.request_sealing()
         applier.request_sync()
         applier.start(Mock(run_sync_soon=lambda report, value: report(value)))
-        assert reports.get(timeout=60) == []
+        assert reports.get(timeout=DEADLINE_S) == []
         applier.stop()
         free_bytes.return_value = 1 << 40
         state.apply([], 8)  # must not record that all values have seals

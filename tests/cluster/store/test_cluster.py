@@ -14,8 +14,8 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.state_machine import commands, types
 from aspenfs.state_machine.types import absent, append, delete, merge, put
 from tests.support.cluster.driver import hash_of
-from tests.support.cluster.store_cluster import SECONDS_MAX, store_cluster
-from tests.support.waiting import trio_pause, until
+from tests.support.cluster.store_cluster import store_cluster
+from tests.support.waiting import DEADLINE_S, trio_pause, until
 
 
 def followers(cluster: object) -> list[NodeStore]:
@@ -117,17 +117,17 @@ def test_without_majority_calls_fail_after_a_bounded_time_and_stale_reads_go_on(
             timeout_ns = store.consensus.replica._timeout_ns
             store.consensus.replica._timeout_ns = 10**9
             cluster.isolate(store.node_id)
-            with trio.fail_after(SECONDS_MAX), pytest.raises(errors.NoQuorum):
+            with trio.fail_after(DEADLINE_S), pytest.raises(errors.NoQuorum):
                 await store.txn([], [put(b"k/a", b"2")])
-            with trio.fail_after(SECONDS_MAX), pytest.raises(errors.NoQuorum):
+            with trio.fail_after(DEADLINE_S), pytest.raises(errors.NoQuorum):
                 await store.barrier()
             store.consensus.replica._timeout_ns = timeout_ns  # on a busy machine a second is soon over
             assert store.get(b"k/a") is not None
             others = [other for other in cluster.stores.values() if other is not store]
-            with trio.fail_after(SECONDS_MAX):
+            with trio.fail_after(DEADLINE_S):
                 await others[0].txn([], [put(b"k/b", b"1")])
             cluster.cut.clear()
-            with trio.fail_after(SECONDS_MAX):
+            with trio.fail_after(DEADLINE_S):
                 await store.barrier()
             assert store.get(b"k/b") is not None
 

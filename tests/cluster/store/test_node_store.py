@@ -18,8 +18,8 @@ from aspenfs.limits import HISTORY_REVISIONS, TXN_OPS_MAX
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.types import absent, put
-from tests.support.cluster.driver import SECONDS_MAX, hash_of, load, open_store, running
-from tests.support.waiting import until
+from tests.support.cluster.driver import hash_of, load, open_store, running
+from tests.support.waiting import DEADLINE_S, until
 
 
 def test_txn_does_not_suspend(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ def test_what_comes_during_the_hooks_is_not_committed_with_them(tmp_path: Path) 
     def hook() -> None:
         if holds:
             in_hook.set()
-            go_on.acquire(timeout=SECONDS_MAX)
+            go_on.acquire(timeout=DEADLINE_S)
 
     async def main() -> None:
         nonlocal holds

@@ -120,14 +120,14 @@ def losing_disk(tmp_path: Path) -> Iterator[Path]:
             ["mkfs.ext4", "-q", "-F", "-O", "^has_journal", str(image)],
             ["mount", "-o", "loop", str(image), str(mountpoint)],
         ):
-            subprocess.run(command, check=True, timeout=60)
+            subprocess.run(command, check=True, timeout=DEADLINE_S)
             if command[0] == "mount":
                 mounted.append(command[-1])
         yield mountpoint
     finally:
         for place in reversed(mounted):
             # -l: a test that failed holds files open, and a loop device lets go of its image a little later.
-            subprocess.run(["umount", "-l", place], check=True, timeout=60)
+            subprocess.run(["umount", "-l", place], check=True, timeout=DEADLINE_S)
 
 
 def test_a_disk_that_fails_ends_the_log(losing_disk: Path) -> None:

@@ -22,9 +22,9 @@ from aspenfs.features.client_mounts.core import credentials
 from aspenfs.host.paths import choose_socket
 from tests.support.mount.bare_client import BareClient, Disconnected, top
 from tests.support.mount.users import acting_as
+from tests.support.waiting import DEADLINE_S
 
 SSH_UID = 4999
-WAIT_S = 60
 REFS = "/forge/app.git/info/refs?service=git-"
 _numbers = itertools.count()
 
@@ -67,7 +67,7 @@ def encoded(text):
 def connect(person, path):
     site = person.site
     port = site.etcd_port if path.startswith("/v3/") else site.server.port
-    return site.keep(closing(HTTPSConnection("localhost", port, context=site.context, timeout=WAIT_S)))
+    return site.keep(closing(HTTPSConnection("localhost", port, context=site.context, timeout=DEADLINE_S)))
 
 
 def send(connection, path, body, shown):
@@ -136,7 +136,7 @@ def ssh(proof):
 
     def open_(person):
         connection = person.site.keep(socket.socket(socket.AF_UNIX))
-        connection.settimeout(WAIT_S)
+        connection.settimeout(DEADLINE_S)
         with acting_as(SSH_UID):
             connection.connect(person.site.ssh_socket)
         key, frames = person.keys[proof].split()[1], person.site.keep(connection.makefile("rb"))
@@ -201,7 +201,7 @@ def git_by_path(person):
         )
         ids = {"user": person.uid, "group": person.uid, "extra_groups": []}
         return not subprocess.run(
-            command, env={}, cwd="/", capture_output=True, timeout=WAIT_S, **ids
+            command, env={}, cwd="/", capture_output=True, timeout=DEADLINE_S, **ids
         ).returncode
 
     return probe
@@ -218,7 +218,7 @@ def mkdir_in_forge(person):
 def users_socket(person):
     with acting_as(person.uid):
         path = choose_socket({}, person.uid, str(person.site.node.state))
-        client = person.site.keep(ControlClient(str(path), timeout_s=WAIT_S))
+        client = person.site.keep(ControlClient(str(path), timeout_s=DEADLINE_S))
         client.call("lease.list")
     return client
 

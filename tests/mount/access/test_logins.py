@@ -18,12 +18,12 @@ from aspenfs.features.client_mounts.core import credentials, key_proof
 from aspenfs.features.client_mounts.core.protocol import LoginRequest
 from aspenfs.features.client_mounts.service import dial
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN, alive
 from tests.support.mount.networks import free_port
 from tests.support.mount.smart_http import Server
 from tests.support.secrets.issuer import GITHUB, Issuer
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
@@ -109,7 +109,7 @@ def test_a_client_spends_one_use_of_its_token_for_each_value(server, host):
     host.sh("cd secrets/secret/work && ls -l && cat counted counted")
     assert server.write("auth/token/lookup-accessor", accessor=accessor)["data"]["num_uses"] == 100 - 1 - 2
     host.stop()
-    assert wait_for(lambda: accessor not in tokens(server, "approle"), WAIT_S)
+    assert wait_for(lambda: accessor not in tokens(server, "approle"), DEADLINE_S)
 
 
 def test_calls_wait_for_the_next_login_after_the_last_use_of_a_token(server, host):
@@ -135,14 +135,14 @@ def test_an_unmount_between_two_logins_leaves_no_session_and_no_token(server, ho
     os.kill(host.pid, signal.SIGSTOP)
     try:
         server.write("sys/leases/revoke-prefix/auth/approle/login")
-        assert wait_for(lambda: "disconnected" in server.mount.new_log(), WAIT_S)
+        assert wait_for(lambda: "disconnected" in server.mount.new_log(), DEADLINE_S)
         assert sessions()
-        subprocess.run(["umount", "-cil", str(host.mountpoint)], check=True, timeout=WAIT_S)
+        subprocess.run(["umount", "-cil", str(host.mountpoint)], check=True, timeout=DEADLINE_S)
     finally:
         holder.kill()
         os.kill(host.pid, signal.SIGCONT)
-        holder.wait(WAIT_S)
-    assert wait_for(lambda: not alive(host.pid), WAIT_S)
+        holder.wait(DEADLINE_S)
+    assert wait_for(lambda: not alive(host.pid), DEADLINE_S)
     assert wait_for(lambda: not sessions(), 5)
     assert not tokens(server, "approle")
 
@@ -165,7 +165,7 @@ def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
         with open(host.mountpoint / "secrets/secret/work/s", "wb", buffering=0) as secret:
             (first,) = tokens(server, "approle")
             proof.write_text(approle(server, "job", token_explicit_max_ttl=0))
-            assert wait_for(lambda: first not in tokens(server, "approle"), WAIT_S)
+            assert wait_for(lambda: first not in tokens(server, "approle"), DEADLINE_S)
             secret.write(b"after the first token")
         assert member.sh("cat secrets/secret/work/s") == "after the first token"
         assert host.call("status")["figures"]["connections_total"] == 1
@@ -174,7 +174,7 @@ def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
         proof.write_text("wrong")
         (second,) = tokens(server, "approle")
         server.write("auth/token/revoke-accessor", accessor=second)
-        assert wait_for(lambda: "the login at auth/approle fails" in problems(host), WAIT_S)
+        assert wait_for(lambda: "the login at auth/approle fails" in problems(host), DEADLINE_S)
         assert "Permission denied" in host.sh("cat secrets/secret/work/s 2>&1", check=False)
         proof.write_text(good)
         host.wait_connected()
@@ -188,7 +188,7 @@ def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
     host.wait_connected()
     assert tokens(server, "approle") == third != []
     host.stop()
-    assert wait_for(lambda: not tokens(server, "approle"), WAIT_S)
+    assert wait_for(lambda: not tokens(server, "approle"), DEADLINE_S)
 
 
 def test_a_login_without_the_right_to_the_export_leaves_no_token_and_no_file(server, host):
@@ -269,7 +269,7 @@ def test_a_job_with_only_a_jwt_reads_its_one_secret_until_it_is_disabled(server,
     host.wait_connected()
     assert [one["client"] for one in server.call("client.list")["sessions"] if one["connected"]] == ["deploy"]
     server.write(f"identity/entity/id/{entity}", disabled=True)
-    assert wait_for(lambda: "the login at auth/jwt as ci fails" in problems(host), WAIT_S)
+    assert wait_for(lambda: "the login at auth/jwt as ci fails" in problems(host), DEADLINE_S)
     assert not host.sh("cat secrets/secret/work/deploy", check=False)
 
 
@@ -295,7 +295,7 @@ def test_a_certificate_needs_its_key_in_each_connection_and_ends_with_its_revoca
     host.attach("", *line(server), *login)
     host.sh("touch files/work/by-certificate")
     server.write("pki/revoke", serial_number=issued["serial_number"])
-    assert wait_for(lambda: "the login at auth/cert fails" in problems(host), WAIT_S)
+    assert wait_for(lambda: "the login at auth/cert fails" in problems(host), DEADLINE_S)
 
 
 def test_a_person_logs_in_by_password_and_in_a_browser(server, host, issuer):

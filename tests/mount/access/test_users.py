@@ -490,7 +490,7 @@ def test_service_of_the_manual_follows_its_key_as_nobody_through_a_restart(mount
             finally:
                 os.killpg(service.pid, signal.SIGKILL)
     command = [*nobody, BIN / "aspen", "lock", "job", "--", "ls", kv / "locks" / "job"]
-    assert subprocess.check_output(command, timeout=60, **options).strip().isdigit()
+    assert subprocess.check_output(command, timeout=DEADLINE_S, **options).strip().isdigit()
 
 
 def test_user_without_a_node_finds_that_of_root(mount, monkeypatch):

@@ -12,10 +12,10 @@ from functools import partial
 import pytest
 
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import usable_network
 from tests.support.sizes import long_only, sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
@@ -66,7 +66,7 @@ def wait_calls(client: ClientHost, work: Callable[[], object], count: int) -> No
         assert counts[-1] >= count, "the cache has answered what only the member may"
         return counts[-1] == count
 
-    assert wait_for(is_reached, WAIT_S), counts[-20:]
+    assert wait_for(is_reached, DEADLINE_S), counts[-20:]
 
 
 def wait_refreshed(client: ClientHost) -> None:
@@ -75,7 +75,7 @@ def wait_refreshed(client: ClientHost) -> None:
     def is_refreshed() -> bool:
         return time.monotonic() - (3600 - client.figure("outage_reads_left_seconds")) > changed_s
 
-    assert wait_for(is_refreshed, WAIT_S)
+    assert wait_for(is_refreshed, DEADLINE_S)
 
 
 def write_all(member: Node, text: str) -> None:
@@ -89,7 +89,7 @@ def wait_all(client: ClientHost, text: str) -> None:
             return all((client.mountpoint / path).read_text() == text for path in READ)
         return False
 
-    assert wait_for(is_shown, WAIT_S)
+    assert wait_for(is_shown, DEADLINE_S)
 
 
 def test_below_a_writable_path_only_opens_and_absent_names_take_a_call(
@@ -99,11 +99,11 @@ def test_below_a_writable_path_only_opens_and_absent_names_take_a_call(
     path = client.mountpoint / "files/rw/a/f"
     wait_calls(client, path.stat, 0)
     member.sh("cat files/rw/a/f")
-    assert wait_for(lambda: path.stat().st_atime_ns > path.stat().st_mtime_ns, WAIT_S)
+    assert wait_for(lambda: path.stat().st_atime_ns > path.stat().st_mtime_ns, DEADLINE_S)
     for _ in range(3):  # the first time takes a call with any cache
         wait_calls(client, path.read_text, 1)
         wait_calls(client, path.with_name("absent").exists, 1)
-    assert wait_for(lambda: not member.figure("clients_open_files"), WAIT_S)
+    assert wait_for(lambda: not member.figure("clients_open_files"), DEADLINE_S)
 
 
 @pytest.mark.parametrize("make", [os.mkdir, lambda path: path.open("x")], ids=["mkdir", "O_EXCL"])
@@ -131,16 +131,16 @@ def test_cached_reads_take_no_call_and_follow_each_change(member: Node, client: 
         draft.write("other hosts see this key only when it is closed")
         wait_calls(client, (client.mountpoint / "kv/app/new").exists, 0)
     member.sh("rm secrets/secret/app/db")
-    assert wait_for((client.mountpoint / "kv/app/new").exists, WAIT_S)
+    assert wait_for((client.mountpoint / "kv/app/new").exists, DEADLINE_S)
     assert "new" in os.listdir(client.mountpoint / "kv/app")
-    assert wait_for(lambda: not (client.mountpoint / READ[2]).exists(), WAIT_S)
+    assert wait_for(lambda: not (client.mountpoint / READ[2]).exists(), DEADLINE_S)
     member.sh("mkdir -p secrets/secret/app")
 
 
 def test_a_file_from_the_cache_is_an_open_file_like_any(member: Node, client: ClientHost) -> None:
     there, here = (one.mountpoint / "files/ro/log" for one in (member, client))
     there.write_text("one")
-    assert wait_for(here.exists, WAIT_S)
+    assert wait_for(here.exists, DEADLINE_S)
     wait_calls(client, here.read_text, 0)
     with here.open() as locked, here.open() as reader, there.open("a") as writer:
         fcntl.flock(locked, fcntl.LOCK_SH)
@@ -148,7 +148,7 @@ def test_a_file_from_the_cache_is_an_open_file_like_any(member: Node, client: Cl
             fcntl.flock(writer, fcntl.LOCK_EX | fcntl.LOCK_NB)
         there.unlink()
         os.write(writer.fileno(), b" two")
-        assert wait_for(lambda: os.pread(reader.fileno(), 99, 0) == b"one two", WAIT_S)
+        assert wait_for(lambda: os.pread(reader.fileno(), 99, 0) == b"one two", DEADLINE_S)
 
 
 def test_an_outage_shows_the_newest_state_of_what_was_read(member: Node, client: ClientHost) -> None:
@@ -184,13 +184,13 @@ def test_an_outage_shows_nothing_that_the_client_has_overwritten(cluster, member
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                 return file.read()
 
-        assert wait_for(lambda: read() and host.figure("outage_reads_left_seconds"), WAIT_S)
+        assert wait_for(lambda: read() and host.figure("outage_reads_left_seconds"), DEADLINE_S)
         with here.open("r+b", buffering=0) as writer:
             writer.write(b"new")
             if path.startswith("secrets"):
                 writer.close()
             with paused(member):
-                assert wait_for(lambda: host.figure("outage_reads_active"), WAIT_S)
+                assert wait_for(lambda: host.figure("outage_reads_active"), DEADLINE_S)
                 wait([reading := pool.submit(read)], 2)
         assert reading.result() == "new"
 
@@ -227,16 +227,18 @@ def test_the_cache_gives_no_secret_after_its_right_has_ended(
         wait_calls(host, read, 0)
         if cause == "revoked":
             member.aspen("client", "revoke", name)
-            assert wait_for(lambda: "refuses" in str(host.call("status")["problems"]), WAIT_S)
+            assert wait_for(lambda: "refuses" in str(host.call("status")["problems"]), DEADLINE_S)
             with pytest.raises(PermissionError):
                 read()
             return
         if cause == "sealed":
             member.aspen("secrets", "seal")
-            assert wait_for(lambda: host.figure("outage_reads_active"), WAIT_S)
+            assert wait_for(lambda: host.figure("outage_reads_active"), DEADLINE_S)
         with paused(member):
-            assert wait_for(lambda: host.member() is None, WAIT_S)
-            assert cause != "expired" or wait_for(lambda: "has expired" in str(host.call("status")), WAIT_S)
+            assert wait_for(lambda: host.member() is None, DEADLINE_S)
+            assert cause != "expired" or wait_for(
+                lambda: "has expired" in str(host.call("status")), DEADLINE_S
+            )
             assert not wait([reading := pool.submit(read)], 1).done
         open_secrets(cluster)
         assert reading.result() == "hunter2"

@@ -16,11 +16,11 @@ import pytest
 from aspenfs.features.client_mounts.core import credentials
 from aspenfs.host.paths import client_directory
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.support.mount.networks import without_mounts
 from tests.support.sizes import sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
@@ -70,7 +70,7 @@ def test_a_client_sees_its_export_and_nothing_else(member: Node, host: ClientHos
     ] == ["ok"]
 
     member.aspen("client", "revoke", "ci-1")
-    assert wait_for(lambda: "Permission denied" in host.sh("cat files/a/b/x 2>&1", check=False), WAIT_S)
+    assert wait_for(lambda: "Permission denied" in host.sh("cat files/a/b/x 2>&1", check=False), DEADLINE_S)
 
 
 def test_an_export_acts_as_root_only_on_request_or_for_paths_of_root(member: Node) -> None:
@@ -120,7 +120,7 @@ def test_a_mount_that_cannot_work_is_refused_and_leaves_no_credentials(
 def test_a_refused_line_does_not_replace_the_credentials_of_a_mount(member: Node, host: ClientHost) -> None:
     host.attach(old := add_client(member, "all", "twice"))
     member.aspen("client", "revoke", "twice")
-    assert wait_for(lambda: host.member() is None, WAIT_S)
+    assert wait_for(lambda: host.member() is None, DEADLINE_S)
     host.attach(add_client(member, "all", "twice"))
     assert host.member() == member.number  # at once
     saved = Path(host.credentials_file).read_bytes()
@@ -152,7 +152,7 @@ def test_restarts_of_a_client_fail_no_call_by_path(member: Node, host: ClientHos
     for _ in range(sized(4, long=20)):
         host.restart()
     stop.touch()
-    assert [one.communicate(timeout=WAIT_S)[1] for one in loops] == [b""] * len(loops)
+    assert [one.communicate(timeout=DEADLINE_S)[1] for one in loops] == [b""] * len(loops)
 
 
 def test_members_list_and_count_their_clients(member: Node, host: ClientHost) -> None:

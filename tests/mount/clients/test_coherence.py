@@ -31,7 +31,7 @@ from tests.support.mount.fleets import LAYOUTS, Fleet, catch_up, catch_up_nth, e
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import sized
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -192,7 +192,7 @@ def test_every_kind_of_change_reaches_the_caches_of_the_other_hosts(cluster: Fle
                     break
                 changer.aspen("kv", verb, f"{turn}/{words[0]}", *words[1:])
             else:
-                subprocess.run(["bash", "-ec", change], cwd=tops[turn], check=True, timeout=60)
+                subprocess.run(["bash", "-ec", change], cwd=tops[turn], check=True, timeout=DEADLINE_S)
             if changer.is_nowsync:
                 changer.call("sync")  # invalidations follow the commit, for which it has not waited
             for host in cluster:

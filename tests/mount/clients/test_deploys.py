@@ -9,12 +9,12 @@ import pytest
 from tests.support.machine import require
 from tests.support.mount import losses
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.mount.watching import Watcher
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 PATHS = "files/cached", "files/watched", "kv/watched"
@@ -50,14 +50,14 @@ def test_what_was_asked_for_between_two_renames_is_not_absent_for_ever(hosts):
     member, client = hosts
     here = client.mountpoint / "files/cached/d/index"
     member.sh("cd files; mkdir -p next/d cached/d; echo old > cached/d/index; echo new > next/d/index")
-    assert wait_for(here.exists, WAIT_S)
+    assert wait_for(here.exists, DEADLINE_S)
     assert here.read_text() == "old\n"
     member.sh("mv files/cached files/former")
-    assert wait_for(lambda: "is missing" in str(client.call("status")["warnings"]), WAIT_S)
+    assert wait_for(lambda: "is missing" in str(client.call("status")["warnings"]), DEADLINE_S)
     calls = client.figure("calls_total")
     wait_for(lambda: client.figure("calls_total") > calls + 2, 2)  # time for a refresh of its cache
     member.sh("mv files/next files/cached")
-    assert wait_for(here.exists, WAIT_S)
+    assert wait_for(here.exists, DEADLINE_S)
     assert here.read_text() == "new\n"
 
 
@@ -75,7 +75,7 @@ def test_a_client_shows_a_mounted_directory_that_is_made_again(hosts):
         host.attach(line, "--subtree", "/files/app/sub")
         assert host.sh("ls") == ""
         member.sh("cd files/app; rmdir sub; mkdir sub; echo new > sub/f")
-        assert wait_for(lambda: os.path.exists(host.mountpoint / "f"), WAIT_S)
+        assert wait_for(lambda: os.path.exists(host.mountpoint / "f"), DEADLINE_S)
         assert host.sh("touch g; ls") == "f\ng\n"
 
 
@@ -99,20 +99,20 @@ def test_an_outage_shows_the_new_target_of_a_symbolic_link(hosts):
     deploy += f"ln -sfn ../cached/{{0}}a relative; ln -sfn {top}/{{0}}b absolute"
     member.sh(deploy.format("old", 1))
     member.sh(deploy.format("new", size).replace(" relative", " r").replace(" absolute", " a"))
-    assert wait_for(lambda: "a" in os.listdir(top), WAIT_S)
+    assert wait_for(lambda: "a" in os.listdir(top), DEADLINE_S)
     sent, there = member.figure("clients_sent_bytes_total") + 2 * size, member.mountpoint / "files/cached"
     for link in ("relative", "absolute"):  # each is switched right after its first use
         assert (top / link / "f").read_bytes() == b"\0"
         (there / link[0]).rename(there / link)
-    assert wait_for(lambda: member.figure("clients_sent_bytes_total") > sent, WAIT_S)
+    assert wait_for(lambda: member.figure("clients_sent_bytes_total") > sent, DEADLINE_S)
     read = "cat files/cached/relative/f files/cached/absolute/f | wc -c"
     sent = member.figure("clients_sent_bytes_total") + 2 * size
     member.sh(deploy.format("third", size))
-    assert wait_for(lambda: member.figure("clients_sent_bytes_total") > sent, WAIT_S)
+    assert wait_for(lambda: member.figure("clients_sent_bytes_total") > sent, DEADLINE_S)
     with losses.reconnecting(client):
         member.pause()
         try:
-            assert wait_for(lambda: client.member() is None, WAIT_S)
+            assert wait_for(lambda: client.member() is None, DEADLINE_S)
             assert int(client.sh(read)) == 2 * size
         finally:
             member.resume()
@@ -126,7 +126,7 @@ def test_a_member_shows_a_mounted_directory_that_is_made_again():
         part.stop()
         assert part.start(spec="demo:/files/app").sh("ls") == "old\n"
         whole.sh("cd files; mv app former; rm -r former; mkdir app; touch app/f")
-        assert wait_for(lambda: os.path.exists(part.mountpoint / "f"), WAIT_S)
+        assert wait_for(lambda: os.path.exists(part.mountpoint / "f"), DEADLINE_S)
         assert part.sh("touch g; ls") == whole.sh("ls files/app") == "f\ng\n"
 
 
@@ -147,7 +147,7 @@ def test_a_bind_mount_outlasts_the_widening_of_its_export(hosts):
         client.restart()
         make_export(member, "volumes", *(path.replace("/web", "") for path in paths), "--replace")
         for index, (path, descriptor) in enumerate(zip(bound, held, strict=True)):
-            assert wait_for((path.parent / "common").exists, WAIT_S)
+            assert wait_for((path.parent / "common").exists, DEADLINE_S)
             volume = Path(f"/proc/self/fd/{descriptor}")
             for place in (path, volume, path, volume)[index % 2 :]:
                 assert (os.listdir(place), (place / "db").read_text()) == (["db"], "pw"), path

@@ -23,13 +23,13 @@ from aspenfs.features.client_mounts.service import credentials_file
 from tests.support.faults.chaos_faults import SmallDisk
 from tests.support.mount import losses, residents
 from tests.support.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.evaluating import Caller
 from tests.support.mount.losses import DEATH, DISMISSAL, OWN_CRASH, OWN_RESTART, RESTART, STOP
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.networks import usable_network
 from tests.support.sizes import cases, long_only, sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
@@ -60,7 +60,7 @@ class Scene:
         return self
 
     def caller(self, node: Node, directory: str = "") -> Caller:
-        caller = Caller(node.mountpoint / directory, WAIT_S)
+        caller = Caller(node.mountpoint / directory, DEADLINE_S)
         node.left.append(caller.process)
         self._stack.callback(caller.close)
         return caller
@@ -73,7 +73,7 @@ class Scene:
 
         before = waiting()
         caller = self.caller(self.host).prepare(f"f = open({path!r}, O_RDWR)").begin("flock(f, LOCK_EX)")
-        assert wait_for(lambda: waiting() > before, WAIT_S), self.other.sh("cat cluster/locks")
+        assert wait_for(lambda: waiting() > before, DEADLINE_S), self.other.sh("cat cluster/locks")
         return caller
 
     def is_locked(self, path: str) -> bool:
@@ -89,7 +89,7 @@ class Scene:
             # A lost lock stops the renames and removals below its directory.
             names = [name for name in BUSY if column != DISMISSAL or not name.startswith("renamer")]
             job = residents.Job(1, str(self.host.mountpoint), places, base, defers, [*names, "mapper"])
-            with residents.running(job, self.host.left, WAIT_S) as told:
+            with residents.running(job, self.host.left, DEADLINE_S) as told:
                 begun = time.monotonic()
                 yield
                 event = losses.Event(column, begun, time.monotonic())
@@ -210,7 +210,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     holder.prepare("f = new('files/wanted')", "flock(f, LOCK_EX)")
     interrupted, patient = scene.waiter("files/wanted"), scene.waiter("files/wanted")
 
-    assert column != OWN_CRASH or wait_for(lambda: not host.figure("uncommitted_bytes"), WAIT_S)
+    assert column != OWN_CRASH or wait_for(lambda: not host.figure("uncommitted_bytes"), DEADLINE_S)
     with scene.busy(column), losses.reconnecting(scene.host):
         fault(scene)
 
@@ -228,7 +228,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     holder.prepare("flock(f, LOCK_UN)")
     assert patient.result() == "ok"
     assert patient("flock(f, LOCK_UN)") == "ok"
-    assert wait_for(lambda: not scene.is_locked("files/wanted"), WAIT_S)
+    assert wait_for(lambda: not scene.is_locked("files/wanted"), DEADLINE_S)
     assert host.figure("lost_locks_total") == (4 if column == DISMISSAL else 0)
     if column == DISMISSAL:
         with pytest.raises(errors.Lost):
@@ -295,7 +295,7 @@ def test_a_read_that_waits_for_a_successor_shows_all_that_was_written_before_the
     caller.prepare("from concurrent.futures import ThreadPoolExecutor")
     node.pause()
     caller.prepare("reads = ThreadPoolExecutor(len(all)).map(get, all)")
-    assert wait_for(lambda: sleeps_in(caller.process.pid, WAITING), WAIT_S)
+    assert wait_for(lambda: sleeps_in(caller.process.pid, WAITING), DEADLINE_S)
     node.crash()
     node.paused = False
     assert caller("' '.join(set(reads))") == "older"
@@ -347,7 +347,7 @@ def test_pages_that_a_member_has_lost_are_written_again_when_it_admits_the_clien
         caller.prepare("[pwrite(f, b'new', 3 * n) for n in range(30)]", "fstatvfs(f)")  # they are answered
         os.kill(scene.member.pid, signal.SIGKILL)
         # Until then the leader would accept the proposals that the member's kernel still has.
-        assert wait_for(lambda: scene.other.figure("members_unreachable"), WAIT_S)
+        assert wait_for(lambda: scene.other.figure("members_unreachable"), DEADLINE_S)
         scene.cluster.mend()
         scene.member.await_successor()
         open_secrets(scene.cluster)
@@ -401,7 +401,7 @@ def test_an_unsynced_write_lands_late_unless_its_lock_is_lost(scene: Scene, is_l
     caller.prepare("put(f)", "put(h)")
     scene.host.pause()
     scene.kill()
-    assert wait_for(lambda: not scene.is_locked("files/locks/lock"), WAIT_S)
+    assert wait_for(lambda: not scene.is_locked("files/locks/lock"), DEADLINE_S)
     scene.other.sh("printf two | flock files/locks/lock tee files/a files/b")
     scene.host.resume()
     if not is_locked:
@@ -438,14 +438,14 @@ def test_a_repeated_change_does_not_land_again_when_its_first_member_returns(
     scene.cut_from_majority()
     caller.begin(change)
     if is_alone:  # the call reaches the member, which then hears nothing more
-        assert wait_for(lambda: caller.has_result() or sleeps_in(caller.process.pid, WAITING), WAIT_S)
+        assert wait_for(lambda: caller.has_result() or sleeps_in(caller.process.pid, WAITING), DEADLINE_S)
         scene.cut_from_client()
     caller.result()
     caller("fsync(f)")
     assert scene.host.member() != scene.member.number
     assert caller("put(f, b'two')", "fsync(f)") == "ok ok"
     scene.cluster.mend()
-    scene.cluster.wait_usable(WAIT_S)  # a member's proposals are applied in order
+    scene.cluster.wait_usable(DEADLINE_S)  # a member's proposals are applied in order
     assert scene.other.sh(f"cat {tree}/a") == "two"
 
 
@@ -465,7 +465,7 @@ def test_buffered_writes_do_not_land_when_a_stopped_member_goes_on(scene: Scene,
     caller("fsync(f)")
     assert caller("put(f, b'two' * 300)", "fsync(f)") == "ok ok"
     scene.cluster.mend()
-    scene.cluster.wait_usable(WAIT_S)
+    scene.cluster.wait_usable(DEADLINE_S)
     assert scene.other.sh("cat files/a") == "two" * 300
 
 
@@ -492,7 +492,7 @@ def test_a_short_break_of_the_network_costs_no_lock_and_no_write(scene: Scene) -
     with losses.reconnecting(scene.host):
         scene.cluster.isolate(host)
         problem = f"{scene.member.network.advertise(scene.member.number)}: no answer"
-        assert wait_for(lambda: problem in json.dumps(host.call("status")["problems"]), WAIT_S)
+        assert wait_for(lambda: problem in json.dumps(host.call("status")["problems"]), DEADLINE_S)
         scene.cluster.mend()  # while it tries the second member
     assert caller("put(f)", "fsync(f)") == "ok ok"
     assert scene.is_locked("files/a")
@@ -509,7 +509,7 @@ def test_without_a_member_calls_time_out_and_nothing_hangs_until_one_admits(scen
         scene.cluster.isolate(host)
         scene.cluster.isolate(second)
         assert caller("put(f)") == "ok"
-        assert wait_for(lambda: host.member() is second.member() is None, WAIT_S)
+        assert wait_for(lambda: host.member() is second.member() is None, DEADLINE_S)
         assert interrupted.interrupt() == "EINTR"
         assert "no member admits" in host.aspen("status", check=False).decode()
         second.stop()
@@ -530,8 +530,8 @@ def test_df_does_not_wait_for_the_next_member(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')")
     scene.cluster.isolate(scene.host)
     caller.begin("fstatvfs(f).f_blocks > 0")  # it has not asked before
-    assert wait_for(lambda: scene.host.member() is None, WAIT_S)
-    assert wait_for(caller.has_result, WAIT_S)
+    assert wait_for(lambda: scene.host.member() is None, DEADLINE_S)
+    assert wait_for(caller.has_result, DEADLINE_S)
     assert caller.result() is True
     scene.cluster.mend()
 
@@ -605,9 +605,9 @@ def test_unmounting_a_client_frees_its_session(scene: Scene) -> None:
     def names() -> list[str]:
         return [session["client"] for session in scene.other.call("client.list")["sessions"]]
 
-    assert wait_for(lambda: scene.name not in names(), WAIT_S)
+    assert wait_for(lambda: scene.name not in names(), DEADLINE_S)
     scene.host.start().stop()
-    assert wait_for(lambda: scene.name not in names(), WAIT_S)
+    assert wait_for(lambda: scene.name not in names(), DEADLINE_S)
 
 
 @long_only
@@ -625,8 +625,8 @@ def test_a_new_line_lets_a_revoked_client_in_again_on_the_same_mount(scene: Scen
     host = scene.host
     caller = scene.caller(host, "files").prepare("f = new('a')", "g = new('b')", "flock(g, LOCK_EX)")
     scene.other.aspen("client", "revoke", scene.name)
-    assert wait_for(lambda: caller("get(f)") == "EACCES", WAIT_S)
-    assert wait_for(lambda: not scene.is_locked("files/b"), WAIT_S)
+    assert wait_for(lambda: caller("get(f)") == "EACCES", DEADLINE_S)
+    assert wait_for(lambda: not scene.is_locked("files/b"), DEADLINE_S)
     host.attach(add_client(scene.other, f"for-{scene.name}", scene.name))
     host.wait_connected()
     assert caller("get(f)", "put(f)", "fsync(f)", "put(g)") == "old ok ok EIO"
@@ -650,7 +650,7 @@ def test_a_client_learns_and_saves_a_new_ca_and_new_members(own_cluster: Cluster
             saved = credentials_file.read(path)
             return len(saved.addresses) == 2 and not set(saved.fingerprints) & set(before.fingerprints)
 
-        assert wait_for(is_saved, WAIT_S), credentials_file.read(path).addresses
+        assert wait_for(is_saved, DEADLINE_S), credentials_file.read(path).addresses
         first.aspen("secrets", "seal")
         assert host.wait_connected(but=first) == second.number
         host.stop()
@@ -680,6 +680,6 @@ def test_a_client_that_logs_in_outlasts_its_tokens_restarts_and_its_member(unatt
         assert scene.is_locked("files/job")
         fault()
         before = logins()
-        assert wait_for(lambda before=before: logins() > before + 1, WAIT_S)
+        assert wait_for(lambda before=before: logins() > before + 1, DEADLINE_S)
     assert host.wait_connected(but=scene.member)
     assert host.sh("echo on > files/after; cat files/after") == "on\n"

@@ -31,13 +31,13 @@ from aspenfs.vfs import acl
 from aspenfs.vfs.locks.table import END_MAX
 from aspenfs.vfs.permissions import O_EXEC
 from tests.support.mount import forking
-from tests.support.mount.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
+from tests.support.mount.bare_client import Answer, BareClient, Disconnected, frame, running_loop, top
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.mount.smart_http import Server
 from tests.support.sizes import sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 USER, OTHER = 1000, 2000
 CANARY = "canary-5f1c"
@@ -141,7 +141,7 @@ class World:
             client.close()
         for session in self.server.call("client.list")["sessions"]:
             self.server.call("client.evict", name=session["id"])
-        assert wait_for(lambda: not self.sessions(), WAIT_S), "a session has not ended"
+        assert wait_for(lambda: not self.sessions(), DEADLINE_S), "a session has not ended"
         assert not any(CANARY.encode() in client.received for client in self.clients)
         assert self.outside() == self._outside
 
@@ -760,7 +760,7 @@ def test_a_release_that_overtakes_a_wait_leaves_no_lock(world: World, client: Ba
     client.call("test_lock", held, FLOCK)
     client.outcomes([("release", waiter), ("release", held), ("forget", [inode[0]])])
     assert isinstance(client.outcome(waiting), errors.BadHandle)
-    assert wait_for(lambda: not is_locked(world.at("kv", "rw/f")), WAIT_S)
+    assert wait_for(lambda: not is_locked(world.at("kv", "rw/f")), DEADLINE_S)
     assert world.node.figure("clients_open_files") == 0
 
 
@@ -775,7 +775,7 @@ def test_a_revoked_client_is_out_at_once_and_its_waits_keep_no_lock(world: World
 
     world.server.call("client.revoke", name=world.credentials.client)
     assert isinstance(client.wait_over(), errors.AccessDenied)
-    assert wait_for(lambda: not is_locked(world.at("files", "rw/f")), WAIT_S)
+    assert wait_for(lambda: not is_locked(world.at("files", "rw/f")), DEADLINE_S)
     assert not world.at(TREES[2], "rw/half").exists()
     with pytest.raises(errors.AccessDenied):
         world.connect(id_=client.id)
@@ -786,11 +786,11 @@ def test_frames_after_a_goodbye_keep_no_session(world: World, client: BareClient
     client.call("lock", handle, FLOCK)
     client.stay_for_goodbye()
     world.server.call("client.evict", name=world.credentials.client)
-    assert wait_for(lambda: client.end is not None, WAIT_S)
+    assert wait_for(lambda: client.end is not None, DEADLINE_S)
     (number,) = client.start_all([("wait_for_lock", handle, FLOCK)])
     client.send(frames.encode(PeerFrameType.CANCEL, (number,)))
     client.close()
-    assert wait_for(lambda: not is_locked(world.at("files", "rw/f")), WAIT_S / 4)
+    assert wait_for(lambda: not is_locked(world.at("files", "rw/f")), DEADLINE_S / 4)
 
 
 # --- tokens and exports that end ---
@@ -829,7 +829,7 @@ def test_access_ends_with_the_token_the_policy_or_the_export_and_a_used_token_is
     assert again.verdicts(calls) == ["BadHandle", "ReadOnly"]
     with pytest.raises(errors.AccessDenied):
         world.connect(unused)
-    assert wait_for(lambda: expires(used) > first, WAIT_S)
+    assert wait_for(lambda: expires(used) > first, DEADLINE_S)
     assert renewed.verdict("statfs", None) == "ok"
 
 
@@ -952,7 +952,7 @@ def fill_removed_keys(world: World, client: BareClient) -> None:
     with pytest.raises(Disconnected):  # noqa: PT012
         for _ in range(count):
             grow_removed()
-    assert wait_for(lambda: not world.sessions(), WAIT_S / 6)
+    assert wait_for(lambda: not world.sessions(), DEADLINE_S / 6)
 
 
 FILLS = (
@@ -1016,7 +1016,7 @@ def test_the_member_goes_on_beside_clients_that_flood_or_never_read(world: World
         deaf.start_all([("read", 1, 0, MIB)])
         return world.node.figure("clients_unsent_bytes") > 2 * MIB
 
-    assert wait_for(is_stuck, WAIT_S)
+    assert wait_for(is_stuck, DEADLINE_S)
     steps = [(rw[0], b"big", big[0])] * (protocol.ITEMS_MAX // 2)
     flood = client.start_all([("listing", rw, None, None)] * 3, steps)
     world.at("files", "rw/big").write_text("short")
@@ -1028,7 +1028,7 @@ def test_the_member_goes_on_beside_clients_that_flood_or_never_read(world: World
         assert world.node.figure("clients_unsent_bytes") < 28 * MIB
         return world.node.figure("clients_connected") == 1
 
-    assert wait_for(is_cut_off, WAIT_S)
+    assert wait_for(is_cut_off, DEADLINE_S)
 
 
 # --- random calls ---

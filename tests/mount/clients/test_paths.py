@@ -11,10 +11,10 @@ import pytest
 
 from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import usable_network
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -76,14 +76,14 @@ def test_a_missing_directory_is_reported_and_followed_after_a_restart(member: No
     directory = os.open(host.mountpoint / "files/www/site", os.O_PATH)
     try:
         member.sh("mv files/www/site files/gone")
-        assert wait_for(lambda: missing(host) == ["files/www/site"], WAIT_S)
+        assert wait_for(lambda: missing(host) == ["files/www/site"], DEADLINE_S)
         host.restart()
-        assert wait_for(lambda: missing(host) == ["files/www/site"], WAIT_S)
+        assert wait_for(lambda: missing(host) == ["files/www/site"], DEADLINE_S)
         assert missing(member) == ["files/www/site"]
         with pytest.raises(FileNotFoundError):
             os.mkdir("lost", dir_fd=directory)
         member.sh("mkdir -p files/www/site/again")
-        assert wait_for(lambda: not missing(host), WAIT_S)
+        assert wait_for(lambda: not missing(host), DEADLINE_S)
         assert os.listdir(f"/proc/self/fd/{directory}") == ["again"]
         for text in "fg":  # each open has one ESTALE to spend, and the restart must not cost another
             member.sh(deploy("files", text))
@@ -99,7 +99,7 @@ def test_a_mount_of_a_directory_below_the_path_follows_a_deploy(member: Node) ->
         host.attach(add_client(member, "paths", "below"), "--subtree", "/files/www/site/public")
         assert host.sh("cat index") == "d\n"
         member.sh(deploy("files", "e"))
-        assert wait_for(lambda: member.sh(f"cat {host.mountpoint}/index", check=False) == "e\n", WAIT_S)
+        assert wait_for(lambda: member.sh(f"cat {host.mountpoint}/index", check=False) == "e\n", DEADLINE_S)
 
 
 def test_a_prefix_outlasts_its_last_key(member: Node, host: ClientHost) -> None:

@@ -6,10 +6,10 @@ import pytest
 
 from tests.support.mount import losses, releases
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -18,12 +18,12 @@ pytestmark = pytest.mark.mount
 
 def end_sessions(cluster: Cluster) -> None:
     cluster[1].aspen("secrets", "seal")
-    assert wait_for(lambda: not cluster[1].figure("clients_sessions"), WAIT_S)
+    assert wait_for(lambda: not cluster[1].figure("clients_sessions"), DEADLINE_S)
     open_secrets(cluster)
 
 
 def holder(host: ClientHost, directory: str) -> Caller:
-    caller = Caller(host.mountpoint / directory, WAIT_S)
+    caller = Caller(host.mountpoint / directory, DEADLINE_S)
     host.left.append(caller.process)
     return caller.prepare("f = new('a')", "flock(f, LOCK_EX)", "lockf(f, LOCK_SH, 1)")
 

@@ -12,11 +12,11 @@ import trio
 from tests.support.faults.faultproxy import Way, running_proxy
 from tests.support.mount import losses
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.sizes import cases, long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
@@ -58,7 +58,7 @@ class World:
         return path
 
     def caller(self, directory: str) -> Caller:
-        caller = Caller(self.host.mountpoint / directory, WAIT_S)
+        caller = Caller(self.host.mountpoint / directory, DEADLINE_S)
         self.host.left.append(caller.process)
         return self._stack.enter_context(contextlib.closing(caller))
 
@@ -85,7 +85,7 @@ class World:
                 one.refusing = True
             proxy.back.condition = has_run
             start()
-            assert wait_for(lambda: self.host.member() is None, WAIT_S)
+            assert wait_for(lambda: self.host.member() is None, DEADLINE_S)
             yield
             open_secrets(self.cluster)  # a crash seals
             proxy.refusing = False
@@ -170,7 +170,7 @@ def test_a_lock_is_released_only_when_the_writes_to_other_files_are_committed(wo
         proxy.refusing = True
         proxy.back.hold()
         caller.begin(f"put(d) or {release}")
-        assert wait_for(lambda: (member.mountpoint / directory / "data").read_text() == "new", WAIT_S)
+        assert wait_for(lambda: (member.mountpoint / directory / "data").read_text() == "new", DEADLINE_S)
         assert not wait_for(lambda: locks.read_text() != held, 0.5)  # the client has not heard of the commit
         proxy.call(proxy.reset)
     proxy.call(proxy.heal)
@@ -289,7 +289,7 @@ def test_files_without_a_name_outlast_a_power_loss_until_their_client_is_evicted
         member.stop()
         member.start()
         assert b"are released: 3" in member.aspen("client", "evict", "all")
-        assert wait_for(lambda: member.sh("stat -f -c '%c - %d' files | xargs expr") == "1\n", WAIT_S)
+        assert wait_for(lambda: member.sh("stat -f -c '%c - %d' files | xargs expr") == "1\n", DEADLINE_S)
         world.host.resume()
 
 
@@ -339,7 +339,7 @@ def test_drafts_of_secrets_outlast_their_member_and_are_stored_whole_and_at_most
         caller.prepare("f = new('sealed')")
         member.aspen("secrets", "seal")
         caller.begin("put(f) or close(f)")
-        assert wait_for(lambda: host.member() is None, WAIT_S)
+        assert wait_for(lambda: host.member() is None, DEADLINE_S)
         open_secrets(world.cluster)
         assert (caller.result(), versions("sealed")) == ("ok", ["old", "new"])
 
@@ -350,7 +350,7 @@ def test_drafts_of_secrets_outlast_their_member_and_are_stored_whole_and_at_most
 
         caller.prepare("f = new('revoked')", "put(f)")
         member.aspen("client", "revoke", "all")
-        assert wait_for(lambda: caller("listdir('.')") == "EACCES", WAIT_S)
+        assert wait_for(lambda: caller("listdir('.')") == "EACCES", DEADLINE_S)
         host.attach(add_client(member, "all", "all")).wait_connected()
         assert (caller("close(f)"), versions("revoked")) == ("EIO", ["old"])
 
@@ -397,7 +397,7 @@ def test_a_client_reclaims_its_lock_from_a_member_that_has_stood_still_for_too_l
         with losses.reconnecting(world.host):
             member.pause()
             assert wait_for(
-                lambda: other.sh("cat files/a cluster/locks", check=False) not in ("", held), WAIT_S
+                lambda: other.sh("cat files/a cluster/locks", check=False) not in ("", held), DEADLINE_S
             )
             member.resume()
         assert caller("put(f)", "fsync(f)", "rename('a', 'b')") == "ok ok ok"
@@ -420,7 +420,7 @@ def test_a_lock_and_a_write_outlast_a_sleep_and_a_reboot_of_the_only_member() ->
         member, caller = world.cluster[1], world.caller("files")
         caller.prepare("f = new('a')", "flock(f, LOCK_EX)", "put(f)")
         world.host.pause()
-        assert wait_for(lambda: not member.figure("clients_sessions"), WAIT_S)
+        assert wait_for(lambda: not member.figure("clients_sessions"), DEADLINE_S)
         member.stop()
         member.start()
         open_secrets(world.cluster)
@@ -441,7 +441,7 @@ def test_a_lock_outlasts_the_power_loss_of_the_only_member_and_a_change_of_its_f
         world.host.pause()
         member.start()
         open_secrets(world.cluster)
-        assert wait_for(lambda: "flock" not in member.sh("cat cluster/locks"), WAIT_S)
+        assert wait_for(lambda: "flock" not in member.sh("cat cluster/locks"), DEADLINE_S)
         member.sh("touch files/a")
         world.host.resume()
         assert caller("put(f)", "fsync(f)") == "ok ok"

@@ -14,11 +14,11 @@ from aspenfs.features.client_mounts.core import credentials
 from aspenfs.features.client_mounts.service import dial, link
 from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
 from tests.support.mount.mounting import sleeps_in
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -47,7 +47,7 @@ def host(member):
 
 
 def caller_on(host):
-    caller = Caller(host.mountpoint / "files", WAIT_S)
+    caller = Caller(host.mountpoint / "files", DEADLINE_S)
     host.left.append(caller.process)
     return caller
 
@@ -156,7 +156,7 @@ def test_only_a_fatal_signal_or_ctrl_c_ends_a_call_that_waits_for_a_member(membe
     for caller in killed.values():
         caller.process.kill()
     for caller in killed.values():
-        caller.process.wait(WAIT_S)
+        caller.process.wait(DEADLINE_S)
     assert typist.result() == "Interrupted system call"
     assert not patient.has_result()
     open_secrets(members)
@@ -182,7 +182,7 @@ def test_without_a_majority_a_killed_program_ends_and_a_hard_client_waits():
         member.wait_leaderless()
         reader.begin("get(open('b', O_RDONLY))")
         killed.process.terminate()
-        killed.process.wait(WAIT_S)
+        killed.process.wait(DEADLINE_S)
         assert "a call is interrupted" in member.new_log()
         assert not reader.has_result(link.WAIT_S + 10)
         cluster.mend()

@@ -8,12 +8,12 @@ from functools import partial
 import pytest
 
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, SESSION_TTL_MS
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.networks import Network
 from tests.support.mount.scripts import at_once
 from tests.support.sizes import long_only
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 SMALL_LOG = True
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
@@ -64,7 +64,7 @@ def test_programs_wait_through_a_cut_and_each_change_happens_once(cluster: Clust
     node.aspen("topic", "create", topic := f"jobs-{leads}".lower())
     loop = f"n=0; until [ -e {stop} ]; do n=$((n + 1)); echo $n > topics/{topic}/publish; done; echo $n"
     publisher = begin(node, loop, uid=0)
-    assert wait_for(lambda: (node.mountpoint / "files/tar/2").exists(), WAIT_S)
+    assert wait_for(lambda: (node.mountpoint / "files/tar/2").exists(), DEADLINE_S)
     cluster.isolate(node)
     node.wait_leaderless()
     cluster.wait_leader(but=node)
@@ -76,11 +76,11 @@ def test_programs_wait_through_a_cut_and_each_change_happens_once(cluster: Clust
     assert "quorum" in node.refused("kv", "put", "command", "x")
     stop.touch()
     cluster.mend()
-    count = publisher.communicate(timeout=WAIT_S)[0]
+    count = publisher.communicate(timeout=DEADLINE_S)[0]
     assert publisher.returncode == 0, count
     assert json.loads(other.aspen("topic", "show", topic, "--json"))["messages"] == int(count)
     for place, program in programs.items():
-        count = program.communicate(timeout=WAIT_S)[0]
+        count = program.communicate(timeout=DEADLINE_S)[0]
         assert program.returncode == 0, count + node.new_log()
         assert begin(other, f"cd {place}; {ROUNDS[place][1]}").communicate()[0].count("\n") == int(count), (
             place
@@ -106,8 +106,8 @@ def test_a_killed_caller_ends_and_the_mount_can_be_unmounted(cluster: Cluster) -
         assert wait_for(lambda pid=one.pid: sleeps_in(pid, "request_wait_answer"))
     for one in (killed, holder):
         one.kill()
-        one.communicate(timeout=WAIT_S)
+        one.communicate(timeout=DEADLINE_S)
     assert staying.poll() is None
     staying.kill()
-    staying.communicate(timeout=WAIT_S)
+    staying.communicate(timeout=DEADLINE_S)
     node.stop()

@@ -15,11 +15,11 @@ import pytest
 
 from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import ROOT, alive
 from tests.support.mount.networks import HostNetwork
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 pytestmark = [
@@ -45,7 +45,7 @@ def tunnel(node: Node) -> int:
     """Waits until the node's daemon has a tunnel, and returns its pid."""
     command, found = ["pgrep", "-P", str(node.pid), "-f", "aspenfs.cluster.tunnel.process"], []
     assert wait_for(
-        lambda: found.extend(subprocess.run(command, capture_output=True).stdout.split()) or found, WAIT_S
+        lambda: found.extend(subprocess.run(command, capture_output=True).stdout.split()) or found, DEADLINE_S
     )
     (pid,) = found
     return int(pid)
@@ -86,7 +86,7 @@ def test_a_member_joins_and_a_client_reads_a_secret_over_iroh_alone() -> None:
         assert second.sh("cat files/a") == "back\n"
         left = tunnel(second)
         second.kill()
-        assert wait_for(lambda: not alive(left), WAIT_S)
+        assert wait_for(lambda: not alive(left), DEADLINE_S)
 
 
 @long_only
@@ -102,7 +102,7 @@ def test_killed_tunnels_come_back_under_load_and_nothing_is_lost(three: Cluster)
             for victims in ([three.wait_leader()], [three[2]], [three[3]], list(three)):
                 for node in victims:
                     os.kill(tunnel(node), signal.SIGKILL)
-                print(f"{victims}: usable after {three.wait_usable(WAIT_S):.1f} s")
+                print(f"{victims}: usable after {three.wait_usable(DEADLINE_S):.1f} s")
         finally:
             stop.touch()
     three.wait_healthy()
@@ -142,7 +142,7 @@ def test_a_member_keeps_its_key_through_takeovers_and_moves(three: Cluster) -> N
         change()
         began = time.monotonic()
         three.wait_for(lambda: re.fullmatch(wanted, own_addresses(node)[0]))  # noqa: B023
-        three.wait_usable(WAIT_S)
+        three.wait_usable(DEADLINE_S)
         three.wait_healthy()
         print(f"{change.__name__}: healthy after {time.monotonic() - began:.1f} s")
         assert not alive(former)
@@ -156,7 +156,7 @@ def test_a_running_cluster_changes_to_iroh() -> None:
             file = node.state / "peer.json"
             file.write_text(file.read_text().replace('"10.77', '"iroh:10.77'))
             node.restart()
-            cluster.wait_usable(WAIT_S)
+            cluster.wait_usable(DEADLINE_S)
         cluster.wait_healthy()
         assert not cluster[1].run("ss", "-Htn", "state", "established", "state", "listening").stdout
         assert own_addresses(cluster[2])[0] in cluster[1].aspen("member", "list").decode()

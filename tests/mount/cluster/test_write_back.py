@@ -15,11 +15,11 @@ import pytest
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from tests.support.mount.cases_locks import says
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import alive
 from tests.support.mount.scripts import at_once
 from tests.support.sizes import cases, long_only
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -99,7 +99,7 @@ def test_the_pages_of_an_idle_and_of_a_killed_program_are_stored_after_an_outage
     other.resume()
     assert [says(program, "stored()") for program in idle] == ["new"] * len(hosts)
     for program in killed:
-        program.wait(WAIT_S)
+        program.wait(DEADLINE_S)
     assert other.sh("cat files/idle? files/killed?").split() == ["new"] * 2 * len(hosts)
 
 
@@ -117,8 +117,8 @@ def test_an_unmount_ends_the_wait(scene, way):
         else:  # it aborts the connection, also if the mount is still busy
             host.run("umount", "-f", str(host.mountpoint), check=False)
     for program, host in zip(programs, hosts, strict=True):
-        program.wait(WAIT_S)
-        assert wait_for(lambda pid=host.pid: not alive(pid), WAIT_S)
+        program.wait(DEADLINE_S)
+        assert wait_for(lambda pid=host.pid: not alive(pid), DEADLINE_S)
 
 
 @long_only

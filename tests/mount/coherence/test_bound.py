@@ -8,13 +8,12 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.mount.clients import ClientHost, add_client, open_secrets
-from tests.support.mount.clusters import WAIT_S
 from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.forking.confinement import CALLERS
 from tests.support.mount.mounting import IS_UML
 from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import cases, long_only, sized
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 SMALL_LOG = True
 _numbers = itertools.count()
@@ -84,7 +83,7 @@ def test_a_bound_file_stays_readable_without_its_name_and_is_deleted_after_the_u
         check_readable(bound)
     binds.close()
     assert wait_for(lambda: not orphans(member), ORPHANS_S)
-    assert wait_for(lambda: not member.figure("clients_open_files"), WAIT_S)
+    assert wait_for(lambda: not member.figure("clients_open_files"), DEADLINE_S)
 
 
 @long_only
@@ -94,7 +93,7 @@ def test_a_file_that_was_bound_before_a_restart_stays_readable_too(hosts, binds)
     def restart():
         for host in (member, client):
             host.restart()
-        assert wait_for(lambda: member.figure("clients_inodes") > 8, WAIT_S)
+        assert wait_for(lambda: member.figure("clients_inodes") > 8, DEADLINE_S)
 
     bound = bind_and_remove(binds, hosts, restart)
     pause(3)

@@ -6,9 +6,10 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
 from tests.support.mount.networks import usable_network
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
 
@@ -25,7 +26,7 @@ def test_a_second_host_is_refused_until_the_first_has_closed_the_database_or_fai
         client.attach(make_export(a))
 
         def program(host, *lines):
-            caller = Caller(host.mountpoint, WAIT_S)
+            caller = Caller(host.mountpoint, DEADLINE_S)
             client.left.append(caller.process)
             return caller.prepare("import os, sqlite3", *lines)
 

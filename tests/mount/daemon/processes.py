@@ -7,8 +7,7 @@ import subprocess
 import sys
 
 from tests.support.mount.mounting import Mount
-
-DEADLINE_S = 60.0
+from tests.support.waiting import DEADLINE_S
 
 
 class Service:

@@ -29,7 +29,7 @@ from tests.support.mount.forking import UNFORKED, forked
 from tests.support.mount.mounting import BIN, ROOT, Mount, alive, find_keeper, read_pid
 from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only, sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 MOUNT_FAILED = 32  # mount(8)
 DEAD = f"{os.strerror(errno.ENOTCONN)}|{os.strerror(errno.ECONNABORTED)}"
@@ -60,7 +60,7 @@ def mount_aspen(mount: Mount, *arguments: str) -> subprocess.CompletedProcess[st
         env=environment,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
 
@@ -192,7 +192,7 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
     service = Service(unmounted, "nokeeper", WATCHDOG_USEC="200000")
     assert any("READY" in service.hear() for _ in range(2_000))
     assert service.hear() == {"WATCHDOG": "1"}
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as answer:
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=DEADLINE_S) as answer:
         assert b"aspen_feature_level %d" % levels.WRITERS in answer.read()
     subprocess.run(["setfacl", "-m", "u:1000:r", unmounted.mountpoint / "files"], check=True)
     assert not os.statvfs(unmounted.mountpoint).f_flag & os.ST_NOEXEC
@@ -395,7 +395,7 @@ def test_mount_8_finds_mount_aspen_and_hands_everything_on(unmounted: Mount, way
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr

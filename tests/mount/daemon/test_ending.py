@@ -14,7 +14,7 @@ from tests.mount.daemon.processes import Service
 from tests.support.mount.mounting import ROOT, Mount, alive, read_pid
 from tests.support.mount.networks import without_mounts
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.usefixtures("unforked")
 MOUNT_FAILED = 32  # mount(8)
@@ -46,7 +46,7 @@ def test_mount_right_after_umount_waits_for_the_daemon_that_ends(own_mount: Moun
         again = mounting(own_mount)
         assert wait_for(lambda: wants(own_mount.state / "lock", os.getpid()), 30), again.communicate()
         assert again.poll() is None
-    _, text = again.communicate(timeout=60)
+    _, text = again.communicate(timeout=DEADLINE_S)
     assert again.returncode == 0, text
     own_mount.pid = read_pid(own_mount.state / "daemon.pid")
     assert own_mount.is_mounted()
@@ -63,7 +63,7 @@ def test_who_still_has_the_mount_after_umount_is_named(own_mount: Mount) -> None
     holder.stdout.readline()
     subprocess.run(["umount", str(own_mount.mountpoint)], check=True, timeout=30)
     again = mounting(own_mount)
-    _, text = again.communicate(timeout=60)
+    _, text = again.communicate(timeout=DEADLINE_S)
     assert again.returncode == MOUNT_FAILED
     assert f"in use by the daemon with pid {own_mount.pid}: it is unmounted here, but still mounted" in text
     assert f"that of process {holder.pid} (sh)" in text

@@ -21,7 +21,7 @@ from tests.support.mount.etcd_process import server_pid
 from tests.support.mount.mounting import Mount, alive, find_keeper
 from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tests.support.web.self_signed import make
 
 BYTES = {"key", "range_end", "value", "name", "keys"}
@@ -47,7 +47,7 @@ class Etcd:
 
     def ctl(self, *arguments, stdin=""):
         done = subprocess.run(
-            [*self.command, *arguments], input=stdin, capture_output=True, text=True, timeout=60
+            [*self.command, *arguments], input=stdin, capture_output=True, text=True, timeout=DEADLINE_S
         )
         return done.stdout + done.stderr
 
@@ -364,7 +364,7 @@ def test_the_server_is_restarted_and_clients_wait_for_the_next_daemon(etcd):
             os.kill(etcd.mount.pid, signal.SIGKILL)
             assert wait_for(lambda: not alive(second) and not alive(etcd.mount.pid), 30)
             waiting = stack.enter_context(etcd.post("kv/put", {"key": "again"}))
-            web = stack.enter_context(closing(http.client.HTTPConnection(etcd.http, timeout=60)))
+            web = stack.enter_context(closing(http.client.HTTPConnection(etcd.http, timeout=DEADLINE_S)))
             web.request("GET", "/v1/sys/init")
         finally:
             os.kill(keeper, signal.SIGCONT)

@@ -12,7 +12,7 @@ import pytest
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork, free_port
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tests.support.web.self_signed import make
 
 pytestmark = pytest.mark.mount
@@ -35,7 +35,7 @@ class Members:
     def connect(self):
         """Keeps connections open, since the first call of a new one has a check of its own."""
         self.connections = [
-            http.client.HTTPSConnection("localhost", port, timeout=60, context=self.context)
+            http.client.HTTPSConnection("localhost", port, timeout=DEADLINE_S, context=self.context)
             for port in self.ports
         ]
 

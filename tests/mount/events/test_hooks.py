@@ -27,7 +27,7 @@ from tests.support.events.hooking import receiving
 from tests.support.mount.commanding import expect
 from tests.support.mount.mounting import Mount, alive
 from tests.support.mount.networks import free_port
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'
 TEXT = 'events = ["kv.write"]\nexec.command = ["/bin/true"]\n'
@@ -41,7 +41,9 @@ class Host(Mount):
 
     def sh(self, script: str) -> str:
         script = f"exec 2>&1; cd {self.mountpoint}; {script}"
-        return subprocess.run(["bash", "-c", script], stdout=subprocess.PIPE, text=True, timeout=60).stdout
+        return subprocess.run(
+            ["bash", "-c", script], stdout=subprocess.PIPE, text=True, timeout=DEADLINE_S
+        ).stdout
 
     def allow(self, text: str) -> None:
         (self.base / "new").touch(0o600)

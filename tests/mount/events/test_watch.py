@@ -21,7 +21,7 @@ from aspenfs.fuse import mounts
 from tests.support.forge.gits import commit, git, make
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN, Mount, alive
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 ANN = 41234
 
@@ -49,7 +49,7 @@ def says(mount: Mount, line: str, code: int = 0, typed: str | None = None) -> st
 
 
 def sh(mount: Mount, script: str) -> None:
-    subprocess.run(["bash", "-ec", script], cwd=mount.mountpoint, check=True, timeout=60, umask=0o022)
+    subprocess.run(["bash", "-ec", script], cwd=mount.mountpoint, check=True, timeout=DEADLINE_S, umask=0o022)
 
 
 def now(mount: Mount) -> StreamPosition:

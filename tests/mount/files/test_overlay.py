@@ -12,6 +12,7 @@ from tests.support.mount.differential import Differential
 from tests.support.mount.mounting import Mount
 from tests.support.mount.snapshot import Node
 from tests.support.sizes import sized
+from tests.support.waiting import DEADLINE_S
 
 
 class OnOverlays(Differential):
@@ -76,7 +77,7 @@ def test_an_overlay_in_a_user_namespace(mount: Mount) -> None:
     for name in ("lower-file", "directory/below"):
         (base / "lower" / name).write_text("lower")
     command = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", SCRIPT, "sh", str(base)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert (done.returncode, done.stdout) == (0, "changed\ndirectory:\n\nmoved:\n"), done.stderr
     assert (base / "lower" / "directory" / "below").read_text() == "lower"
     assert sorted(os.listdir(base / "upper")) == ["directory", "lower-file", "moved"]

@@ -13,6 +13,7 @@ from tests.support.forge.gitea_answers import CREATED_NS, TOKEN, FakeGitea, at, 
 from tests.support.forge.gits import PLAIN, commit, git, make, refused, run
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, Mount
+from tests.support.waiting import DEADLINE_S
 
 _numbers = itertools.count(1)
 ALICE, BOB = 1234, 2345
@@ -25,7 +26,7 @@ def says_no(mount: Mount, *arguments: str) -> str:
         env=environment,
         input=b"",
         capture_output=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 1, done

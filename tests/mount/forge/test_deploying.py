@@ -10,11 +10,11 @@ from functools import partial
 import pytest
 
 from tests.support.forge.gits import commit, git, make, refused, run
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.sizes import sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 NOBODY, SEED = 65534, 1
@@ -260,7 +260,7 @@ def test_the_recipe_and_rsync_equal_a_clone_after_each_move_and_through_a_failov
         if number == len(steps) // 2:
             owner = hosts[int(hosts[1].call("hook.list")[0]["node"][1:])]
             owner.kill()
-            hosts.wait_leader(WAIT_S, but=owner)
+            hosts.wait_leader(DEADLINE_S, but=owner)
         done = run(work, "sh", "-ec", moves[step], N=f"{number:03}", GIT_COMMITTER_DATE="1700000000 +0000")
         assert not done.returncode, done.stdout
         pusher, copier, reader = (chance.choice(hosts.living).mountpoint for _ in range(3))

@@ -22,7 +22,7 @@ from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.mount.smart_http import EVERYTHING, Server
 from tests.support.sizes import sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tests.support.web.self_signed import make as make_certificate
 
 FETCH, PUSH = ".git/info/refs?service=git-upload-pack", ".git/info/refs?service=git-receive-pack"
@@ -342,7 +342,7 @@ def test_a_client_certificate_logs_in_and_an_unknown_one_does_not_disturb_git(
     def login(path: Path | None) -> Any:
         files = path and (f"{path}.crt", f"{path}.key")
         url = f"https://localhost:{server.port}/v1/auth/cert/login"
-        return requests.post(url, verify=server.certificate, cert=files, timeout=60)
+        return requests.post(url, verify=server.certificate, cert=files, timeout=DEADLINE_S)
 
     server.write("sys/auth/cert", type="cert")
     server.write("auth/cert/certs/own", certificate=own.with_suffix(".crt").read_text())

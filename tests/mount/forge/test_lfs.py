@@ -16,6 +16,7 @@ from aspenfs.features.forge.core.lfs.pointers import Pointer
 from tests.support.forge.gits import git, make, run
 from tests.support.mount.mounting import Mount
 from tests.support.mount.smart_http import Server
+from tests.support.waiting import DEADLINE_S
 
 CONTENT = os.urandom(2**20 + 5)
 LARGE = Pointer(sha256(CONTENT).hexdigest(), len(CONTENT))
@@ -53,7 +54,7 @@ class Scene:
         url = f"{self.server.url(name or self.name)}/info/lfs/{path}"
         headers = {**dict(headers), **({"Authorization": f"Bearer {self.tokens[who]}"} if who else {})}
         return requests.request(
-            method, url, headers=headers, verify=self.server.certificate, timeout=60, **more
+            method, url, headers=headers, verify=self.server.certificate, timeout=DEADLINE_S, **more
         )
 
     def holds(self, name):

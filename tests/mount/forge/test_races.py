@@ -12,6 +12,7 @@ from pathlib import Path
 from tests.support.forge.gits import PLAIN
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.sizes import sized
+from tests.support.waiting import DEADLINE_S
 
 SMALL_LOG = True
 STEP = sized(4, long=6)  # changes after each event: more than the one that each host had under way
@@ -57,7 +58,7 @@ class Writers:
     def end(self) -> list[str]:
         self.stop.touch()
         for process in self.processes:
-            process.wait(timeout=60)
+            process.wait(timeout=DEADLINE_S)
         return self.acknowledged()
 
 

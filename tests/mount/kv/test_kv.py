@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.mount.calls import EXCHANGE, NOREPLACE, error, renameat2
 from tests.support.mount.mounting import Mount
+from tests.support.waiting import DEADLINE_S
 
 MIB: Final = 1 << 20
 RENAME_KEYS_MAX: Final = 58  # as in features/kv/tree/rename.py
@@ -36,7 +37,7 @@ def shell(mount: Mount, kv: Path) -> Shell:
             env={**os.environ, **mount.environment},
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert (done.returncode, done.stderr) == (0, ""), line

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import BIN, alive
+from tests.support.waiting import DEADLINE_S
 
 SMALL_LOG = True
 
@@ -56,10 +57,10 @@ def test_waiters_are_served_in_order_across_the_death_of_the_leader(cluster: Clu
     for holder in queue:
         tokens.append(int(holder.stdout.readline()))
         refused = start(other, "lock", "job", "--timeout", "0", "--", "echo", "ran")
-        out, err = refused.communicate(timeout=60)
+        out, err = refused.communicate(timeout=DEADLINE_S)
         assert (refused.returncode, out) == (124, "")
         assert f"held by pid {holder.pid} " in err
-        holder.communicate("\n", timeout=60)
+        holder.communicate("\n", timeout=DEADLINE_S)
         assert holder.returncode == 7
     assert tokens == sorted(set(tokens))
     assert claims(one) == 0

@@ -34,7 +34,7 @@ from tests.support.mount.savers import sequences
 from tests.support.mount.savers.model import Call
 from tests.support.mount.watching import LIBC
 from tests.support.sizes import cases, long_only, sized
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"
 BIG = "".join(f"{number}\n" for number in range(100_000, 120_000)).encode()
@@ -269,7 +269,7 @@ for path in sys.argv[1:]:
 @on("alone")
 def test_threads_that_poll_their_files_do_not_freeze_the_daemon(site):
     paths = site.fresh(), site.fresh()
-    subprocess.run([sys.executable, "-S", "-c", POLLING_WRITERS, *paths], check=True, timeout=60)
+    subprocess.run([sys.executable, "-S", "-c", POLLING_WRITERS, *paths], check=True, timeout=DEADLINE_S)
     assert [path.read_bytes() for path in paths] == [b"149"] * 2
 
 

@@ -11,6 +11,7 @@ from tests.support.mount.storing import ask, aspen, assert_reads, refused, wait_
 from tests.support.object_store.proxy import Proxy
 from tests.support.object_store.servers import Rclone, SeaweedFS
 from tests.support.sizes import long_only, sized
+from tests.support.waiting import DEADLINE_S
 
 SMALL_LOG = True
 URL = "s3://chunks/demo"
@@ -98,7 +99,7 @@ def test_a_stalled_upload_does_not_empty_the_object_of_its_retry() -> None:
     def stall(request):
         if request.method != "PUT" or "/objects/" not in request.path or len(stalled) == 2:
             return request.forward()
-        stalled.append(connection := http.client.HTTPConnection("127.0.0.1", store.port, timeout=60))
+        stalled.append(connection := http.client.HTTPConnection("127.0.0.1", store.port, timeout=DEADLINE_S))
         connection.request("PUT", request.path, None, dict(request.headers))
         return None
 

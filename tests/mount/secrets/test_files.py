@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.mount.mounting import Mount
 from tests.support.secrets.people import rule
+from tests.support.waiting import DEADLINE_S
 
 NOBODY = 65534
 
@@ -188,7 +189,7 @@ def test_several_users_at_once_get_their_own_answers(mount: Mount, here: Path) -
         for uid in (0, NOBODY, 0, NOBODY)
     ]
     for process in running:
-        out, err = process.communicate(timeout=60)
+        out, err = process.communicate(timeout=DEADLINE_S)
         assert (out, err, process.returncode) == (b"s" * 150, b"", 0)
 
 
@@ -295,7 +296,7 @@ def test_a_group_that_may_read_does_not_open_the_door_for_the_same_user_without_
         )
         for gid in (33, 34)
     ]
-    allowed, refused = (process.communicate(timeout=60)[0] for process in running)
+    allowed, refused = (process.communicate(timeout=DEADLINE_S)[0] for process in running)
     assert (allowed, refused) == (b"for the team" * 100, b"")
 
 

@@ -26,7 +26,7 @@ from tests.support.host_isolation import environment_for_downloads
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tests.support.web.self_signed import make
 
 # After a change of its package.json: npm install --package-lock-only --omit-lockfile-registry-resolved
@@ -314,7 +314,12 @@ def test_node_vault_works_unmodified(api: Api, node_modules: Path) -> None:
     """
     environment = {**os.environ, "NODE_PATH": str(node_modules), "ADDRESS": api.url, "TOKEN": api.token}
     done = subprocess.run(
-        ["node", "-e", script], env=environment, capture_output=True, text=True, timeout=60, check=False
+        ["node", "-e", script],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
 
@@ -330,7 +335,9 @@ def test_files_are_written_while_clients_ask_and_send_nonsense(api: Api) -> None
     def ask(body: bytes, statuses: set[int]) -> None:
         with requests.Session() as session:
             while not stop.is_set():
-                statuses.add(session.post(f"{api.url}/v1/secret/data/x", data=body, timeout=60).status_code)
+                statuses.add(
+                    session.post(f"{api.url}/v1/secret/data/x", data=body, timeout=DEADLINE_S).status_code
+                )
 
     bodies = (b'{"data":{}}', b'{"a":[' + b"0," * 60_000 + b"0}")
     threads = [threading.Thread(target=ask, args=pair) for pair in zip(bodies, told, strict=True)]
@@ -383,7 +390,9 @@ def test_https_with_files_and_a_missing_one_is_named(tmp_path: Path) -> None:
 def test_numbers_keep_all_digits_between_files_commands_and_the_api(api: Api) -> None:
     def send(method, path, body=None, headers=()):
         headers = {"X-Vault-Token": api.token, **dict(headers)}
-        answer = requests.request(method, f"{api.url}/v1/{path}", data=body, headers=headers, timeout=60)
+        answer = requests.request(
+            method, f"{api.url}/v1/{path}", data=body, headers=headers, timeout=DEADLINE_S
+        )
         assert answer.ok, answer.text
         return answer
 

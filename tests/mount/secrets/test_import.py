@@ -18,7 +18,7 @@ from tests.mount.secrets.vault_api import Api
 from tests.support.control.calling import REFUSED, Aspen
 from tests.support.mount.mounting import Mount
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tests.support.web.self_signed import make
 
 
@@ -178,7 +178,7 @@ def refused(here: Mount, *arguments: str, stdin: bytes = b"hvs.wrong") -> str:
         env=here.environment,
         input=stdin,
         capture_output=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 1

@@ -8,6 +8,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets import totp
+from tests.support.waiting import DEADLINE_S
 from tests.support.web.browser import ENTER, chromium
 
 SMALL_LOG = True
@@ -73,7 +74,7 @@ def test_a_laptop_enrols_and_logs_in_by_command(team, tmp_path):
 
     def log_in(*more):
         command = aspen, "login", team.url, "--user", "cy", *more
-        return subprocess.run(command, input=PASSWORD, capture_output=True, timeout=60, **laptop)
+        return subprocess.run(command, input=PASSWORD, capture_output=True, timeout=DEADLINE_S, **laptop)
 
     add(team, "cy")
     log_in()

@@ -16,12 +16,12 @@ import pytest
 
 from tests.support.mount import snapshot as looking
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import BIN
 from tests.support.mount.sample_tree import fill, tree
 from tests.support.mount.storing import ask, aspen, refused
 from tests.support.sizes import sized
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
@@ -126,7 +126,7 @@ def test_space_is_shared_and_comes_back(node: Node) -> None:
     take(node, "second")
     assert space(node) == {"first": 2, "second": 0, "": 2}
     node.sh("rm files/both")
-    assert wait_for(lambda: space(node) == {"first": 2, "second": 0, "": 5}, WAIT_S)
+    assert wait_for(lambda: space(node) == {"first": 2, "second": 0, "": 5}, DEADLINE_S)
     with open(old / "files/first", "rb", buffering=0) as opened:
         node.sh(f"cp -a {old}/files/first files/copy")
         assert space(node)["first"] == 0
@@ -406,7 +406,7 @@ def test_a_restore_that_was_cut_short_is_finished_by_repeating_it(node: Node, fa
         node.new_log()
     assert restoring.returncode
     assert wait_for(
-        lambda: b"is running" not in aspen(node, *words, "--dry-run", "--json", exit_code=None), WAIT_S
+        lambda: b"is running" not in aspen(node, *words, "--dry-run", "--json", exit_code=None), DEADLINE_S
     )
     assert ask(node, *words)["counts"]["restored"] > 0
     assert tree(first.parent) == wanted
@@ -448,10 +448,12 @@ def test_a_client_has_the_snapshots_of_its_export_and_no_more(node: Node, shared
         for hidden in ("unexported", "half/kv/app/k"):
             assert "No such file" in failure(host, f"ls .snapshots/{hidden}")
         make_export(node, "ada", "files/home/ada", "kv/app:ro", "--replace", "--older-snapshots")
-        assert wait_for(lambda: host.sh("cat .snapshots/unexported/kv/app/k", check=False) == "old\n", WAIT_S)
+        assert wait_for(
+            lambda: host.sh("cat .snapshots/unexported/kv/app/k", check=False) == "old\n", DEADLINE_S
+        )
         for name in ("unexported", "half"):
             aspen(node, "snapshot", "delete", name)
-        assert wait_for(lambda: host.sh("ls .snapshots").split() == ["before", "one"], WAIT_S)
+        assert wait_for(lambda: host.sh("ls .snapshots").split() == ["before", "one"], DEADLINE_S)
         assert host.sh("ls -A; cd .snapshots; find . ! -type d | sort; cat @now/kv/app/k").split() == [
             *("files", "kv", "./one/files/home/ada/large", "./one/files/home/ada/root"),
             *("./one/files/home/ada/work/x", "./one/kv/app/k", "old"),
@@ -474,7 +476,7 @@ def test_a_client_has_the_snapshots_of_its_export_and_no_more(node: Node, shared
             *(".:", "x", ".snapshots:", "one", "two", "old", "new")
         ]
         aspen(node, "snapshot", "delete", "one")
-        assert wait_for(lambda: host.sh("ls .snapshots") == "two\n", WAIT_S)
+        assert wait_for(lambda: host.sh("ls .snapshots") == "two\n", DEADLINE_S)
 
 
 def test_a_mount_of_a_subtree_has_its_own_part_and_a_real_entry_wins(node: Node) -> None:
@@ -486,10 +488,10 @@ def test_a_mount_of_a_subtree_has_its_own_part_and_a_real_entry_wins(node: Node)
             node.sh("mkdir .snapshots; rmdir .snapshots")
             take(node, "one")
             node.sh("echo new > x")
-            assert wait_for((node.mountpoint / ".snapshots").exists, WAIT_S)
+            assert wait_for((node.mountpoint / ".snapshots").exists, DEADLINE_S)
             assert node.sh("ls -A; grep -r . .snapshots/").split() == ["x", ".snapshots/one/x:old"]
             aspen(node, "snapshot", "restore", "one", f"{top}/b", "--to", f"{top}/a/.snapshots")
-            assert wait_for(lambda: node.sh("ls .snapshots") == "x\n", WAIT_S)
+            assert wait_for(lambda: node.sh("ls .snapshots") == "x\n", DEADLINE_S)
             aspen(node, "snapshot", "delete", "one")
     finally:
         node.stop()

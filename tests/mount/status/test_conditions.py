@@ -15,12 +15,12 @@ import pytest
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.limits import MIB
 from tests.support.mount.clients import ClientHost, add_client, make_export
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork, free_port
 from tests.support.mount.smart_http import Server
 from tests.support.mount.storing import assert_reads, wait_moved, write
 from tests.support.object_store.servers import Rclone
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 pytestmark = pytest.mark.needs("mounts")
@@ -142,11 +142,11 @@ def sealed(site, volume):
     site.there.aspen("secrets", "seal")
     commands = yield
     assert "is sealed" in page(site.their_web, "/sign-in")
-    assert wait_for(lambda: events(site, "secrets_sealed"), WAIT_S)
+    assert wait_for(lambda: events(site, "secrets_sealed"), DEADLINE_S)
     shown = listed(site.here, "secrets_sealed")
     site.there.aspen(*commands[0], stdin=site.key)
     yield
-    assert wait_for(lambda: events(site, "secrets_sealed")[-1]["type"] == "condition.clear", WAIT_S)
+    assert wait_for(lambda: events(site, "secrets_sealed")[-1]["type"] == "condition.clear", DEADLINE_S)
     raised, cleared = events(site, "secrets_sealed")[-2:]
     assert (raised["type"], raised["data"]["member"]) == ("condition.raise", "n2")
     assert (cleared["data"], cleared["data"]["cause"]) == (raised["data"], shown[0]["cause"])
@@ -155,7 +155,7 @@ def sealed(site, volume):
 def quota_is_full(site, volume):
     site.there.sh(f"mkdir files/{PRIVATE}-limited; aspen quota set files/{PRIVATE}-limited --bytes 1000")
     site.there.sh(f"head -c 950 /dev/zero > files/{PRIVATE}-limited/data")
-    assert wait_for(lambda: PRIVATE in str(listed(site.here, "quota_full")), WAIT_S)
+    assert wait_for(lambda: PRIVATE in str(listed(site.here, "quota_full")), DEADLINE_S)
     commands = yield
     site.there.aspen(*commands[0][:-1], "2000")
     yield
@@ -208,11 +208,11 @@ def backup_is_deleted(site, volume, remedy=0):
     next(volume.iterdir()).unlink()
     site.there.aspen("backup", "schedule")  # the daemon would look within 30 s
     commands = yield
-    assert wait_for(lambda: not site.here.figure("backup_last_timestamp_seconds"), WAIT_S)
+    assert wait_for(lambda: not site.here.figure("backup_last_timestamp_seconds"), DEADLINE_S)
     site.there.aspen(*commands[remedy])
     yield
     assert len([*volume.iterdir()]) == 1 - remedy
-    assert wait_for(lambda: site.here.figure("backup_last_timestamp_seconds"), WAIT_S)
+    assert wait_for(lambda: site.here.figure("backup_last_timestamp_seconds"), DEADLINE_S)
     site.there.aspen("backup", "schedule", "--off")
 
 
@@ -265,7 +265,7 @@ def disk_is_nearly_full(site, volume):
     assert probes(site, site.metrics) == [200, 200]
     assert [node.sh("cat cluster/health") for node in site.cluster] == ["ok\n", "ok\n"]
     fill(site.disk, left_bytes=3 * MIB // 2)
-    assert wait_for(lambda: probes(site, site.metrics) == [503, 503], WAIT_S), "files no longer fit"
+    assert wait_for(lambda: probes(site, site.metrics) == [503, 503], DEADLINE_S), "files no longer fit"
     site.there.call("topic.create", topic="fits")
     assert probes(site, site.etcd) == [200, 200]
     (site.disk / "filler").unlink()
@@ -284,14 +284,14 @@ def client_cannot_write(site, volume):
     make_export(site.here)
     with closing(ClientHost(3, site.cluster.network)) as client:
         client.attach(add_client(site.here, "all", "pinned", site.there))
-        assert wait_for(is_full, WAIT_S)
+        assert wait_for(is_full, DEADLINE_S)
         yield
         shown = rb"healthy\n  \d+ warning.*\(client_cannot_write on pinned"
-        assert wait_for(lambda: re.match(shown, client.aspen("status", check=False), re.DOTALL), WAIT_S)
-        assert wait_for(lambda: probes(site, site.etcd) == [503, 503], WAIT_S)
+        assert wait_for(lambda: re.match(shown, client.aspen("status", check=False), re.DOTALL), DEADLINE_S)
+        assert wait_for(lambda: probes(site, site.etcd) == [503, 503], DEADLINE_S)
         (site.disk / "filler").unlink()
         yield
-        assert wait_for(lambda: not listed(client, "client_cannot_write"), WAIT_S)
+        assert wait_for(lambda: not listed(client, "client_cannot_write"), DEADLINE_S)
         client.sh("echo 1 | dd of=files/again conv=fsync")
     site.cluster.wait_healthy()
 
@@ -342,13 +342,13 @@ def test_another_member_reports_a_condition_until_its_remedy(
 ):
     site.cluster.extend()
     here = site.here
-    assert wait_for(lambda: not listed(here, name), WAIT_S)
+    assert wait_for(lambda: not listed(here, name), DEADLINE_S)
     with closing(case(site, volume)) as steps:
         next(steps)
-        assert wait_for(lambda: listed(here, name), WAIT_S), site.there.call("status")["conditions"]
+        assert wait_for(lambda: listed(here, name), DEADLINE_S), site.there.call("status")["conditions"]
         (found,) = listed(here, name)
         assert (found["member"], found["severity"]) == (member, severity)
-        assert wait_for(lambda: listed(here, name) == listed(site.there, name), WAIT_S)
+        assert wait_for(lambda: listed(here, name) == listed(site.there, name), DEADLINE_S)
 
         text = here.aspen("status", check=False).decode()
         assert re.match(r"healthy\n  \d+ warning" if severity == "warning" else "not healthy\n", text), text
@@ -363,5 +363,5 @@ def test_another_member_reports_a_condition_until_its_remedy(
             assert detail not in files + for_stranger
 
         steps.send([command.split() for command in re.findall("`aspen (.*?)`", found["advice"])])
-        assert wait_for(lambda: not listed(here, name), WAIT_S)
+        assert wait_for(lambda: not listed(here, name), DEADLINE_S)
         next(steps, None)

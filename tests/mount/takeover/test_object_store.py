@@ -8,7 +8,7 @@ import pytest
 from aspenfs.features.client_mounts.core.protocol import CALLS_MAX
 from aspenfs.limits import MIB
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.evaluating import Caller
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.networks import ProxyNetwork
@@ -16,7 +16,7 @@ from tests.support.mount.storing import assert_reads, wait_moved, write
 from tests.support.object_store.proxy import Proxy, healthy, silent
 from tests.support.object_store.servers import Rclone
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 SIZE = 300_000
 
@@ -35,7 +35,7 @@ class Scene:
         self.client.attach(make_export(self.member))
 
     def caller(self, node: Node, *lines: str) -> Caller:
-        caller = Caller(node.mountpoint / "files", WAIT_S)
+        caller = Caller(node.mountpoint / "files", DEADLINE_S)
         node.left.append(caller.process)
         self._stack.callback(caller.close)
         return caller.prepare(*lines)
@@ -43,7 +43,7 @@ class Scene:
     def waiter(self, node: Node, *lines: str) -> Caller:
         """Returns a process that has sent the last of these calls to the daemon."""
         caller = self.caller(node, *lines[:-1]).begin(lines[-1])
-        assert wait_for(lambda: sleeps_in(caller.process.pid, "request_wait_answer"), WAIT_S)
+        assert wait_for(lambda: sleeps_in(caller.process.pid, "request_wait_answer"), DEADLINE_S)
         return caller
 
     def restart(self, node: Node) -> None:
@@ -95,7 +95,7 @@ def test_a_restart_waits_neither_for_a_full_cache_nor_for_a_cold_read(scene: Sce
     member.restart()  # which drops the chunks in memory
     scene.proxy.always, before = silent, len(scene.proxy.requests)
     reader = scene.caller(member, "f = open('cold', O_RDONLY)").begin(f"len(pread(f, {64 * MIB}, 0))")
-    assert wait_for(lambda: "GET" in [one.method for one in scene.proxy.requests[before:]], WAIT_S)
+    assert wait_for(lambda: "GET" in [one.method for one in scene.proxy.requests[before:]], DEADLINE_S)
     appender = scene.caller(member, "f = open('log', O_WRONLY | O_CREAT | O_APPEND)")
     appender.begin(f"sum(write(f, urandom({MIB})) for _ in range(64))")
     assert not appender.has_result(5)
@@ -113,7 +113,7 @@ def test_a_client_restarts_while_a_mapping_waits_for_its_upload(scene: Scene) ->
     mapper = scene.caller(scene.client, *lines, f"m[:] = b'x' * {SIZE}")
     scene.proxy.always, before = silent, len(scene.proxy.requests)
     mapper.begin("m.flush()")
-    assert wait_for(lambda: "PUT" in [one.method for one in scene.proxy.requests[before:]], WAIT_S)
+    assert wait_for(lambda: "PUT" in [one.method for one in scene.proxy.requests[before:]], DEADLINE_S)
     scene.restart(scene.client)
     assert "given up" not in (scene.client.state / "daemon.log").read_text()
     assert not mapper.has_result()
@@ -128,7 +128,7 @@ def test_a_full_cache_holds_up_only_the_writer_on_a_client_also_through_restarts
     scene.proxy.always = silent
     appender = scene.caller(client, "f = open('log', O_WRONLY | O_CREAT | O_APPEND)")
     appender.begin(f"sum(write(f, urandom({block})) for _ in range({40 * MIB // block}))")
-    assert wait_for(lambda: scene.member.figure("objects_cache_waits_total"), WAIT_S)
+    assert wait_for(lambda: scene.member.figure("objects_cache_waits_total"), DEADLINE_S)
     for node in (client, scene.member):
         assert client.sh("echo on | tee kv/a > files/a; cat kv/a files/a", timeout_s=20) == "on\non\n"
         scene.restart(node)
@@ -147,7 +147,7 @@ def test_a_full_cache_takes_the_writes_that_are_on_their_way_and_only_those(scen
     writers = [scene.caller(client, *lines) for _ in range(8)]
     for writer in writers:
         writer.begin("write(f, data)")
-    assert wait_for(lambda: member.figure("objects_cache_waits_total"), WAIT_S)
+    assert wait_for(lambda: member.figure("objects_cache_waits_total"), DEADLINE_S)
     assert client.sh("echo on | tee kv/a > files/a; cat kv/a files/a", timeout_s=20) == "on\non\n"
     assert member.figure("objects_cache_bytes") < 19 * MIB
     scene.mend()
@@ -163,7 +163,7 @@ def test_a_client_reaches_its_keys_however_many_calls_wait_for_the_store(scene: 
     caller.prepare("[write(f, urandom(20_000)) for f in files]")
     before = client.figure("calls_total")
     caller.prepare(f"syncs = ThreadPoolExecutor({count}).map(fsync, files)")
-    assert wait_for(lambda: client.figure("calls_total") > before + count // 2, WAIT_S)
+    assert wait_for(lambda: client.figure("calls_total") > before + count // 2, DEADLINE_S)
     assert client.sh("echo on > kv/a; cat kv/a; ls files/0", timeout_s=20) == "on\nfiles/0\n"
     scene.restart(client)
     scene.mend()

@@ -16,7 +16,7 @@ from aspenfs.client.connection import ControlClient
 from tests.support.mount.commanding import expect
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, Mount, alive
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.mount
 
@@ -38,7 +38,7 @@ class Desk:
         """What it printed; on standard error if it is to fail."""
         with self.start(words, *more, forks=True) as process:
             try:
-                out, err = process.communicate(stdin, timeout=60)
+                out, err = process.communicate(stdin, timeout=DEADLINE_S)
             finally:
                 process.kill()
         assert process.returncode == code, err
@@ -141,7 +141,7 @@ def test_a_consumer_learns_of_a_gap_and_a_moved_group_gets_messages_again(desk: 
     call("topic.configure", max_messages=1)
     assert wait_for(lambda: call("topic.show").result["messages"] == 1, 60)
     with desk.start("consume t -g g --exec", 'cat; sleep 100 & echo " $!"') as worker:
-        out, err = worker.communicate(timeout=60)
+        out, err = worker.communicate(timeout=DEADLINE_S)
     assert (out.split()[0], alive(int(out.split()[1]))) == (b"4", False)
     assert err.count(b"retention removed 4 ") == 1
     assert desk.run("group seek t g --to-start").split() == b"PARTITION FROM TO 0 0 0 1 5 4".split()
@@ -234,7 +234,7 @@ def test_a_fenced_worker_joins_again_unless_its_name_is_taken(
                 if not rival_stays:
                     call("topic.leave", group="p", member=rival)
                 fcntl.flock(gate, fcntl.LOCK_UN)
-                out, err = worker.communicate(timeout=60)
+                out, err = worker.communicate(timeout=DEADLINE_S)
             finally:
                 worker.kill()
     assert b"the acknowledgement was refused" in err

@@ -21,7 +21,7 @@ from aspenfs.limits import MIB
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.mount.visitors import Visitor
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 _numbers = itertools.count()
 
@@ -102,7 +102,7 @@ def test_a_last_line_counts_unless_its_writer_has_failed(
     host: Mount, topic: Path, shell: str, script: str
 ) -> None:
     call(topic, "configure", publishers=["uid:1001"])
-    subprocess.run([shell, "-c", script], cwd=topic, user=1001, timeout=60)
+    subprocess.run([shell, "-c", script], cwd=topic, user=1001, timeout=DEADLINE_S)
     log = []
 
     def outcome() -> str:
@@ -161,8 +161,8 @@ def test_a_file_is_one_message_when_it_is_moved_and_whole(topic: Path) -> None:
 
 def test_listings_are_bounded_and_walking_changes_nothing(topic: Path) -> None:
     (topic / "publish").write_text("first\n")
-    subprocess.run(["grep", "-r", "first", topic], check=True, timeout=60)
-    subprocess.run(["rm", "-rf", topic], check=False, timeout=60)
+    subprocess.run(["grep", "-r", "first", topic], check=True, timeout=DEADLINE_S)
+    subprocess.run(["rm", "-rf", topic], check=False, timeout=DEADLINE_S)
     (topic / "publish").write_text("x\n" * 1200)
     assert sorted(map(int, os.listdir(topic / "0"))) == list(range(201, 1201))
     assert (topic / "0/0").read_text() == "first"
@@ -236,15 +236,15 @@ def test_the_loop_does_a_slow_job_once(topic: Path, deliveries: int) -> None:
             assert wait_for(is_done, 60)
         finally:
             worker.kill()
-        assert worker.communicate(timeout=60)[0] == b"job\n"
+        assert worker.communicate(timeout=DEADLINE_S)[0] == b"job\n"
 
 
 def test_the_loop_over_next_fails_when_it_cannot_read(tmp_path: Path) -> None:
-    assert subprocess.call(loop(tmp_path, ":"), timeout=60) == 1
+    assert subprocess.call(loop(tmp_path, ":"), timeout=DEADLINE_S) == 1
 
 
 def test_waiting_reads_are_bounded_and_can_be_interrupted(topic: Path) -> None:
-    assert subprocess.call(["timeout", "0.3", "cat", topic / "groups/g/next"], timeout=60) == 124
+    assert subprocess.call(["timeout", "0.3", "cat", topic / "groups/g/next"], timeout=DEADLINE_S) == 124
 
     def take(_: int) -> bytes | None:
         with (topic / "groups/g/next").open("rb", 0) as file:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.mount.copying import sent
 from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.waiting import DEADLINE_S
 
 # They copy their standard input: by sendfile(2); by fstat(2) and splice(2); up to the size; by read(2).
 READERS = {
@@ -47,7 +48,7 @@ def member(hosts):
 
 
 def output(reader, file):
-    return subprocess.check_output(shlex.split(READERS[reader]), stdin=file, timeout=60)
+    return subprocess.check_output(shlex.split(READERS[reader]), stdin=file, timeout=DEADLINE_S)
 
 
 @pytest.mark.parametrize("reader", ["busybox", "uutils"])
@@ -140,7 +141,7 @@ def test_a_job_is_whole_after_a_restart_and_an_error_after_a_crash(member):
         assert output("uutils", first) == b"one"
         member.crash()
         path.stat()
-        done = subprocess.run(["busybox", "cat"], stdin=second, capture_output=True, timeout=60)
+        done = subprocess.run(["busybox", "cat"], stdin=second, capture_output=True, timeout=DEADLINE_S)
         assert os.strerror(errno.EIO).encode() in done.stderr
         for file in (first, second):
             with pytest.raises(OSError, match="Input/output"):

@@ -20,12 +20,12 @@ from aspenfs.state_machine import levels
 from tests.support.forge.gits import commit, git, make
 from tests.support.mount import forking, holders, releases
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.clusters import Cluster
 from tests.support.mount.holders import ask, is_locked, start
 from tests.support.mount.mounting import ROOT, find_keeper, sleeps_in
 from tests.support.mount.networks import usable_network
 from tests.support.sizes import long_only
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -96,7 +96,7 @@ def hold_files(here, there, stack, opened):
         fcntl.flock(locked["kept"], operation)
     waiting = stack.enter_context(subprocess.Popen(["flock", here / "flock", "true"]))
     stack.callback(waiting.kill)
-    assert wait_for(lambda: sleeps_in(waiting.pid, "request_wait"), WAIT_S)
+    assert wait_for(lambda: sleeps_in(waiting.pid, "request_wait"), DEADLINE_S)
     os.write(data, b"B")
     os.write(new, b"first")
     mapping[:1] = b"B"
@@ -114,8 +114,10 @@ def hold_files(here, there, stack, opened):
     for name, lock in locks.items():
         assert is_locked(there / name, lock), name
         lock(locked[name], fcntl.LOCK_UN)
-    assert waiting.wait(WAIT_S) == 0
-    assert wait_for(lambda: not any(is_locked(there / name, lock) for name, lock in locks.items()), WAIT_S)
+    assert waiting.wait(DEADLINE_S) == 0
+    assert wait_for(
+        lambda: not any(is_locked(there / name, lock) for name, lock in locks.items()), DEADLINE_S
+    )
 
 
 def hold_former_content(path, change, opened):

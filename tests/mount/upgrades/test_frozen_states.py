@@ -29,7 +29,7 @@ from tests.support.mount.forking import forked
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.sizes import cases
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 from tools.stress_runs.life_episodes.world import git
 
 SECOND = "d8a8600"
@@ -131,7 +131,7 @@ class FrozenNode(Mount):
 
     def request(self, path: str, token: str = "", **posted: str) -> dict[str, Any]:
         """Returns the fields of an answer over HTTP, and its `status`."""
-        with closing(HTTPConnection(self.http, timeout=60)) as connection:
+        with closing(HTTPConnection(self.http, timeout=DEADLINE_S)) as connection:
             method, body = ("POST", json.dumps(posted)) if posted else ("GET", None)
             connection.request(
                 method, f"/{path}", body, {"Authorization": f"Bearer {token}"} if token else {}

@@ -13,10 +13,9 @@ from aspenfs.errors import NoSpace
 from aspenfs.state_machine.apply import state_hash
 from aspenfs.state_machine.types import Operation, append, delete, merge, put
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
-from tests.support.waiting import trio_pause
+from tests.support.waiting import DEADLINE_S, trio_pause
 
 SEGMENT_BYTES = 1 << 16
-SECONDS_MAX = 30
 
 
 def open_store(directory: Path, **options: Any) -> NodeStore:
@@ -61,7 +60,7 @@ async def fill(store: NodeStore, value: bytes) -> None:
 
 async def until_it_accepts(store: NodeStore) -> None:
     """Tries to write until that works."""
-    with trio.fail_after(SECONDS_MAX):
+    with trio.fail_after(DEADLINE_S):
         while True:
             try:
                 await store.txn([], [put(b"f/again", b"x" * 3000)])

@@ -20,13 +20,12 @@ from aspenfs.host import identity
 from aspenfs.host.identity import Incarnation, NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import levels
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import DEADLINE_S, until, wait_for
 
 CLOCK, ENTROPY = SystemClock(), SystemEntropy()
 CLUSTER_ID = b"c" * 16
 P = ParamSpec("P")
 T = TypeVar("T")
-SECONDS_MAX = 20  # for one condition; never waited out unless something is wrong
 
 
 class Row(NamedTuple):
@@ -146,12 +145,12 @@ class Background:
 
     def __enter__(self) -> "Background":
         self._thread.start()
-        assert self._started.wait(SECONDS_MAX)
+        assert self._started.wait(DEADLINE_S)
         return self
 
     def __exit__(self, *error: object) -> None:
         trio.from_thread.run_sync(self._scope.cancel, trio_token=self._token)
-        self._thread.join(SECONDS_MAX)
+        self._thread.join(DEADLINE_S)
         assert not self._thread.is_alive()
 
     async def _main(self) -> None:
@@ -173,7 +172,7 @@ def in_trio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
     @wraps(test)
     def run(*arguments: P.args, **named: P.kwargs) -> None:
         async def main() -> None:
-            with trio.fail_after(4 * SECONDS_MAX):
+            with trio.fail_after(4 * DEADLINE_S):
                 await test(*arguments, **named)
 
         gc.collect()  # what others left behind would go meanwhile
@@ -182,7 +181,7 @@ def in_trio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
         trio.run(main)
         gc.collect()
         # A thread that looks up a name goes on to its end.
-        assert wait_for(lambda: descriptors() <= before, SECONDS_MAX), "descriptors were left open"
+        assert wait_for(lambda: descriptors() <= before, DEADLINE_S), "descriptors were left open"
 
     return run
 

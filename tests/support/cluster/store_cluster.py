@@ -18,8 +18,6 @@ from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from tests.support.waiting import until
 
-SECONDS_MAX = 20
-
 
 class Way:
     """How one node reaches the others."""

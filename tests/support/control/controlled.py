@@ -17,8 +17,8 @@ from aspenfs.control.server import ControlServer
 from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
-DEADLINE_SECONDS = 20
 CLIENT = b"test-client-0001"
 
 
@@ -52,12 +52,12 @@ class Daemon:
         started = threading.Event()
         self._thread = threading.Thread(target=trio.run, args=(self._main, started))
         self._thread.start()
-        assert started.wait(DEADLINE_SECONDS)
+        assert started.wait(DEADLINE_S)
 
     def stop(self) -> None:
         if self._thread is not None:
             trio.from_thread.run_sync(self._scope.cancel, trio_token=self._token)
-            self._thread.join(DEADLINE_SECONDS)
+            self._thread.join(DEADLINE_S)
             assert not self._thread.is_alive()
             self._thread = None
 
@@ -85,7 +85,7 @@ class Raw:
 
     def __init__(self, path: Path, *, hello: bool = True, client: bytes = CLIENT) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.socket.settimeout(DEADLINE_SECONDS)
+        self.socket.settimeout(DEADLINE_S)
         self.socket.connect(str(path))
         if hello:
             self.send(protocol.hello(client))

@@ -9,7 +9,7 @@ from typing import Any
 
 from aspenfs import errors
 from aspenfs.control import protocol
-from tests.support.control.controlled import DEADLINE_SECONDS
+from tests.support.waiting import DEADLINE_S
 
 HELLO = {"hello": protocol.GREETING}
 
@@ -23,14 +23,14 @@ def scripted(path: Path, *connections: list[dict[str, Any]]) -> Generator[None, 
             with listener.accept()[0] as connection, contextlib.suppress(ConnectionError):
                 if messages is connections[-1]:
                     path.unlink()
-                connection.settimeout(DEADLINE_SECONDS)
+                connection.settimeout(DEADLINE_S)
                 connection.sendall(b"".join(map(protocol.encode, messages)))
                 connection.shutdown(socket.SHUT_WR)
                 while connection.recv(4096):
                     pass
 
     with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
-        listener.settimeout(DEADLINE_SECONDS)
+        listener.settimeout(DEADLINE_S)
         thread = threading.Thread(target=serve)
         thread.start()
         try:

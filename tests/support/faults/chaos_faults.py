@@ -17,7 +17,7 @@ from aspenfs import errors
 from tests.support.faults.tearing import environment, tear
 from tests.support.machine import require
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 # Of the node that has a disk of its own, sparse. A node that is started again within two minutes collects no
 # chunk (docs/dev/design/chunks.md), so under these faults the load leaves some 1 MiB/s of garbage.
@@ -38,7 +38,7 @@ class SmallDisk:
         with self._image.open("wb") as file:
             file.truncate(size)
         # No blocks are kept back for root, who runs the daemon.
-        subprocess.run(["mkfs.ext4", "-q", "-F", "-m", "0", str(self._image)], check=True, timeout=60)
+        subprocess.run(["mkfs.ext4", "-q", "-F", "-m", "0", str(self._image)], check=True, timeout=DEADLINE_S)
         subprocess.run(["mount", "-o", "loop", str(self._image), str(self._path)], check=True, timeout=30)
         node.releases.append(self.release)
         node.state = self._path / "state"
@@ -71,14 +71,16 @@ class SmallDisk:
         node.kill()
         self.release()
         # Another mount namespace may still hold the dead file system, and mount(8) would reuse its device.
-        subprocess.run(["cp", self._image, copy := self._image.with_suffix(".new")], check=True, timeout=60)
+        subprocess.run(
+            ["cp", self._image, copy := self._image.with_suffix(".new")], check=True, timeout=DEADLINE_S
+        )
         copy.replace(self._image)
         subprocess.run(["mount", "-o", "loop", str(self._image), str(self._path)], check=True, timeout=30)
 
     def release(self) -> None:
         # A sync that the killed daemon left with the kernel may hold a file for a moment.
         command = ["umount", str(self._path)]
-        assert wait_for(lambda: not subprocess.run(command, check=False, timeout=60).returncode, 60)
+        assert wait_for(lambda: not subprocess.run(command, check=False, timeout=DEADLINE_S).returncode, 60)
 
 
 class Fault(NamedTuple):

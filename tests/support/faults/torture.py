@@ -24,11 +24,10 @@ from tests.support.faults.load import Job, look
 from tests.support.faults.load_model import Model, Operation, Seen
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, ROOT, Mount, alive, read_pid
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 WORKERS: Final = 4
 JOURNAL_BYTES_MIN, JOURNAL_BYTES_MAX = 10_000, 200_000  # written by all workers before the kill
-WAIT_S: Final = 60.0
 ROUND_S: Final = 300.0
 
 
@@ -72,7 +71,7 @@ class Torture:
             self.mount.kill()
         else:
             os.kill(self.mount.pid, end)
-        if not wait_for(lambda: not alive(self.mount.pid), WAIT_S):
+        if not wait_for(lambda: not alive(self.mount.pid), DEADLINE_S):
             raise Damaged(f"the daemon does not end in round {self.number}")
         Path(jobs[0].stop).touch()
         starts_killed = 0
@@ -86,7 +85,7 @@ class Torture:
         self.mount.start()
         recovery_s = time.monotonic() - begun
         for process in processes:
-            process.wait(WAIT_S)
+            process.wait(DEADLINE_S)
         found = look(self.mount.mountpoint)
         operations = cut_off = found_done = 0
         for job, model in zip(jobs, self.models, strict=True):
@@ -153,7 +152,7 @@ class Torture:
             return size > before or any(process.poll() is not None for process in processes)
 
         while size < wanted and all(process.poll() is None for process in processes):
-            if not wait_for(grows, WAIT_S):
+            if not wait_for(grows, DEADLINE_S):
                 raise Damaged(f"the load stands still in round {self.number}")
         for job, process in zip(jobs, processes, strict=True):
             if process.poll() is not None:
@@ -170,15 +169,15 @@ class Torture:
         def has_begun() -> bool:
             return (self.mount.state / "daemon.pid").read_text() != before or starting.poll() is not None
 
-        assert wait_for(has_begun, WAIT_S)
+        assert wait_for(has_begun, DEADLINE_S)
         pause(self.rng.random() * 0.2)  # no wait for anything: the moment of the kill is the lot drawn
         self.mount.pid = read_pid(self.mount.state / "daemon.pid")
         if not alive(self.mount.pid):
-            told = starting.communicate(timeout=WAIT_S)[1].decode()
+            told = starting.communicate(timeout=DEADLINE_S)[1].decode()
             log = self.mount.new_log()[-3000:]
             raise Damaged(f"round {self.number}: no start after a kill: {told}\n{log}")
         self.mount.kill()
-        starting.communicate(timeout=WAIT_S)
+        starting.communicate(timeout=DEADLINE_S)
 
     def _check(self, *arguments: str) -> None:
         environment = {**os.environ, **self.mount.environment}
@@ -187,7 +186,7 @@ class Torture:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=WAIT_S,
+            timeout=DEADLINE_S,
             check=False,
         )
         if done.returncode or not done.stdout.endswith("clean\n"):

@@ -18,8 +18,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from tests.support.waiting import DEADLINE_S
+
 ROOT = Path(__file__).resolve().parents[3]
-DEADLINE_S = 30.0  # of a busy machine; what hangs, hangs longer
 MNT_FORCE, MNT_DETACH = 1, 2
 
 

@@ -5,7 +5,7 @@ import os
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import msgpack
 import trio
@@ -21,9 +21,8 @@ from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX, ID_BYTE
 from aspenfs.features.client_mounts.service import dial
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
 from aspenfs.vfs.tree import Attr
-from tests.support.waiting import trio_pause
+from tests.support.waiting import DEADLINE_S, trio_pause
 
-WAIT_S: Final = 60.0
 _AUTHORITIES: dict[tuple[bytes, ...], list[bytes]] = {}  # by their fingerprints
 
 
@@ -56,12 +55,12 @@ def running_loop() -> Iterator[trio.lowlevel.TrioToken]:
 
     thread = threading.Thread(target=trio.run, args=(main,), daemon=True)
     thread.start()
-    assert started.wait(WAIT_S)
+    assert started.wait(DEADLINE_S)
     try:
         yield tokens[0]
     finally:
         tokens[0].run_sync_soon(stop.set)
-        thread.join(WAIT_S)
+        thread.join(DEADLINE_S)
 
 
 def top(path: str) -> Reference:
@@ -128,7 +127,7 @@ class BareClient:
             await self._send(frames.encode(PeerFrameType.PING, (0,)))
 
     async def _send(self, data: bytes) -> None:
-        with trio.fail_after(WAIT_S), suppress(Broken):
+        with trio.fail_after(DEADLINE_S), suppress(Broken):
             async with self._sending:
                 await self._stream.send([data])
 
@@ -179,14 +178,14 @@ class BareClient:
 
     def outcome(self, number: int) -> Answer | errors.AspenError:
         with self._changed:
-            assert self._changed.wait_for(lambda: number in self._outcomes or self.is_over, WAIT_S)
+            assert self._changed.wait_for(lambda: number in self._outcomes or self.is_over, DEADLINE_S)
             if number not in self._outcomes:
                 raise Disconnected(self.end)
             return self._outcomes.pop(number)
 
     def wait_over(self) -> Any:
         with self._changed:
-            assert self._changed.wait_for(lambda: self.is_over, WAIT_S)
+            assert self._changed.wait_for(lambda: self.is_over, DEADLINE_S)
         return self.end
 
     # --- calls ---

@@ -3,9 +3,9 @@
 import json
 from typing import Any, Final
 
-from tests.support.mount.clusters import NAME, WAIT_S, Cluster, Node
+from tests.support.mount.clusters import NAME, Cluster, Node
 from tests.support.mount.mounting import BIN
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 EVERYTHING: Final = ("files", "kv", "secrets/secret")
 _SHARES: dict[str, list[str]] = {}  # by the state directory of a cluster's first node
@@ -69,5 +69,7 @@ class ClientHost(Node):
         return None if name is None else int(name.removeprefix("n"))
 
     def wait_connected(self, *, but: Node | None = None) -> int:
-        assert wait_for(lambda: self.member() not in (None, but and but.number), WAIT_S), self.call("status")
+        assert wait_for(lambda: self.member() not in (None, but and but.number), DEADLINE_S), self.call(
+            "status"
+        )
         return self.member() or self.wait_connected(but=but)

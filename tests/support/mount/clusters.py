@@ -28,14 +28,13 @@ from aspenfs.fuse import mounts
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, Mount, alive, kill_with_keeper, read_pid, send
 from tests.support.mount.networks import Network, usable_network
-from tests.support.waiting import pause, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 NAME: Final = "demo"
 MODES: Final = ("wsync", "nowsync", "mixed")  # mixed: `nowsync` on the nodes with even numbers
 COMMAND_S: Final = 60.0  # for the programs of ours: two cores may start many at once
 DYING_S: Final = 2.0  # for the threads of a killed daemon to end
 ANSWER_S: Final = 5.0  # of a daemon that is well, to a request for its status
-WAIT_S: Final = 60.0  # for a state that the cluster reaches by itself; only a failing test waits so long
 # What a change of members or leaders may have to wait for, most of all on a busy machine.
 _NOT_NOW: Final = re.compile(
     "has not caught up yet|is still fetching|did not take over|no leader now|not the leader|can lead now"
@@ -144,11 +143,11 @@ class Node(Mount):
         covers one file only. That of a listing covers everything.
         """
         self.sh("ls files")
-        assert wait_for(lambda: not self.figure("invalidations_pending"), WAIT_S)
+        assert wait_for(lambda: not self.figure("invalidations_pending"), DEADLINE_S)
 
     def wait_leaderless(self) -> None:
         """Waits until this node, cut off from the majority, has no leader, and so no lease to read under."""
-        assert wait_for(lambda: self.call("status")["leader"] is None, WAIT_S)
+        assert wait_for(lambda: self.call("status")["leader"] is None, DEADLINE_S)
 
     # --- life ---
 
@@ -353,7 +352,7 @@ class Cluster:
                 leaders.append((status["term"], node))
         return max(leaders, key=lambda found: found[0])[1] if leaders else None
 
-    def wait_leader(self, seconds: float = WAIT_S, *, but: Node | None = None) -> Node:
+    def wait_leader(self, seconds: float = DEADLINE_S, *, but: Node | None = None) -> Node:
         """Waits for a leader that is not `but`."""
         found: list[Node] = []
 
@@ -373,7 +372,7 @@ class Cluster:
             if node.is_nowsync:
                 node.aspen("sync", check=False)
 
-    def wait_healthy(self, seconds: float = WAIT_S, *, lag_max: int = 0) -> None:
+    def wait_healthy(self, seconds: float = DEADLINE_S, *, lag_max: int = 0) -> None:
         """Every node is there, complains about nothing, sees every member and lags `lag_max` at most."""
         self.wait_for(lambda: all(self._is_healthy(node, lag_max) for node in self), seconds)
 
@@ -384,7 +383,7 @@ class Cluster:
         members = status["members"]
         return len(members) >= len(self) and all(member["lag"] in range(lag_max + 1) for member in members)
 
-    def wait_for(self, condition: Callable[[], bool], seconds: float = WAIT_S) -> None:
+    def wait_for(self, condition: Callable[[], bool], seconds: float = DEADLINE_S) -> None:
         assert wait_for(condition, seconds), self.describe()
 
     def wait_shown(self, script: str, expected: str) -> None:
@@ -398,7 +397,7 @@ class Cluster:
             shown[:] = [node.sh(script) for node in self]
             return set(shown) == {expected}
 
-        assert wait_for(is_shown, WAIT_S), shown
+        assert wait_for(is_shown, DEADLINE_S), shown
 
     def wait_usable(self, seconds: float) -> float:
         """Waits until a file can be made at every mount and is seen at every other one; the time it took."""
@@ -415,7 +414,7 @@ class Cluster:
                 assert seen.strip() == str(begun), f"{other} sees {seen!r} of {node}"
         return time.monotonic() - begun
 
-    def digests(self, seconds: float = WAIT_S) -> dict[int, str]:
+    def digests(self, seconds: float = DEADLINE_S) -> dict[int, str]:
         """The digest of each living node's state, all at the same applied index. They should be one."""
         end = time.monotonic() + seconds
         while True:

@@ -9,8 +9,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.support.mount.clusters import NAME, WAIT_S, Cluster, Node
+from tests.support.mount.clusters import NAME, Cluster, Node
 from tests.support.mount.networks import usable_network
+from tests.support.waiting import DEADLINE_S
 
 MEMBERS_MAX: Final = 3
 CLIENTS_MAX: Final = 3
@@ -48,7 +49,7 @@ def exporting_cluster(nodes: int, *, mode: str = "wsync", options: str = "") -> 
 def catch_up(host: Node) -> None:
     """Like `Node.catch_up`, but without starting a program."""
     os.listdir(host.mountpoint / "files")
-    end = time.monotonic() + WAIT_S
+    end = time.monotonic() + DEADLINE_S
     while host.figure("invalidations_pending"):
         assert time.monotonic() < end, host
 

@@ -9,9 +9,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from tests.support.mount.clients import ClientHost
-from tests.support.mount.clusters import WAIT_S
 from tests.support.mount.residents import APPEND, LATE_APPEND, LOCKED, MEMORY, NAME, WRITE, Failure
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 # The columns of the table.
 DEATH: Final = "the member dies or is cut off"
@@ -41,7 +40,7 @@ def reconnecting(host: ClientHost) -> Iterator[None]:
 
     before = connection()
     yield
-    assert wait_for(lambda: connection() != before, WAIT_S), host.call("status")
+    assert wait_for(lambda: connection() != before, DEADLINE_S), host.call("status")
     host.wait_connected()
 
 

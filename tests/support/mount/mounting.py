@@ -22,7 +22,7 @@ from aspenfs.host.mountpoint import set_immutable
 from aspenfs.host.paths import StateDirectory, users_socket
 from tests.support.mount.forking import forked
 from tests.support.mount.forking.confinement import outer_pid
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 DYING_S = 5.0  # for a killed daemon to end by itself
 ROOT = Path(__file__).parents[3]
@@ -65,7 +65,7 @@ class Mount:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
             check=False,
         )
         if done.returncode:
@@ -204,7 +204,7 @@ class Mount:
             env=environment,
             input=stdin,
             capture_output=True,
-            timeout=60,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert not check or done.returncode == 0, done.stderr.decode()

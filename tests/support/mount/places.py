@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from tests.support.machine import require
 from tests.support.mount.mounting import ROOT
+from tests.support.waiting import DEADLINE_S
 
 
 class Place(NamedTuple):
@@ -56,7 +57,7 @@ def _ext4_image() -> Iterator[Path]:
         mountpoint.mkdir()
         with image.open("wb") as file:
             file.truncate(4 << 30)
-        subprocess.run(["mkfs.ext4", "-q", "-F", str(image)], check=True, timeout=60)
+        subprocess.run(["mkfs.ext4", "-q", "-F", str(image)], check=True, timeout=DEADLINE_S)
         subprocess.run(["mount", "-o", "loop", str(image), str(mountpoint)], check=True, timeout=30)
         try:
             yield mountpoint

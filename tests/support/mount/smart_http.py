@@ -13,6 +13,7 @@ from aspenfs.client.connection import ControlClient
 from tests.support.forge.gits import run
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
+from tests.support.waiting import DEADLINE_S
 from tests.support.web.self_signed import make
 
 EVERYTHING = 'path "forge/*" { capabilities = ["read", "update"] }'
@@ -70,7 +71,7 @@ class Server:
 
     def connect(self) -> HTTPSConnection:
         context = ssl.create_default_context(cafile=self.certificate)
-        return HTTPSConnection("localhost", self.port, context=context, timeout=60)
+        return HTTPSConnection("localhost", self.port, context=context, timeout=DEADLINE_S)
 
     def ask(
         self, path: str, token: str = "", body: bytes | None = None, headers: Mapping[str, str] | None = None

@@ -8,8 +8,8 @@ from typing import Any
 from click.testing import CliRunner
 
 from aspenfs.cli.aspen import aspen as command
-from tests.support.mount.clusters import WAIT_S, Node
-from tests.support.waiting import wait_for
+from tests.support.mount.clusters import Node
+from tests.support.waiting import DEADLINE_S, wait_for
 
 
 def content(name: str, size: int) -> bytes:
@@ -47,7 +47,7 @@ def wait_moved(node: Node) -> None:
         found = node.call("chunks.status")
         return bool(found["moved"] == found["chunks"])
 
-    assert wait_for(is_moved, WAIT_S), node.new_log()
+    assert wait_for(is_moved, DEADLINE_S), node.new_log()
 
 
 def problems(node: Node) -> str:

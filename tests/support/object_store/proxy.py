@@ -14,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple, Self
 
 from tests.support.object_store.servers import ACCESS_KEY, Server
+from tests.support.waiting import DEADLINE_S
 
 _PIECE_BYTES = 16 * 1024
 
@@ -123,7 +124,9 @@ class _Handler(BaseHTTPRequestHandler):
         body = b"".join(map(self.rfile.read, self._paced(int(self.headers.get("Content-Length", 0)))))
 
         def forward() -> Answer:
-            with closing(http.client.HTTPConnection("127.0.0.1", proxy.store.port, timeout=60)) as connection:
+            with closing(
+                http.client.HTTPConnection("127.0.0.1", proxy.store.port, timeout=DEADLINE_S)
+            ) as connection:
                 connection.request(self.command, self.path, body or None, dict(self.headers))
                 found = connection.getresponse()
                 headers = {name: value for name, value in found.getheaders() if name != "Transfer-Encoding"}

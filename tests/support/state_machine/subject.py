@@ -9,8 +9,7 @@ import trio
 
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Batch
-
-SECONDS_MAX = 30  # for one case; never waited out unless something hangs
+from tests.support.waiting import DEADLINE_S
 
 
 class FakeClock:
@@ -67,7 +66,7 @@ def case(body: Callable[[S, Subject], Awaitable[None]]) -> Callable[[S], None]:
 
     def test(self: S) -> None:
         async def main() -> None:
-            with trio.fail_after(SECONDS_MAX):
+            with trio.fail_after(DEADLINE_S):
                 async with trio.open_nursery() as nursery:
                     subject = await self.open(nursery, FakeClock())
                     await body(self, subject)

@@ -15,7 +15,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.vfs.tree import SetAttr, Tree
-from tests.support.trees.subject import ROOT, SECONDS_MAX, Mounted, User, whole
+from tests.support.trees.subject import ROOT, Mounted, User, whole
+from tests.support.waiting import DEADLINE_S
 
 NOREPLACE, EXCHANGE = 1, 2
 
@@ -47,7 +48,7 @@ def case(body: Body[C]) -> Callable[[C], None]:
 
     def test(self: C) -> None:
         async def main() -> None:
-            with trio.fail_after(SECONDS_MAX):
+            with trio.fail_after(DEADLINE_S):
                 await body(self, Mounted(await self.open_tree()))
 
         trio.run(main)

@@ -12,8 +12,7 @@ from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.kernel.listings import Listings
 from aspenfs.vfs.tree import Attr, Invalidation, OpenFile, SetAttr, Tree
-
-SECONDS_MAX = 60
+from tests.support.waiting import DEADLINE_S
 
 
 class StepClock:
@@ -181,7 +180,7 @@ class KVSetup:
 
 def run(test: Callable[[KVSetup], Awaitable[None]]) -> None:
     async def main() -> None:
-        with trio.fail_after(SECONDS_MAX):
+        with trio.fail_after(DEADLINE_S):
             await test(KVSetup())
 
     trio.run(main)

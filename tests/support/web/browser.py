@@ -26,7 +26,7 @@ from tests.support.waiting import wait_for
 
 TAB: Final = "\ue004"
 ENTER: Final = "\ue007"
-_DEADLINE_S: Final = 90
+DEADLINE_S: Final = 90
 _FLAGS: Final = (
     "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync", "--disable-dev-shm-usage", "--no-proxy-server",
@@ -39,7 +39,7 @@ class Refused(AssertionError):
 
 
 def _call(url: str, body: object = None, method: str = "POST") -> Any:
-    with urllib3.PoolManager(retries=False, timeout=_DEADLINE_S) as pool:
+    with urllib3.PoolManager(retries=False, timeout=DEADLINE_S) as pool:
         answer = pool.request(method, url, json=body)
     if answer.status != 200:
         raise Refused(answer.json()["value"]["message"])
@@ -100,7 +100,7 @@ class Browser:
 
         self.evaluate("window.isFormer = true")
         yield
-        assert wait_for(is_loaded, _DEADLINE_S), self.text()
+        assert wait_for(is_loaded, DEADLINE_S), self.text()
 
     def emulate(self, width: int, height: int = 900, scheme: str = "light") -> None:
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}

@@ -20,8 +20,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.server import HttpServer
-
-DEADLINE_S = 20
+from tests.support.waiting import DEADLINE_S
 
 
 class Asked(NamedTuple):

@@ -19,6 +19,7 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.access.service.keyholder.client import BATCH_KEYS_MAX, KeyProcess
 from aspenfs.host import linux
+from tests.support.waiting import DEADLINE_S
 
 ROOT = Path(__file__).parents[4]
 NOBODY = 65534
@@ -82,7 +83,7 @@ def test_other_processes_of_the_same_user_cannot_look_into_it() -> None:
         env={"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert not done.returncode, done.stderr

@@ -22,7 +22,8 @@ from aspenfs.control import protocol
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from aspenfs.text import from_json_bytes, json_bytes
 from tests.features.kv.cli.shell import Shell
-from tests.support.control.controlled import DEADLINE_SECONDS, Raw, short_directory
+from tests.support.control.controlled import Raw, short_directory
+from tests.support.waiting import DEADLINE_S
 
 MISSING, USAGE, COMPARE_FAILED, UNREACHABLE = 1, 2, 3, 4
 
@@ -537,10 +538,10 @@ def test_a_lease_wants_a_time_and_a_free_id(shell: Shell) -> None:
 
 def test_a_key_is_the_very_bytes_of_the_command_line(shell: Shell) -> None:
     put = shell.process("kv", "put", b"caf\xe9/\xff", b"\xfe")
-    assert put.communicate(timeout=DEADLINE_SECONDS) == (b"", b"")
+    assert put.communicate(timeout=DEADLINE_S) == (b"", b"")
     assert shell.daemon.store.get(b"k/caf\xe9/\xff") is not None
     get = shell.process("kv", "get", b"caf\xe9/\xff")
-    assert get.communicate(timeout=DEADLINE_SECONDS) == (b"\xfe", b"")
+    assert get.communicate(timeout=DEADLINE_S) == (b"\xfe", b"")
 
 
 def test_short_commands_import_nothing_heavy() -> None:
@@ -558,10 +559,10 @@ def test_a_short_value_goes_into_a_pipe_without_click_and_all_else_as_usual(shel
         shell("kv", "put", key, "-", stdin=value)
     got = {key: shell.process("kv", "get", key, variables={"PYTHONPROFILEIMPORTTIME": "1"}) for key in values}
     for key, process in got.items():
-        value, imports = process.communicate(timeout=DEADLINE_SECONDS)
+        value, imports = process.communicate(timeout=DEADLINE_S)
         assert (value, b" click\n" in imports) == (values[key], key != "short")
     missing = shell.process("kv", "get", "missing")
-    assert b"no such key" in missing.communicate(timeout=DEADLINE_SECONDS)[1]
+    assert b"no such key" in missing.communicate(timeout=DEADLINE_S)[1]
     assert missing.returncode == MISSING
 
 
@@ -572,7 +573,7 @@ def test_ls_ends_quietly_when_its_reader_goes(shell: Shell) -> None:
     assert process.stderr is not None
     assert process.stdout.readline()[:4] == b"0000"
     process.stdout.close()
-    assert process.wait(DEADLINE_SECONDS) == -signal.SIGPIPE
+    assert process.wait(DEADLINE_S) == -signal.SIGPIPE
     assert process.stderr.read() == b""
     process.stderr.close()
 
@@ -593,7 +594,7 @@ def test_a_watch_goes_on_where_it_was_when_the_daemon_comes_back(shell: Shell) -
     deleted = next(lines)
     assert (deleted["type"], deleted["key"]) == ("delete", "app/a")
     watch.send_signal(signal.SIGINT)
-    assert watch.wait(DEADLINE_SECONDS) == 130
+    assert watch.wait(DEADLINE_S) == 130
     assert watch.stderr.read() == b""
     watch.stdout.close()
     watch.stderr.close()
@@ -609,7 +610,7 @@ def test_a_watch_replays_from_a_revision_and_takes_one_key_if_asked(shell: Shell
     last = shell.json("kv", "put", "app", "two\n", "--json")[0]["revision"]
     assert watch.stdout.readline() == b"%d put app two\\n\n" % last
     watch.send_signal(signal.SIGINT)
-    watch.communicate(timeout=DEADLINE_SECONDS)
+    watch.communicate(timeout=DEADLINE_S)
 
 
 def test_a_watch_that_would_have_to_skip_says_so(shell: Shell) -> None:
@@ -617,7 +618,7 @@ def test_a_watch_that_would_have_to_skip_says_so(shell: Shell) -> None:
         shell("kv", "put", "k", str(number))
     shell.daemon.run(shell.daemon.store.compact, shell.daemon.store.revision)
     watch = shell.process("kv", "watch", "--from-revision", "1")
-    _, said = watch.communicate(timeout=DEADLINE_SECONDS)
+    _, said = watch.communicate(timeout=DEADLINE_S)
     assert watch.returncode == MISSING
     assert b"watch again" in said
 
@@ -679,7 +680,7 @@ def test_a_write_whose_answer_was_lost_is_sent_again_and_applied_once(shell: She
     with ControlClient(str(path)) as client:
         client.txn([], [{"op": "append", "key": b"k", "value": b"once"}])
         assert client.repeated
-    between.join(DEADLINE_SECONDS)
+    between.join(DEADLINE_S)
     listening.close()
     assert shell.out("kv", "get", "k") == b"once"
 

@@ -16,8 +16,7 @@ from aspenfs.console.output import Failure
 from aspenfs.features.kv.cli import lock
 from aspenfs.features.kv.cli.lock_runner import EXIT_LOST, LockRunner
 from aspenfs.host import descendants
-from tests.support.control.controlled import DEADLINE_SECONDS
-from tests.support.waiting import wait_for
+from tests.support.waiting import DEADLINE_S, wait_for
 
 
 class Scripted(LockRunner):
@@ -122,10 +121,8 @@ def test_no_child_outlives_the_holder_but_a_daemon_of_a_command_that_ends_by_its
                 os.kill({"holder": holder.pid, "job": -holder.pid, "supervisor": supervisor}[victim], number)
             else:
                 holder.stdin.write(b"\n")
-            assert holder.wait(DEADLINE_SECONDS) == code
-            assert wait_for(
-                lambda: not (is_running(child) or (number and is_running(daemon))), DEADLINE_SECONDS
-            )
+            assert holder.wait(DEADLINE_S) == code
+            assert wait_for(lambda: not (is_running(child) or (number and is_running(daemon))), DEADLINE_S)
             assert number or is_running(daemon)
         finally:
             descendants.send(filter(is_running, (child, daemon)), signal.SIGKILL)

@@ -12,6 +12,7 @@ from aspenfs import errors
 from aspenfs.access.web import vault
 from tests.features.secrets.core.transit.api import b64
 from tests.support.secrets.cores import Secrets
+from tests.support.waiting import DEADLINE_S
 from tests.support.web.serving import served
 
 
@@ -94,7 +95,7 @@ def test_sops_keeps_its_data_keys_in_transit(tmp_path: Path) -> None:
         def sops(*arguments: object) -> str:
             command = [str(Path(sys.prefix) / "bin" / "sops"), *map(str, arguments)]
             return subprocess.run(
-                command, env=environment, capture_output=True, text=True, check=True, timeout=60
+                command, env=environment, capture_output=True, text=True, check=True, timeout=DEADLINE_S
             ).stdout
 
         key = f"{address}/v1/transit/keys/sops"
