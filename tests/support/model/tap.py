@@ -302,7 +302,7 @@ class Tap:
         if header.opcode != Op.FORGET:
             self.send(0, header.unique, code, payload)
 
-    async def _handle(self, header: tap.FuseInHeader, arguments: bytes) -> bytes:
+    async def _handle(self, header: tap.FuseInHeader, arguments: bytes) -> bytes:  # noqa: C901 – a table of opcodes
         operations, inode, caller = (
             self._operations,
             header.inode,

@@ -125,7 +125,7 @@ class SystemEngine:
 
     # --- on an unsealed node ---
 
-    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:  # noqa: C901 – a table of routes
         """Serves a route of sys/. A case that returns nothing is answered with DONE.
 
         The cases are the patterns of `routes.py`. `name` is the value of the pattern's parameter, and is used
