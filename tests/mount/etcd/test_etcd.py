@@ -320,6 +320,42 @@ def test_a_transaction_does_not_load_the_values_of_a_range_that_it_counts(etcd):
     assert done["responses"][-2]["response_range"]["count"] == "74"
 
 
+def test_readers_of_a_prefix_skip_the_swap_files_that_a_mount_has_made(etcd):
+    folder, prefix = etcd.kv / "zone", {"key": "zone/", "range_end": "zone0"}
+    etcd.put("zone/.api.swa")
+    (folder / ".api.swa").write_text("edited")
+    (folder / ".b.swp").write_text("swap")
+    (folder / "#b#").touch(exist_ok=False)
+    (folder / ".#b").symlink_to("ann@host")
+    revision = etcd.put("zone/b")
+    assert etcd.keys("zone") == ("ab", "2", False)
+    assert etcd.keys("zone", limit=1) == ("a", "2", True)
+    assert etcd("kv/range", key="zone/.b.swp")["kvs"][0]["value"] == "swap"
+    unleased = {**prefix, "target": "LEASE", "result": "EQUAL", "lease": 0}
+    done = etcd("kv/txn", compare=[unleased], success=[{"request_range": prefix}, put("elsewhere")])
+    assert done["responses"][0]["response_range"]["count"] == "2"
+
+    (folder / "#b#").rename(folder / "c")
+    etcd.put("zone/.b.swp")
+    assert etcd.keys("zone") == ("apbc", "4", False)
+    assert etcd.keys("zone", count_only=True, revision=revision)[1] == "2"
+
+
+def test_a_watch_of_a_prefix_skips_swap_files(etcd):
+    first = etcd.put("edited/a") + 1
+    prefix = {"key": "edited/", "range_end": "edited0", "start_revision": first}
+    with etcd.stream("watch", {"create_request": prefix}) as responses:
+        assert next(responses)["created"]
+        (etcd.kv / "edited/.a.swp").write_text("swap")
+        (etcd.kv / "edited/.a.swp").unlink()
+        etcd.put("edited/a")
+        assert [event["kv"]["key"] for event in next(responses)["events"]] == ["edited/a"]
+    exact = {"key": "edited/.a.swp", "start_revision": first}
+    with etcd.stream("watch", {"create_request": exact}) as responses:
+        assert next(responses)["created"]
+        assert next(responses)["events"][0]["kv"]["value"] == "swap"
+
+
 def test_the_probes_answer(etcd):
     for path, text in ("/readyz", "ok\n"), ("/livez?verbose", "[+]serializable_read ok\nok\n"):
         with closing(etcd.connect()) as connection:
@@ -495,39 +531,3 @@ def test_the_server_ends_with_the_mount(etcd):
     last = server_pid(etcd.mount)
     etcd.mount.stop()
     assert not alive(last)
-
-
-def test_readers_of_a_prefix_skip_the_swap_files_that_a_mount_has_made(etcd):
-    folder, prefix = etcd.kv / "zone", {"key": "zone/", "range_end": "zone0"}
-    etcd.put("zone/.api.swa")
-    (folder / ".api.swa").write_text("edited")
-    (folder / ".b.swp").write_text("swap")
-    (folder / "#b#").touch(exist_ok=False)
-    (folder / ".#b").symlink_to("ann@host")
-    revision = etcd.put("zone/b")
-    assert etcd.keys("zone") == ("ab", "2", False)
-    assert etcd.keys("zone", limit=1) == ("a", "2", True)
-    assert etcd("kv/range", key="zone/.b.swp")["kvs"][0]["value"] == "swap"
-    unleased = {**prefix, "target": "LEASE", "result": "EQUAL", "lease": 0}
-    done = etcd("kv/txn", compare=[unleased], success=[{"request_range": prefix}, put("elsewhere")])
-    assert done["responses"][0]["response_range"]["count"] == "2"
-
-    (folder / "#b#").rename(folder / "c")
-    etcd.put("zone/.b.swp")
-    assert etcd.keys("zone") == ("apbc", "4", False)
-    assert etcd.keys("zone", count_only=True, revision=revision)[1] == "2"
-
-
-def test_a_watch_of_a_prefix_skips_swap_files(etcd):
-    first = etcd.put("edited/a") + 1
-    prefix = {"key": "edited/", "range_end": "edited0", "start_revision": first}
-    with etcd.stream("watch", {"create_request": prefix}) as responses:
-        assert next(responses)["created"]
-        (etcd.kv / "edited/.a.swp").write_text("swap")
-        (etcd.kv / "edited/.a.swp").unlink()
-        etcd.put("edited/a")
-        assert [event["kv"]["key"] for event in next(responses)["events"]] == ["edited/a"]
-    exact = {"key": "edited/.a.swp", "start_revision": first}
-    with etcd.stream("watch", {"create_request": exact}) as responses:
-        assert next(responses)["created"]
-        assert next(responses)["events"][0]["kv"]["value"] == "swap"
