@@ -4,7 +4,7 @@ It fills a node, changes --recent keys and as many secrets, and lists only those
 another thread writes a file, and reports its longest call. Filling 100,000 secrets takes some minutes, so
 --keep saves the node for the next run. For the cost of recording writers, use these:
 
-    tools/bench main --against WHEEL --only write_key,replace_key,write_secret
+    tools/bench main --against 0.6.0 --only write_key,replace_key,write_secret
     tools/bench etcd --against 0.6.0 --parts tls
 """
 

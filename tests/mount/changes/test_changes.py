@@ -18,7 +18,7 @@ from tests.support.mount.sessions import sessions, type_in
 from tests.support.mount.smart_http import Server
 from tests.support.mount.users import acting_as
 from tests.support.secrets.people import rule
-from tests.support.waiting import DEADLINE_S, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -158,7 +158,7 @@ def test_renames_modes_appends_and_expiries_have_their_writers(cluster):
 def test_a_renamed_secret_has_no_command_that_would_delete_its_only_name(cluster):
     top = "secrets/secret/moved"
     cluster[1].sh(f"mkdir {top}; cd {top}; echo 1 | tee a b c used taken; echo 2 | tee a b; rm used")
-    time.sleep(SAVE_NS / 1e9)  # a younger one counts as a temporary file
+    pause(SAVE_NS / 1e9)  # a younger one counts as a temporary file
     cluster[2].sh(f"cd {top}; mv a used; mv b taken; mv c d")
     found = lines(cluster[3], top, by="n2")
     assert [(line["action"], line["detail"], bool(line["undo"])) for line in found] == [
