@@ -41,7 +41,7 @@ def test_upkeep_outlives_a_failure(
         await trio.sleep_forever()
 
     async def main() -> None:
-        trail = Mock(AuditTrail, batches=MagicMock(), copy_problems={})
+        trail = Mock(AuditTrail, batches=MagicMock(receive=trio.sleep_forever), copy_problems={})
         part = MagicMock(audit=trail, seal=AsyncMock(is_outdated=False))
         assert record.run is not None
         with patch(work, fail_once), trio.move_on_after(1000):
