@@ -571,7 +571,8 @@ def test_programs_that_copy_modes_owners_and_times_write_secrets_and_grant_nothi
     for command in COPIES:
         path = site.host.mountpoint / "secrets" / top / f"k{next(_numbers)}"
         assert sh(f"{command} 2>&1 && cat $f/d/a", path, cwd=work, user=uid, group=uid) == A, command
-        assert (path / "d/a").stat().st_mode & 0o7777 == 0o600
+        # A key takes the read bits of its source, which count in kv/. Here only policies give access.
+        assert (path / "d/a").stat().st_mode & 0o7777 == (0o644 if top == "keys" else 0o600), command
         assert sh("cat $f/d/a", path, user=7, group=7) == b""
 
 

@@ -92,7 +92,9 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
 
     theirs = kv.read_secret_metadata("app/db", mount_point="team/kv")["data"]
     theirs["versions"]["3"]["destroyed"] = True  # its value could not be read
-    assert ask(here, "read", "team/kv/metadata/app/db") == theirs
+    ours = ask(here, "read", "team/kv/metadata/app/db")
+    assert ours["last_updated_by"] != theirs["last_updated_by"]  # an import cannot choose its writers
+    assert without_writers(ours) == without_writers(theirs)
     for number in (1, 13):
         fields = ("get", "team/kv/app/db", "--field", "n", "--version", str(number))
         assert here.aspen("secrets", *fields).strip() == str(number).encode()
@@ -170,6 +172,12 @@ def test_an_interrupted_import_goes_on(there: Api, here: Mount) -> None:
         assert (here.mountpoint / f"secrets/.versions/many/large/{version + 1}").read_text() == str(
             version
         ) * 400_000
+
+
+def without_writers(metadata):
+    if not isinstance(metadata, dict):
+        return metadata
+    return {name: without_writers(value) for name, value in metadata.items() if not name.endswith("_by")}
 
 
 def refused(here: Mount, *arguments: str, stdin: bytes = b"hvs.wrong") -> str:
