@@ -1,11 +1,26 @@
 """A visitor of the web pages by plain HTTP, who reads their HTML and sends their forms as a browser does."""
 
+import base64
+import hashlib
 from html.parser import HTMLParser
 from typing import Any
 from urllib.parse import urljoin
 from xml.etree.ElementTree import Element, SubElement
 
 import requests
+
+# The secret's editor sends this with a refused save, so that Back leads to no error page.
+_FORGET_POST = 'history.replaceState(null, "", location.href);'
+
+
+def _without_editor_script(response: requests.Response) -> str:
+    """Takes that exact script out of a refused POST's page, once, if the CSP admits it and no other."""
+    digest = base64.b64encode(hashlib.sha256(_FORGET_POST.encode()).digest()).decode()
+    directives = response.headers.get("content-security-policy", "").split("; ")
+    is_pinned = f"script-src 'sha256-{digest}'" in directives
+    if is_pinned and response.request.method == "POST" and not response.ok:
+        return response.text.replace(f"<script>{_FORGET_POST}</script>", "", 1)
+    return response.text
 
 
 class Document(HTMLParser):
@@ -15,7 +30,7 @@ class Document(HTMLParser):
         super().__init__()
         self.response, self.status, self._open = response, response.status_code, [Element("root")]
         if response.headers.get("content-type", "").startswith("text/html"):
-            self.feed(response.text)
+            self.feed(_without_editor_script(response))
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         assert tag != "script"
