@@ -203,10 +203,10 @@ def test_the_menu_shows_only_what_a_person_may_use(team):
         return set(person.get("/forge").texts("*[@aria-label='Site']/a"))
 
     assert menu(Visitor(team.url)) == {"Repositories"}
-    assert menu(team.person({})) == {"Cluster", "Changes"}
+    assert menu(team.person({})) == {"Cluster", "Recent changes"}
     for title, rights in MENUS.items():
-        assert menu(team.person(rights)) == {"Cluster", "Changes", title}
-    assert menu(team.person({"forge/*": "read"})) == {"Repositories", "For me", "Cluster", "Changes"}
+        assert menu(team.person(rights)) == {"Cluster", "Recent changes", title}
+    assert menu(team.person({"forge/*": "read"})) == {"Repositories", "For me", "Cluster", "Recent changes"}
     assert team.person(OTHER).get("/").response.url.endswith("/secrets/secret/")
     team.mount.aspen("forge", "create", "open", "--reader", "anonymous")
-    assert menu(team.person({})) == {"Repositories", "Cluster", "Changes"}
+    assert menu(team.person({})) == {"Repositories", "Cluster", "Recent changes"}

@@ -13,7 +13,7 @@ from aspenfs.seams import Clock
 
 def section(site: Site, changes: ChangeList, clock: Clock) -> SiteSection:
     return SiteSection(
-        "changes", "Changes", __package__, partial(_answer, site, changes, clock), shows=bool, rank=91
+        "changes", "Recent changes", __package__, partial(_answer, site, changes, clock), shows=bool, rank=91
     )
 
 
