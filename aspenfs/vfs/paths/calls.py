@@ -120,6 +120,10 @@ class PathCall(Record):
         """
         if not self.is_refused or self.absent not in (None, name):
             return False
+        if self.walked and name in self.request and name not in self.walked:
+            # The walk is back at the refused name. `renewed` may be empty by now, since a rename(2) within
+            # one directory looks up each name on the way twice (scenario `after_crash`).
+            return True
         return bool(self.renewed or self.is_restarted or (self.request and name not in self.request))
 
     def has_searched(self, directory: int, *, since: int) -> bool:
