@@ -631,6 +631,7 @@ class Kernel:
         await self._world.preempt()
         request = self.device.send(Op.READ, inode.number, arguments, thread.uid, thread.shown_pid, done)
         await request.is_answered.wait()
+        await self._world.reach(thread.name, "after READ")
         await self._world.preempt()
         if request.failure is not None:
             raise request.failure
