@@ -50,7 +50,8 @@ def test_an_online_check_reports_a_state_that_is_damaged_or_stands_still() -> No
     async def stand_still(revision: Any) -> None:
         await trio.sleep_forever()
 
-    store, call = Mock(committed=AsyncMock(), applied=AsyncMock(), state=Mock(verify=damaged)), AsyncMock()
+    store = Mock(committed=AsyncMock(), applied=AsyncMock(), state=Mock(verify=damaged))
+    call = Mock(item=AsyncMock())
     assert trio.run(OnlineCheck(store, Mock())._check, call)["keys"] == 0
     assert call.item.await_args.args[0][:2] == ["state", "data.mdb"]
     store.damage.note.assert_called_once()

@@ -38,6 +38,7 @@ from aspenfs.fuse import idle, loop, mounts, raw, session
 from aspenfs.fuse.handshake import ASYNC_DIO, PARALLEL_DIROPS, Handshake
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import FOPEN_NOFLUSH, OPEN_FLAGS_AT, WRITE_IN
+from aspenfs.fuse.write_backs import WriteBackWaits
 from tests.support.waiting import trio_pause
 
 TICK_S = 0.01
@@ -65,6 +66,7 @@ class ToyOperations(pyfuse3.Operations):
 
     def __init__(self, timeout_s: float) -> None:
         super().__init__()
+        self.write_backs = WriteBackWaits({})
         self.timeout_s = timeout_s
         self.nodes = {pyfuse3.ROOT_INODE: Node(pyfuse3.ROOT_INODE, stat.S_IFDIR | 0o755, timeout_s)}
         self.requests = self.flushes = 0

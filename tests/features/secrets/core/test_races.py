@@ -200,9 +200,9 @@ async def test_a_patch_ends_if_it_loses_every_race_or_the_store_refuses_it(
     one, other = (KvEngine(place.storage, place.clock) for _ in range(2))
     write = one.versions.write
 
-    async def write_second(*arguments: Any) -> Any:
+    async def write_second(*arguments: Any, **named: Any) -> Any:
         await ask(other, "update", "data/a", {"data": {"other": 2}})
-        return await write(*arguments)
+        return await write(*arguments, **named)
 
     await ask(one, "update", "data/a", {"data": {}})
     monkeypatch.setattr(one.versions, "write", write_second)
