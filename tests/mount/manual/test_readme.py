@@ -25,7 +25,7 @@ from aspenfs.host.paths import runtime_path
 from tests.support.forge.gits import PLAIN
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.support.mount.networks import PORT, HostNetwork, Network, usable_network
-from tests.support.mount.sessions import pattern
+from tests.support.mount.sessions import pattern, read_page
 from tests.support.sizes import long_only
 from tests.support.waiting import pause, wait_for
 
@@ -79,7 +79,7 @@ class Step(NamedTuple):
 
 def steps(page: str) -> list[Step]:
     """Each line that is typed on a host, with what it prints; `…` stands for anything on a line."""
-    blocks = re.findall(r"```console\n([a-z]+\$ .*?)```", (ROOT / page).read_text(), re.DOTALL)
+    blocks = re.findall(r"```console\n([a-z]+\$ .*?)```", read_page(page), re.DOTALL)
     lines = re.findall(r"^([a-z,]+)\$ (.*)\n((?:(?![a-z,]+\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
     found = [Step(host, *line) for hosts, *line in lines for host in hosts.split(",")]
     assert found
