@@ -1,8 +1,12 @@
 """The columns in which `aspen audit search` and the web page show a record."""
 
 import json
+import re
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+# Any other text is quoted, so that a caller's text cannot pass for a further field or item.
+_PLAIN_WORD: Final = re.compile(r"[\w@%+*:./-]+", re.ASCII)
 
 
 class RecordSummary(NamedTuple):
@@ -26,7 +30,7 @@ def summary(record: Mapping[str, Any], known_as: Mapping[str, str], account: str
     who = known_as.get(record.get("entity", ""), who)
     if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
         who += f" (login uid {record['login_uid']})"
-    details = json.dumps(record["details"]) if "details" in record else record.get("reason", "")
+    details = details_text(record["details"]) if "details" in record else record.get("reason", "")
     if "count" in record:
         details = f"{record['count']:,} times since {record['first_time'][:19]}Z {details}".rstrip()
     return RecordSummary(
@@ -38,6 +42,21 @@ def summary(record: Mapping[str, Any], known_as: Mapping[str, str], account: str
         record["result"],
         details,
     )
+
+
+def details_text(details: Mapping[str, Any]) -> str:
+    """Returns a record's details for people to read, such as `name=team/app writers=[ann, bob]`."""
+    return " ".join(f"{_value_text(name)}={_value_text(value)}" for name, value in details.items())
+
+
+def _value_text(value: object) -> str:
+    if isinstance(value, dict):
+        return f"({details_text(value)})"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_value_text, value))}]"
+    if isinstance(value, str) and _PLAIN_WORD.fullmatch(value):
+        return value
+    return json.dumps(value, ensure_ascii=False)
 
 
 def looks_back(result: Mapping[str, Any]) -> str:

@@ -11,6 +11,7 @@ import trio
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import is_administration
 from aspenfs.access.core.audit.records import OK
+from aspenfs.access.core.audit.summary import details_text
 from aspenfs.state_machine.attribution import Writer, storable
 from aspenfs.stored.changes import ADMINISTRATION, Change, Findings
 
@@ -71,7 +72,7 @@ def _is_administration(record: Mapping[str, Any]) -> bool:
 
 
 def _change(record: Mapping[str, Any]) -> Change:
-    detail = json.dumps(record["details"], ensure_ascii=False) if record.get("details") else ""
+    detail = details_text(record.get("details", {}))
     if len(detail) > _DETAIL_CHARS_MAX:
         detail = detail[:_DETAIL_CHARS_MAX] + "..."
     action = record.get("act") or record["operation"]
