@@ -9,7 +9,7 @@ from aspenfs.access.cli.requests import ask, unless_older
 from aspenfs.access.core.fields import duration_s, show_duration
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, failures, format_duration, print_json
 from aspenfs.features.forge.core.named_token import HOLDER, HOLDER_RULE, NamedToken
 
 
@@ -81,7 +81,7 @@ def token(
     click.echo(secret)
     click.echo(
         f"It belongs to {name}, and has the policy {policy}:\n{textwrap.indent(wanted.text, '  ')}"
-        f"Valid for {show_duration(ttl_s)}, and shown only now. To revoke it:\n"
+        f"Valid for {format_duration(ttl_s)}, and shown only now. To revoke it:\n"
         f"  aspen secrets write auth/token/revoke-accessor accessor={accessor}",
         err=True,
     )
