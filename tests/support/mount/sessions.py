@@ -75,6 +75,8 @@ def pattern(expected: str) -> str:
 
 
 def _line_pattern(line: str) -> str:
+    # The indentation of a right-aligned number varies with its digits.
+    line = re.sub("^ +……", "……", line)
     expression = ""
     position = 0
     for value in VARYING_VALUE.finditer(line):
