@@ -392,8 +392,14 @@ def _show_status(wanted: NodePlan, reporter: "_JoinReporter") -> dict[str, Any] 
 
 
 def _show(status: Mapping[str, Any], reporter: "_JoinReporter") -> dict[str, Any] | None:
-    """Displays the progress in `status`, and returns this node's member row, if any."""
+    """Displays the progress in `status`, and returns this node's member row, if any.
+
+    The row gets the field `chunks_missing`. A learner is promoted only once it has all chunks, and nothing
+    else in its row changes while it copies them.
+    """
     row = _own_row(status)
+    if row is not None:
+        row = row | {"chunks_missing": status.get("figures", {}).get("blobs_missing", 0)}
     reporter.show(row, status.get("snapshot"))
     return row
 
@@ -403,13 +409,15 @@ def _own_row(status: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 class _JoinReporter(ProgressReporter):
-    """Displays the progress of a new member: the state transfer, then catching up with the log."""
+    """Displays the progress of a new member: the state transfer, the chunks of files, and the log."""
 
     def show(self, row: Mapping[str, Any] | None, transfer: Mapping[str, Any] | None) -> None:
         if transfer:
             self.say("fetching the state", transfer["bytes"], max(transfer["bytes"], transfer["bytes_total"]))
         elif row is not None and row["role"] in ("voter", "leader"):
             self.say("in step: this host is a voter now")
+        elif row is not None and row.get("chunks_missing"):
+            self.say("copying the contents of files", detail=f"({row['chunks_missing']:,} chunks left)")
         elif row is not None and row["lag"] is not None:
             behind = row["lag"]
             if self.bar is not None and behind:

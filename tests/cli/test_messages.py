@@ -186,6 +186,27 @@ def test_a_join_succeeds_with_warnings_of_a_failed_login_and_a_taken_name(
     assert "is called twin too" not in printed
 
 
+def test_a_join_waits_for_as_long_as_chunks_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each look at the status takes 40 s, and only the count of chunks changes until the promotion."""
+    clock = Mock()
+    clock.monotonic.return_value = 0
+    counts = iter(range(5, -1, -1))
+
+    def status(_):
+        clock.monotonic.return_value += 40
+        missing = next(counts)
+        row = {"state": "here", "role": "learner" if missing else "voter", "lag": 0}
+        return {"members": [row], "figures": {"blobs_missing": missing}}
+
+    monkeypatch.setattr(join, "time", clock)
+    monkeypatch.setattr(join, "_status", status)
+    monkeypatch.setattr(join, "_stays_learner", lambda _: False)
+    reporter = join._JoinReporter(quiet=False)
+    reporter.bar = bar = Mock()
+    assert join._wait_until_caught_up(Mock(), Mock(), False, reporter) == "voter"
+    assert bar.call_args_list[0].args[0] == "copying the contents of files (5 chunks left)"
+
+
 def test_the_bar_of_a_join_shows_the_lag() -> None:
     reporter = join._JoinReporter(quiet=False)
     reporter.bar = bar = Mock()
