@@ -297,7 +297,7 @@ def _show(
             "chunks of files", done, chunks_total or None, f"{done:,}, {format_size(progress.chunk_bytes)}"
         )
     else:
-        reporter.say("keys", progress.rows, max(rows_total, progress.rows), f"{progress.rows:,}")
+        reporter.say("reading rows", progress.rows, max(rows_total, progress.rows), f"{progress.rows:,}")
 
 
 def _print_result(

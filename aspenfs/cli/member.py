@@ -104,7 +104,7 @@ def print_members(rows: Sequence[Mapping[str, Any]], *, indent: str = "") -> Non
             " ".join(row["addresses"]) or "-",
             row.get("release") or "-",
         )
-        for row in rows
+        for row in sorted(rows, key=lambda row: str(row["name"]))
     ]
     print_table(_HEAD, table, indent=indent)
 

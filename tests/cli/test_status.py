@@ -116,6 +116,14 @@ def test_a_daemon_without_problems_is_healthy(directory: Path) -> None:
     assert body["daemon"]["figures"]["blob_bytes"] == 5 << 20
 
 
+def test_members_are_sorted_by_name_below_the_chunks_still_to_copy(directory: Path) -> None:
+    answer = {"members": [member(2), member(1)], "figures": {"blobs_missing": 1200}}
+    with Daemon(directory / "ctl.sock", lambda: answer):
+        lines = status(directory, code=HEALTHY).output.splitlines()
+    assert "  chunks of files still to copy from other members: 1,200" in lines
+    assert [line.split()[0] for line in lines[-2:]] == ["db1", "db2"]
+
+
 def test_a_warning_follows_the_verdict_and_does_not_change_it(directory: Path) -> None:
     warnings = [{"cause": "the secrets are sealed", "advice": "unseal them"}]
     with Daemon(directory / "ctl.sock", lambda: {"warnings": warnings}):
