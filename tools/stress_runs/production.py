@@ -140,6 +140,8 @@ def check(a: DiskHost, b: DiskHost, c: DiskHost, d: DiskHost) -> None:
     assert len(typed) <= COMMANDS_MAX
     for name, command in typed:
         type_on(by_name[name], command)
+    for name, command in commands("Check the result"):
+        wait_until(by_name[name], command)
     a.sh("""
         cd; [ ! -e demo-keys.txt ]
         aspen secrets put secret/db password=hunter2

@@ -13,7 +13,6 @@ from tests.support.sizes import long_only
 
 SMALL_LOG = True
 BEFORE = {
-    "backups": ":",
     "concepts": ":",
     "migrating": "git init -b main app; git -C app -c user.name=a -c user.email=a@b commit --allow-empty -m1",
     "monitoring": ":",
@@ -32,6 +31,18 @@ def test_the_readme_and_then_the_tutorial_work_on_a_node_as_tools_up_makes_it() 
 @pytest.mark.parametrize("page", BEFORE)
 def test_the_sessions_print_what_the_page_says(page: str) -> None:
     type_page(f"docs/{page}.md", before=BEFORE[page])
+
+
+@long_only
+def test_backups_and_restores_print_what_the_page_says() -> None:
+    steps = [("umask 022\n", "")]
+    for session in sessions("docs/backups.md"):
+        for command, output in session:
+            # Without a terminal, lines of progress take the place of a bar that vanishes.
+            shows_progress = output and command.startswith(("aspen backup", "aspen restore"))
+            steps.append((command, f"…\n{output}" if shows_progress else output))
+    with Cluster(1) as cluster:
+        type_in(cluster.start()[1], steps)
 
 
 def test_troubleshooting_quotes_errors_and_messages_exactly() -> None:
