@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from aspenfs.access.cli import administrators
+from aspenfs.access.cli.people import login_line
 from aspenfs.access.cli.requests import follow, login_in_use
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.console.amounts import Duration
@@ -70,6 +71,8 @@ def invite(
             "--reset changes no groups: use `aspen identity group` or `aspen account admin`"
         )
     pages = _pages_url(settings, url)
+    # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
+    login = "" if url or reset or as_json else login_line(settings, name)
     if reset:
         made = _send(settings, "identity.invite-again", name=name, ttl=ttl_s)
     else:
@@ -80,6 +83,9 @@ def invite(
             settings, "identity.invite", name=name, groups=list(groups), ttl=ttl_s, same_person=same_person
         )
     _print_link(made, pages + made["link"], as_json)
+    has_address = pages in login
+    if has_address:
+        click.echo(f"Send this command too, which logs in with the new password:\n  {login}")
 
 
 def _print_link(made: Mapping[str, Any], link: str, as_json: bool) -> None:
