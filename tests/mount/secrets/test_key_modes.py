@@ -133,3 +133,11 @@ def test_an_edit_in_the_directory_of_a_group_keeps_its_readers(member, folder, e
     assert not folder.sh(f"echo one > own; {editor} older; {editor} own", ANN)
     assert folder.sh("cat $KV/older $KV/own", BOB) == ["two", "two"]
     assert folder.sh("mv older away; umask 77; echo three > older; stat -c %a $KV/older") == ["600"]
+
+
+@pytest.mark.parametrize("mistake", ["rm a", "umask 77; echo two > new; mv new a"])
+def test_its_creator_can_close_and_rename_a_key_after_a_rollback(member, folder, mistake):
+    assert not folder.sh(f"echo one > a; {mistake}", ANN)
+    member.aspen("kv", "rollback", f"{folder.name}/a")
+    script = "stat -c %a $KV/a; chmod 600 a; stat -c %a $KV/a; mv a b; cat b"
+    assert folder.sh(script, ANN) == ["644", "600", "one"]

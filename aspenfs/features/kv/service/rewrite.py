@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.features.kv.service.user_txn import UserTransaction
 from aspenfs.features.kv.tree.attributes import (
+    CREATOR,
     GID,
     MAKER,
     MODE,
@@ -95,12 +96,12 @@ class Rewriter:
         notes = [note for prefix in missing if (note := self._note_on(prefix, missing[prefix], value))]
         attributes = stamp(space.clock.time_ns())
         if kept is None:
-            names = (MODE, TYPE) if self._user else (MODE, TYPE, UID, GID, MAKER)
+            names = (MODE, TYPE) if self._user else (MODE, TYPE, UID, GID, MAKER, CREATOR)
             attributes |= {
                 name: one for name, one in then.attributes.items() if name in names or name.startswith(XATTR)
             }
         elif replaced := self._replaced_rights(key, value, kept):
-            attributes |= {MODE: stat.S_IMODE(replaced.mode), UID: replaced.uid, GID: replaced.gid}
+            attributes |= self._changes_to(replaced, kept)
             notes.append("it gets back the mode and owner that it had before another file replaced it")
         change = [delete(KEYS + key)] if now is not kept else []
         change.append(update(KEYS + key, then.value, 0, attributes))
@@ -173,6 +174,15 @@ class Rewriter:
         except errors.Compacted:
             return None
         return former if successor and self._owner(successor.attributes) == present else None
+
+    def _changes_to(self, wanted: Ownership, now: Record) -> Attributes:
+        """Returns the attributes that give a key the `wanted` mode and owner."""
+        present = self._owner(now.attributes)
+        mode = stat.S_IMODE(wanted.mode)
+        if (wanted.uid, wanted.gid) == (present.uid, present.gid):
+            # A key with a stored owner can be neither renamed nor closed through secrets/keys/.
+            return {MODE: mode}
+        return {MODE: mode, UID: wanted.uid, GID: wanted.gid}
 
     def _reopen_directories(
         self, missing: dict[bytes, Ownership | None], change: list[Operation]
