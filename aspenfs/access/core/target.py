@@ -63,7 +63,16 @@ class RequestTarget:
     ) -> None:
         """Raises AccessDenied unless the policies allow the request."""
         subject = Subject(caller, acl)  # it records nothing: the request has its own record
-        self.decide(subject, operation, data, wrap_ttl_s).require()
+        decision = self.decide(subject, operation, data, wrap_ttl_s)
+        if decision.is_allowed:
+            return
+        allows_other_fields = self.decide(subject, operation, None, wrap_ttl_s).is_allowed
+        if not allows_other_fields:
+            raise decision.refusal()
+        message = f"{decision.refusal()} with these fields"
+        if "max_versions" in data or "delete_version_after" in data:
+            message += "; if your right is a share, leave out max_versions and delete_version_after"
+        raise errors.AccessDenied(message)
 
     def decide(
         self, subject: Subject, operation: SecretsOperation, data: JSON | None, wrap_ttl_s: int = 0

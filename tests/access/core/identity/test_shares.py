@@ -177,3 +177,14 @@ async def test_a_deny_of_the_value_alone_keeps_a_share_from_changing_the_secret(
     await team.change("person", allow=DB, write=True)  # an exception
     for path, fields in changes.items():
         await team("update", path, fields, caller=CALLER)
+
+
+@in_trio
+async def test_a_refusal_says_whether_only_the_fields_are_at_fault():
+    team = await Team.with_policy(rule("secret/data/other", "read"))
+    await team.write("secret/data/db", data={"a": "b"})
+    with pytest.raises(errors.AccessDenied, match=r"on secret/metadata/db$"):
+        await team("update", "secret/metadata/db", {"max_versions": 0}, caller=CALLER)
+    await team.change("person", allow=DB, write=True)
+    with pytest.raises(errors.AccessDenied, match=r"with these fields.*max_versions"):
+        await team("update", "secret/metadata/db", {"max_versions": 0}, caller=CALLER)
