@@ -9,16 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.forge.gits import PLAIN
+from tests.support.forge import gits
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import ProxyNetwork, free_port
-from tests.support.mount.sessions import pattern
+from tests.support.mount.sessions import pattern, read_page
 from tests.support.sizes import sized
 from tests.support.web.browser import chromium
 from tests.support.web.self_signed import make
 
-PAGES = "".join((ROOT / page).read_text() for page in ("docs/git.md", "docs/reviews.md"))
+PAGES = "".join(read_page(page) for page in ("docs/git.md", "docs/reviews.md"))
 IS_LONG = bool(sized(0, long=1))
 STEP = re.compile(r"^(\w*)\$ (.*(?:\n> .*)*)\n((?:(?!\w*\$ |```).*\n)*)", re.MULTILINE)
 DEADLINE_S = sized(390, long=900)
@@ -66,6 +65,7 @@ def report_check(terminal: Terminal) -> None:
 
 def test_the_tour_is_true(tmp_path: Path) -> None:
     make(tmp_path / "tls", "localhost")
+    gits.make(tmp_path / "lib")
     password = tmp_path / "password"
     with Cluster(3, network=ProxyNetwork(3), deadline_s=DEADLINE_S) as cluster:
         server, port = cluster[3], free_port()
@@ -78,14 +78,14 @@ def test_the_tour_is_true(tmp_path: Path) -> None:
             "c:8200": address,
             "*:8200": f"127.0.0.1:{free_port()}",
             "/etc/": f"{tmp_path}/",
-            "https://example.org/lib.git": f"{tmp_path}/b/app",
-            "OLD_ID": "$(git rev-parse logo)",
+            "https://example.org/lib.git": f"{tmp_path}/lib",
+            "recovered f01c3d4c9bd5": "recovered $(git rev-parse logo)",
             " bob": " nobody",
         }
         for name, node in zip("abc", cluster, strict=True):
             places = {"/mnt/aspen": str(node.mountpoint), "/var/lib/aspenfs": str(node.state)}
             terminals[name] = Terminal(node, tmp_path / name, places | shared)
-            node.extra = {**PLAIN, "LC_ALL": "C", "no_proxy": "*"}
+            node.extra = {**gits.PLAIN, "LC_ALL": "C", "no_proxy": "*"}
         server.extra |= {"GIT_SSL_CAINFO": f"{tmp_path}/tls.crt", "GIT_ASKPASS": str(password)}
         for host, command, expected in STEP.findall(PAGES):
             if not (host or IS_LONG):

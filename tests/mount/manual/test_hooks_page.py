@@ -10,9 +10,10 @@ import pytest
 
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import free_port, usable_network
+from tests.support.mount.sessions import pattern, read_page
 from tests.support.waiting import wait_for
 
-PAGE = Path(__file__).parents[3] / "docs/watches.md"
+PAGE = read_page("docs/watches.md")
 # These are typed again until the hook has acted.
 LOOKS = ("cat /mnt", "aspen hook list", "aspen hook history", "aspen topic consume")
 GIT = "GIT_CONFIG_GLOBAL=/dev/null GIT_AUTHOR_NAME=ann GIT_COMMITTER_NAME=ann EMAIL=ann@example.org"
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.timeout(300)
 
 def steps() -> Iterator[tuple[str, str, str]]:
     """(host, command, expected output)"""
-    typed = "".join(re.findall(r"```console\n(\w.*?)```", PAGE.read_text(), re.DOTALL))
+    typed = "".join(re.findall(r"```console\n(\w.*?)```", PAGE, re.DOTALL))
     _, *parts = re.split(r"^([\w,]+)\$ (.*\n(?:> .*\n)*)", typed, flags=re.MULTILINE)
     for hosts, command, output in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
         for host in hosts.split(","):
@@ -39,13 +40,13 @@ def type_in(node: Node, home: Path, port: int, command: str, expected: str) -> N
     }
     names = "|".join(places)
     script = re.sub(names, lambda found: str(places[found[0]]), command)
-    pattern = re.escape(re.sub(" +", " ", re.sub(names, "…", expected))).replace("…", ".*")
+    wanted = pattern(re.sub(names, "…", expected))
     outputs = []
 
     def is_right() -> bool:
         done = node.run("bash", "-c", f"exec 2>&1; umask 022; export {GIT}; cd {home}\n{script}", check=False)
         outputs.append(done.stdout.decode())
-        return not done.returncode and bool(re.fullmatch(pattern, re.sub(" +", " ", outputs[-1])))
+        return not done.returncode and bool(re.fullmatch(wanted, outputs[-1]))
 
     assert wait_for(is_right, 90) if command.startswith(LOOKS) else is_right(), command + outputs[-1]
 

@@ -10,7 +10,7 @@ from tests.support.forge.accounts import PEOPLE
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import free_port
-from tests.support.mount.sessions import sessions, type_in, type_page
+from tests.support.mount.sessions import read_page, sessions, type_in, type_page
 from tests.support.secrets.issuer import Issuer
 from tests.support.secrets.recipes import JOBS, recipes
 from tests.support.sizes import long_only
@@ -65,7 +65,8 @@ def test_the_page_on_logins_admits_people_jobs_and_pods():
             )
             login = f"aspen login http://{address}"
             invitation, first, *others = sessions("docs/logins.md")
-            steps = [(before, "…\n"), *first, (f"{login} --user ann <<< pear\n", "logged in …\n…\n")]
+            logged_in = re.search(r"(?s)```text\n(logged in .*?)```", read_page("docs/logins.md"))[1]
+            steps = [(before, "…\n"), *first, (f"{login} --user ann <<< pear\n", f"{logged_in}…\n")]
             # The page offers two ways to begin, and here the other one has written the policy `people`.
             steps += [("aspen identity group people --policies people\n", "…\n"), *invitation]
             steps += [step for session in others for step in session]

@@ -30,9 +30,12 @@ def test_the_page_is_true(page):
 
 @long_only
 @pytest.mark.parametrize("page", ["docs/topics.md", "docs/watches.md"])
-def test_the_page_is_true_with_secrets_and_http(page):
+def test_the_page_is_true_with_secrets_and_http(page, tmp_path):
+    allowed = tmp_path / "hooks.toml"
+    allowed.touch(0o600)
+    allowed.write_text('webhook.allow = ["127.0.0.1"]')
     address = f"127.0.0.1:{free_port()}"
-    with Cluster(1, options=f"http={address}") as cluster:
+    with Cluster(1, options=f"http={address},hooks={allowed}") as cluster:
         places = dict.fromkeys(("127.0.0.1:8200", "ci.example.com", "chat.example.com"), address)
         type_with(cluster.start()[1], page, places)
 

@@ -179,7 +179,7 @@ def _back_s(data: Mapping[str, Any]) -> int:
 
 
 def path_warning(length: int | None) -> list[str]:
-    return ["max_path_length is 0: this issuer can not issue intermediates"] if length == 0 else []
+    return ["max_path_length is 0: this issuer cannot issue intermediates"] if length == 0 else []
 
 
 # --- requests ---
