@@ -39,7 +39,7 @@ def read_page(page: str) -> str:
     def blank_out(found: re.Match[str]) -> str:
         words = "|".join(map(re.escape, found["words"].split(", ")))
         # The 1 in 1.5, 10:1 or 2027-1 is a part of another value.
-        whole_word = re.compile(rf"(?<!\w)(?<!\d[.:-])(?:{words})(?!\w|(?<=\d)[.:-]\d)")
+        whole_word = re.compile(rf"(?<!\w)(?<!\d[.:-](?=\d))(?:{words})(?!\w|(?<=\d)[.:-]\d)")
         lines = found["block"].splitlines(keepends=True)
         # Two of them, since a single one alone on its line would stand for any number of lines.
         return "".join(line if COMMAND_LINE.match(line) else whole_word.sub("……", line) for line in lines)
