@@ -457,3 +457,21 @@ def test_a_folder_without_its_slash_links_to_the_folder(team):
     team.write("secret/data/habit/db", data={"a": "b"})
     assert team.admin.get("/secrets/secret/habit").link("a folder of this name").endswith("/habit/")
     assert "a folder" not in team.person({"secret/data/habit": WRITES}).get("/secrets/secret/habit").text()
+
+
+def test_pasted_lines_do_not_turn_a_copied_env_file_into_json(team):
+    file = team.mount.mountpoint / "secrets/secret/copied.env"
+    file.write_text("PORT=80\nPASSWORD=old\n")
+    page = team.admin.post("/secrets/secret/copied.env?tab=paste", {"text": "PASSWORD=new", "action": "save"})
+    assert file.read_text() == "PORT=80\nPASSWORD=old\n"
+    assert page.status == 400
+    assert "nothing was saved" in page.text().lower()
+
+
+def test_the_page_of_a_bare_value_shows_the_options_of_run_that_can_read_it(team):
+    (team.mount.mountpoint / "secrets/secret/bare.env").write_text("PORT=80\n")
+    text = team.admin.get("/secrets/secret/bare.env?tab=access").text()
+    assert re.findall(r"aspen run (.*?) -- COMMAND", text) == [
+        "--env NAME=secret/bare.env",
+        "--env-file secret/bare.env",
+    ]

@@ -116,6 +116,8 @@ class EditorPage:
         while retry.attempt():
             self._found = found = await self._place.versions.read(self._place.name)
             newest = await revealing.read(self._place, found) if mark_of(found) else {}
+            if self._is_paste:
+                _require_same_format(changes, newest)
             fields = await self._merged(changes, shown, newest)
             if exact_json.is_same(fields, newest):
                 return "same"
@@ -165,3 +167,16 @@ class EditorPage:
         if answer.warnings:
             return "below"
         return "saved" if mark_of(found) == self._seen else "merged"
+
+
+def _require_same_format(pasted: FieldChanges, stored: JSON) -> None:
+    """Refuses to put pasted fields beside a bare value, as `aspen secrets patch` does.
+
+    A .env file that was copied into the mount is such a value. Its lines would stay as they are, inside
+    JSON that its service cannot read at the next start.
+    """
+    is_bare = SecretValue.of_fields(stored).kind == RAW
+    if is_bare and "value" not in pasted.names:
+        raise errors.InvalidArgument(
+            "nothing was saved, since these lines would turn the secret's file into JSON"
+        )

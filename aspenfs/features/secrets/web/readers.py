@@ -19,6 +19,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.audit.paths import RECORDS_PATH
 from aspenfs.access.service.rights.rpc import POLICY_PATH
+from aspenfs.features.secrets.core.kv.rows import RAW
 from aspenfs.features.secrets.web import sharing
 from aspenfs.features.secrets.web.places import SecretPlace
 from aspenfs.features.site.api import Site, Visit, WebPage, redirect
@@ -54,9 +55,18 @@ async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str, c
         "reads": await _reads(site, visit, place) if may_audit else None,
         "may_share": sharing.may_share(who),
         "has_versions": place.has_versions,
+        "is_bare": await _is_bare(place),
         "typed": visit.concealed.add(visit.form.get("name", visit.query.get("name", ""))),
     }
     return WebPage("secret_readers.html", place.heading(visit) | values)
+
+
+async def _is_bare(place: SecretPlace) -> bool:
+    """Whether the secret has a bare value in place of fields. Only its readers may learn that."""
+    if place.is_folder or not place.may(SecretsOperation.READ):
+        return False
+    found = await place.versions.read(place.name)
+    return bool(found and found.value and found.value.kind == RAW)
 
 
 async def _readers(site: Site, visit: Visit, place: SecretPlace, index: IdentityIndex) -> JSON:
