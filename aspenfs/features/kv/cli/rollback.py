@@ -6,7 +6,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_UNREACHABLE, Failure, failures
+from aspenfs.console.output import EXIT_UNREACHABLE, NEEDS_MEMBER, Failure, failures, has_only_login
 from aspenfs.console.rollback import (
     RollbackReport,
     deleted_option,
@@ -84,8 +84,14 @@ def rollback(
                 is_folder |= outcome["name"] != name
                 report.add(outcome)
         except errors.Unreachable as error:
+            was_sent = not str(error).startswith("no daemon answers at")
             advice = "see `aspen status`, and then `aspen kv history`: a second rollback would undo the first"
-            if target:
+            if not was_sent:
+                if not has_only_login():
+                    raise
+                # `aspen changes --undo` prints this command on a laptop too.
+                advice = f"{NEEDS_MEMBER}, or use the key's History on the page /keys"
+            elif target:
                 advice = "it may have done a part: see `aspen status`, and then repeat this command"
             elif is_folder:
                 finish = key_command("--deleted", name)
