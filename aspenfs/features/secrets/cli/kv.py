@@ -19,6 +19,17 @@ from aspenfs.state_machine.attribution import NOT_RECORDED
 from aspenfs.stored.rollback import is_scratch
 
 
+def _spelling_advice(path: str) -> str:
+    """Returns how to write a path for which no mount was found, or "" if a right is probably missing."""
+    if path.startswith(("secret/", "keys/")) or path in ("secret", "keys"):
+        return ""
+    if path.startswith("kv/"):
+        return "to name keys in this command, write keys/ in place of kv/"
+    _, in_tree, below_tree = f"/{path}".partition("/secrets/")  # the path of the secret's file
+    meant = below_tree if in_tree else f"secret/{path}"
+    return f"a secret's path begins with its mount, as in {meant}"
+
+
 class Secret(NamedTuple):
     """A path such as secret/app/db, split at the end of its KV mount."""
 
@@ -29,7 +40,12 @@ class Secret(NamedTuple):
     @classmethod
     def at(cls, settings: GlobalOptions, path: str) -> "Secret":
         path = path.strip("/")
-        found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
+        try:
+            found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
+        except Failure as failure:
+            if failure.message.startswith("nothing is mounted at"):
+                failure.advice = _spelling_advice(path) or failure.advice
+            raise
         mount = found["path"].rstrip("/")
         if found["type"] != "kv":
             raise Failure(
