@@ -87,7 +87,7 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
     browser.follow("Audit")
     with browser.next_page():
         browser.type("[name=q]", "admin" + ENTER)
-    assert 'identity.revoke cluster\n{"name": "ann"}' in browser.text(".records")
+    assert "identity.revoke cluster\nname=ann" in browser.text(".records")
 
 
 def test_a_colleague_is_invited_joins_a_group_and_is_offboarded_in_the_browser(team, browser):
