@@ -28,6 +28,7 @@ from aspenfs.access.core.identity import newcomer
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, Invitation
 from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins.account_names import AccountName
 from aspenfs.access.core.logins.invitation_issuers import may_set_password
 from aspenfs.access.core.logins.invitations import NOT_VALID, SECRET_PREFIX, digest_of
 from aspenfs.access.core.logins.userpass import PasswordUsers
@@ -106,9 +107,10 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
         )
     for group in groups:
         check_group(core, group)
+    notes: list[str] = []
     if params.get("same_person") is not True:
-        await _check_no_namesake(core, name)
-    notes = await _add(core, by, name, groups)
+        notes += await _check_no_namesake(core, name)
+    notes += await _add(core, by, name, groups)
     notes += await _note_other_groups(core, name, groups)
     _, users = await _existing(core, login)
     await users.revoke_password(name)
@@ -139,18 +141,29 @@ async def withdraw(core: AccessCore, by: CallerCredentials, params: JSON) -> JSO
     return {"name": login.user, "withdrawn": True}
 
 
-async def _check_no_namesake(core: AccessCore, name: str) -> None:
+async def _check_no_namesake(core: AccessCore, name: str) -> list[str]:
     """Raises AlreadyExists if the name alone could give a new person roles in repositories.
 
-    A local account also passes on the roles of its uid and groups. Of an account on another host, only the
-    roles that list its name are visible.
+    A Unix account on any member also passes on the roles of its uid and groups. Returns a note for each
+    member that could not be asked, since one that is down must not stop an invitation.
     """
-    if core.account(name):
-        cause = f"there is a Unix account {name}, whose roles in repositories this person would get"
+    wanted = AccountName(is_group=False, name=name, number=0)  # only the answer to the name matters
+    hosts = []
+    notes = []
+    for host, answers in sorted((await core.node.ask_members([wanted])).items()):
+        if not answers:
+            notes.append(f"{host} has not answered: a Unix account {name} there would pass on its roles")
+            continue
+        _, uid = answers[0]
+        if uid is not None:
+            hosts.append(host)
+    if hosts:
+        where = ", ".join(hosts)
+        cause = f"there is a Unix account {name} on {where}, whose repository roles this person would get"
     elif await core.has_repository_role(name):
         cause = f"a repository gives a role to the name {name} already, and this person would get it"
     else:
-        return
+        return notes
     raise errors.AlreadyExists(f"{cause}: choose another name, or confirm that it is the same person")
 
 

@@ -9,6 +9,7 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.access.core.logins import challenge, userpass
 from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.core.system.status import NodeDescription
 from aspenfs.access.service import invitations, revocation
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.levels import INVITATIONS
@@ -332,3 +333,18 @@ def test_no_link_is_issued_that_would_never_work(kind):
         await refused(office.invite(by=CallerCredentials(auth["client_token"])), "would not work")
 
     run(main)
+
+
+def test_a_namesake_on_another_member_needs_a_confirmation():
+    async def ask_members(names):
+        on_b = [("root", 1001 if one.name == "kim" else None) for one in names]
+        return {"a": [("root", None)] * len(names), "b": on_b, "c": None}
+
+    async def scenario():
+        office = await Office(node=NodeDescription(ask_members=ask_members)).start()
+        with pytest.raises(errors.AlreadyExists, match="there is a Unix account kim on b, whose"):
+            await office.call("invite", "kim")
+        assert (await office.call("invite", "kim", same_person=True))["link"]
+        assert "c has not answered" in " ".join((await office.call("invite", "lee"))["notes"])
+
+    run(scenario)
