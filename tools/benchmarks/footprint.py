@@ -18,7 +18,7 @@ from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Node
 from tests.support.mount.mounting import find_keeper
 from tools.harness.dispatch import ROOT
-from tools.harness.figures import median_ratio, memory_mib, new_samples, report
+from tools.harness.figures import family_mib, median_ratio, memory_mib, new_samples, report
 from tools.harness.fixtures import new_cluster
 from tools.harness.sources import release_or_checkout
 
@@ -47,15 +47,6 @@ def written_bytes(node: Node) -> int:
     device = node.state.stat().st_dev
     counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
     return int(counters[6]) * SECTOR_BYTES
-
-
-def family(pid: int) -> list[int]:
-    """Returns a process and its descendants."""
-    found = [pid]
-    for listing in Path(f"/proc/{pid}/task").glob("*/children"):
-        for child in listing.read_text().split():
-            found += family(int(child))
-    return found
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -89,7 +80,7 @@ def run(arguments: argparse.Namespace) -> None:
             rows[f"{role}, {load}: MB a day"][column].append(written / days / 1e6)
     for (role, column), node in nodes.items():
         rows[f"{role}: MiB of the daemon"][column].append(memory_mib(node.pid))
-        rows[f"{role}: MiB of all processes"][column].append(memory_mib(*family(find_keeper(node.state))))
+        rows[f"{role}: MiB of all processes"][column].append(family_mib(find_keeper(node.state)))
     if arguments.against:
         for figures in rows.values():
             figures["ratio"] = [median_ratio(figures["now"], figures["before"])]

@@ -18,7 +18,7 @@ import statistics
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,7 +26,14 @@ from tests.support.forge.gits import commit, git
 from tests.support.forge.gits import run as run_program
 from tests.support.mount.smart_http import Server
 from tools.harness.dispatch import ROOT
-from tools.harness.figures import in_turn, median_ratio, memory_mib, new_samples, print_table, save
+from tools.harness.figures import (
+    family_mib,
+    in_turn,
+    median_ratio,
+    new_samples,
+    print_table,
+    save,
+)
 from tools.harness.fixtures import new_mount, scratch
 from tools.stress_runs.gitea_server import Browser, Gitea
 
@@ -154,16 +161,6 @@ def one_round(sides, work, rows, number):
         for side in sides:
             with timed(rows[f"page: {page}"][side.name]):
                 load(side, page)
-
-
-def family_mib(pid):
-    """Returns the anonymous memory of a process and its descendants."""
-    with suppress(OSError, IndexError):  # it has ended
-        lists = Path(f"/proc/{pid}/task").glob("*/children")
-        return memory_mib(pid) + sum(
-            family_mib(int(one)) for path in lists for one in path.read_text().split()
-        )
-    return 0
 
 
 @contextmanager

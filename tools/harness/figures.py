@@ -26,6 +26,17 @@ def memory_mib(*pids: int, field: str = "RssAnon") -> float:
     return sum(int(text.partition(f"{field}:")[2].split()[0]) for text in texts) / 1024
 
 
+def family_mib(pid: int) -> float:
+    """Returns the anonymous memory of a process and its descendants."""
+    try:
+        children = []
+        for listing in Path(f"/proc/{pid}/task").glob("*/children"):
+            children += listing.read_text().split()
+        return memory_mib(pid) + sum(family_mib(int(child)) for child in children)
+    except (OSError, IndexError):  # it has exited meanwhile
+        return 0
+
+
 def in_turn(items: Iterable[Item], number: int) -> list[Item]:
     """Returns the order of the items in round `number`: each round begins with the next one."""
     order = list(items)
