@@ -1,0 +1,121 @@
+"""Retakes the manual's screenshots. It starts `aspen demo`, and uses its pages in headless Chromium."""
+
+import argparse
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from tests.support.mount.mounting import BIN
+from tests.support.web.browser import ENTER, Browser, chromium
+from tools.harness.dispatch import ROOT
+
+WIDTH_PX: Final = 1100
+MAX_HEIGHT_PX: Final = 1000
+PATCH: Final = "/forge/app/-/patches/1"
+
+
+class Camera:
+    """Opens the pages at `url`, and saves pictures of them in `directory`."""
+
+    def __init__(self, browser: Browser, url: str, directory: Path) -> None:
+        self.browser = browser
+        self._url = url
+        self._directory = directory
+
+    def open(self, path: str) -> None:
+        self.browser.open(self._url + path)
+
+    def save(self, name: str, expected: str) -> None:
+        """Saves the top of the current page. It must contain `expected`, so that no error is published."""
+        text = self.browser.text("main")
+        if expected not in text:
+            raise SystemExit(f"the page for {name} lacks {expected!r}:\n{text}")
+        self.browser.evaluate("window.scrollTo(0, 0)")
+        bottom_px = self.browser.evaluate("document.querySelector('main').getBoundingClientRect().bottom")
+        self.browser.evaluate("document.documentElement.style.scrollbarWidth = 'none'")
+        self.browser.emulate(WIDTH_PX, min(round(bottom_px), MAX_HEIGHT_PX))
+        self.browser.screenshot(self._directory / name)
+        print(self._directory / name)
+
+
+@contextmanager
+def demo() -> Iterator[tuple[str, str]]:
+    """Runs the demo, and yields the address of its pages and the password of its administrator."""
+    with subprocess.Popen([BIN / "aspen", "demo"], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            for line in process.stdout or ():
+                if pages := re.search(r"(http://\S+)/ \(user demo, password (\S+)\)", line):
+                    yield pages[1], pages[2]
+                    return
+            raise SystemExit("the demo has not started")
+        finally:
+            process.terminate()
+            process.communicate()
+
+
+def sign_in(camera: Camera, password: str) -> None:
+    camera.open("/sign-in")
+    camera.browser.type("[name=username]", "demo")
+    with camera.browser.next_page():
+        camera.browser.type("[name=password]", password + ENTER)
+
+
+def review_the_patch(camera: Camera) -> None:
+    comment = "Good. Now one `echo` changes the port on every host."
+    camera.open(f"{PATCH}/changes")
+    with camera.browser.next_page():
+        camera.browser.type("#F1R3 .ask", ENTER)
+    camera.browser.type("#F1R3 + tr textarea", comment)
+    camera.save("review.png", "Approve")
+    camera.browser.follow("Approve")
+    camera.open(PATCH)
+    camera.save("patch.png", "approved")
+
+
+def read_the_secret(camera: Camera) -> None:
+    camera.open("/secrets/secret/app/db")
+    camera.browser.follow("Reveal")
+    camera.save("secret.png", "password")
+    camera.open("/secrets/secret/app/db?tab=access")
+    camera.save("access.png", "ann")
+
+
+def invite_a_colleague(camera: Camera) -> None:
+    camera.open("/people")
+    camera.browser.click("#invite summary")
+    camera.browser.type("#invite [name=name]", "kim")
+    camera.save("people.png", "Invite somebody")
+
+
+def look_at_the_history(camera: Camera) -> None:
+    camera.open("/keys/app/port?tab=history")
+    camera.save("key.png", "Roll back")
+    camera.open("/changes?path=kv/app&diff=on")
+    camera.browser.click("main summary")  # shows the newest change's undo command
+    camera.save("changes.png", "kv/app/port")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser("tools/screenshots", description=__doc__)
+    parser.add_argument(
+        "directory", nargs="?", type=Path, default=ROOT / "docs/images", help="(default: docs/images)"
+    )
+    directory = parser.parse_args().directory
+    directory.mkdir(parents=True, exist_ok=True)
+    with demo() as (url, password), chromium() as browser:
+        browser.emulate(WIDTH_PX)
+        camera = Camera(browser, url, directory)
+        sign_in(camera, password)
+        review_the_patch(camera)
+        read_the_secret(camera)
+        invite_a_colleague(camera)
+        look_at_the_history(camera)
+        camera.open("/cluster")
+        camera.save("cluster.png", "leader")
+
+
+if __name__ == "__main__":
+    main()
