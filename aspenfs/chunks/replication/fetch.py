@@ -21,8 +21,11 @@ from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
-REQUEST_TIMEOUT_S: Final = 10.0
+# An answer can queue behind 16 MiB of others, which takes this long at about 1 Mbit/s. A peer that is down
+# costs no such wait, since its requests fail when its link falls silent.
+REQUEST_TIMEOUT_S: Final = 120.0
 HEDGE_S: Final = 0.5  # for a waiting reader, the next peer is tried too after this delay
+BACKGROUND_HEDGE_S: Final = 10.0  # the same for read-ahead and repair
 AVOID_NS: Final = 5 * 10**9  # a peer that failed is asked last for so long
 GROUP: Final = 8  # chunks asked for together: small ones share a round trip, large ones several peers
 WANTS_MAX: Final = 1_024  # more are not fetched ahead
@@ -154,7 +157,7 @@ class ChunkFetcher:
                 async with limiter:
                     for want in wants:
                         want.started = True
-                    await self._ask_around(wants, REQUEST_TIMEOUT_S)
+                    await self._ask_around(wants, BACKGROUND_HEDGE_S)
         finally:
             for want in wants:
                 if not want.done.is_set():

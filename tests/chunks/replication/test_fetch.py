@@ -291,3 +291,13 @@ def test_a_read_on_a_node_that_is_stopping_fails_at_once() -> None:
                 await nodes[3].read(b"f")
 
     run(test)
+
+
+def test_chunks_arrive_over_a_link_that_needs_a_minute_for_each_answer() -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+            await written_without_node_3(nodes, chunk(1), chunk(2))
+            nodes.network.delay_s = {1: 60, 2: 60}
+            assert await nodes[3].read(b"f") == chunk(1) + chunk(2)
+
+    run(test)
