@@ -311,8 +311,9 @@ class _Revocation:
                 self.left.append(f"{text}, at members with release {release} or older")
         if not self._is_for_page:
             self.left.append(
-                "its unlisted orphan tokens, other credentials that do not record their maker, and the "
-                "secrets that it has read: `aspen audit search` shows these requests"
+                "the secrets that they have read, passwords that they have set for others, and other "
+                "credentials that do not record their maker, such as orphan tokens: `aspen audit search` "
+                "shows these requests"
             )
 
     async def _report(self, credential: str) -> None:
