@@ -23,8 +23,8 @@ BY: Final = "by"  # the attribute with the stamp of a value or tombstone
 PERMISSIONS_BY: Final = "permissions_by"  # and with that of the value's last chmod(2) or chown(2)
 NAME_CHARS_MAX: Final = 128  # of each name in a writer, since each value stores them
 NOT_RECORDED: Final = (
-    "Writers are recorded from feature level 8 on. A cluster reaches it when all its members have release "
-    "0.7.0, and a single node by `aspen changes --record-writers`."
+    "Changes from before feature level 8 have no writer. If new ones have none either, upgrade all members "
+    "to release 0.7.0, or on a single node run `aspen changes --record-writers`."
 )
 _PERMISSIONS: Final = ("mode", "uid", "gid")
 _TIME: Final = struct.Struct(">q")
