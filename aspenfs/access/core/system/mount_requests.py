@@ -210,8 +210,10 @@ async def preflight(
         if fields.boolean(data, "way") and isinstance(engine := opened.mounts.engine(mount), FolderEngine):
             about["way"] = await engine.folders.way(Subject(caller, acl), mount.path, below)
         return SecretsResponse(data=about)
-    hidden = "" if sees_all else ", or no policy allows anything on that mount: permission denied"
-    raise errors.AccessDenied(f"nothing is mounted at {path}{hidden}")
+    if sees_all:
+        raise errors.AccessDenied(f"nothing is mounted at {path}")
+    # This caller must not learn which mounts exist. A missing right is the likelier cause.
+    raise errors.AccessDenied(f"permission denied: no policy allows {path}, or nothing is mounted there")
 
 
 def _show(mount: EngineMount) -> dict[str, Any]:

@@ -43,7 +43,7 @@ class Secret(NamedTuple):
         try:
             found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
         except Failure as failure:
-            if failure.message.startswith("nothing is mounted at"):
+            if "nothing is mounted" in failure.message:
                 failure.advice = _spelling_advice(path) or failure.advice
             raise
         mount = found["path"].rstrip("/")
