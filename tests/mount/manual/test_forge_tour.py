@@ -37,7 +37,7 @@ class Terminal:
         return text
 
     def type(self, command: str, expected: str) -> str:
-        script = f"exec 3>&2 2>&1; cd {self._directory}; {self._local(command)} && pwd >&3"
+        script = f"exec 3>&2 2>&1; cd {self._directory}; {{ {self._local(command)}\n}} && pwd >&3"
         done = self._node.run("bash", "-c", script, timeout_s=90)
         self._directory, output = done.stderr.decode().strip(), done.stdout.decode()
         assert re.fullmatch(pattern(self._local(expected)), output), (command, output)
