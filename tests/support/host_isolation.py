@@ -33,7 +33,7 @@ _DROPPED: Final = re.compile(
 )
 _SETTINGS_OF_TESTS: Final = re.compile(r"ASPEN_(TEST_.*|FLIPS|MOUNTED_FLIPS|LIVES|REPAIRS)")
 _FOR_DOWNLOADS: Final = re.compile(r"HOME|(?i:.*_proxy)")
-_NAMESAKE: Final = re.compile(rb"(?m)^(alice|ann|bob|carol|cy|eve):.*\n")
+_NAMESAKE: Final = re.compile(rb"(?m)^(alice|ann|bob|carol|cy|eve|kim):.*\n")
 _SAVED: Final = "ASPEN_TEST_HOST_VARIABLES"  # workers inherit an environment that is plain already
 
 # Each gets an empty file system on top, as do the directories that other users have in /tmp.

@@ -61,7 +61,8 @@ class Team:
         for name, host in self.hosts.items():
             user = USERS[name]
             host.run("sh", "-ec", NEW_HOST.format(base=host.base, name=name, user=user, uid=UIDS[user]))
-            host.extra = {"HOME": str(host.base)}
+            # Where the machine has a namesake of the tests' people, the variable would hide this /etc.
+            host.extra = {"HOME": str(host.base), "ASPEN_ACCOUNTS_DIR": ""}
 
     def last(self, expression):
         return re.findall(expression, self.screen)[-1]
