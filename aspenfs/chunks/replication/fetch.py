@@ -21,7 +21,7 @@ from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
-# An answer can queue behind 16 MiB of others, which takes this long at about 1 Mbit/s. A peer that is down
+# An answer can queue behind 16 MiB from each peer, which takes this long at 1 Mbit/s a peer. One that is down
 # costs no such wait, since its requests fail when its link falls silent.
 REQUEST_TIMEOUT_S: Final = 120.0
 HEDGE_S: Final = 0.5  # for a waiting reader, the next peer is tried too after this delay

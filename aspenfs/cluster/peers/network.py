@@ -60,6 +60,7 @@ log = logging.getLogger(__name__)
 
 BULK_KINDS = ("blob.", "snapshot.")  # requests whose answers are long
 
+_LINK_WAIT_S = 10.0  # for the second link to a peer, which may die before that connects
 _SAME_MAX = 4  # connections of one peer and kind
 
 Deliver = Callable[[int, Sequence[Message]], object]
@@ -174,7 +175,8 @@ class PeerNetwork:
         link = self._links.get((to, LinkKind.BULK if bulk else LinkKind.MESSAGES))
         with trio.move_on_after(timeout_s):
             if link is not None and link.channel is None and to in self.connected():
-                await link.up.wait()  # the peer is up, so this link connects in a moment
+                with trio.move_on_after(_LINK_WAIT_S):
+                    await link.up.wait()  # the peer is up, so this link connects in a moment
             if link is None or link.channel is None:
                 raise self._not_connected(to)
             return await link.channel.ask(number, frame)

@@ -362,6 +362,19 @@ async def test_a_request_waits_for_the_bulk_link_of_a_peer_that_lives(tmp_path: 
         assert await one.network.request(2, "blob.echo", 7, timeout_s=DEADLINE_S) == 7
 
 
+@in_trio
+async def test_a_patient_request_does_not_wait_long_for_a_link_that_stays_down(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("aspenfs.cluster.peers.network._LINK_WAIT_S", 0.1)
+    one, two = make_nodes(tmp_path, 2)
+    async with running(one, two, connect=False):
+        one.network.set_members({1: one.row, 2: two.row})  # two does not know one, and refuses it
+        monkeypatch.setattr(one.network, "connected", lambda: {2})  # as just before its death is noticed
+        with trio.fail_after(10), pytest.raises(errors.PeerUnreachable):
+            await one.network.request(2, "blob.echo", 7, timeout_s=120)
+
+
 # --- members ---
 
 
