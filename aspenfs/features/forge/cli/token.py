@@ -78,10 +78,12 @@ def token(
     if as_json:
         print_json({"token": secret, "accessor": accessor, "name": name, "policy": policy, "ttl_s": ttl_s})
         return
+    is_whole_days = ttl_s % 86_400 == 0  # `format_duration` rounds down
+    lifetime = format_duration(ttl_s) if is_whole_days else show_duration(ttl_s)
     click.echo(secret)
     click.echo(
         f"It belongs to {name}, and has the policy {policy}:\n{textwrap.indent(wanted.text, '  ')}"
-        f"Valid for {format_duration(ttl_s)}, and shown only now. To revoke it:\n"
+        f"Valid for {lifetime}, and shown only now. To revoke it:\n"
         f"  aspen secrets write auth/token/revoke-accessor accessor={accessor}",
         err=True,
     )
