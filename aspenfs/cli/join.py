@@ -33,7 +33,14 @@ from aspenfs.cluster.peers.join import BootstrapPeer, JoinResult
 from aspenfs.cluster.peers.join import join as ask_to_join
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failures, print_json
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    EXIT_INTERRUPTED,
+    Failure,
+    failures,
+    format_size,
+    print_json,
+)
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon.last_mount import LastMount
@@ -394,12 +401,14 @@ def _show_status(wanted: NodePlan, reporter: "_JoinReporter") -> dict[str, Any] 
 def _show(status: Mapping[str, Any], reporter: "_JoinReporter") -> dict[str, Any] | None:
     """Displays the progress in `status`, and returns this node's member row, if any.
 
-    The row gets the field `chunks_missing`. A learner is promoted only once it has all chunks, and nothing
-    else in its row changes while it copies them.
+    While chunks are missing, the row gets the field `copied_bytes`. A learner is promoted only once it has
+    them all, and nothing else in its row changes meanwhile. Their count is no measure of progress, since the
+    node queues only a part of them at a time.
     """
     row = _own_row(status)
-    if row is not None:
-        row = row | {"chunks_missing": status.get("figures", {}).get("blobs_missing", 0)}
+    figures = status.get("figures", {})
+    if row is not None and figures.get("blobs_missing"):
+        row = row | {"copied_bytes": figures.get("blob_live_bytes", 0)}
     reporter.show(row, status.get("snapshot"))
     return row
 
@@ -416,8 +425,8 @@ class _JoinReporter(ProgressReporter):
             self.say("fetching the state", transfer["bytes"], max(transfer["bytes"], transfer["bytes_total"]))
         elif row is not None and row["role"] in ("voter", "leader"):
             self.say("in step: this host is a voter now")
-        elif row is not None and row.get("chunks_missing"):
-            self.say("copying the contents of files", detail=f"({row['chunks_missing']:,} chunks left)")
+        elif row is not None and "copied_bytes" in row:
+            self.say("copying the contents of files", detail=f"({format_size(row['copied_bytes'])} so far)")
         elif row is not None and row["lag"] is not None:
             behind = row["lag"]
             if self.bar is not None and behind:

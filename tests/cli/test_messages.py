@@ -187,16 +187,17 @@ def test_a_join_succeeds_with_warnings_of_a_failed_login_and_a_taken_name(
 
 
 def test_a_join_waits_for_as_long_as_chunks_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each look at the status takes 40 s, and only the count of chunks changes until the promotion."""
+    """Each look at the status takes 40 s, and only the size of the copy changes until the promotion."""
     clock = Mock()
     clock.monotonic.return_value = 0
-    counts = iter(range(5, -1, -1))
+    sizes_mib = iter(range(1, 7))
 
     def status(_):
         clock.monotonic.return_value += 40
-        missing = next(counts)
+        size_mib = next(sizes_mib)
+        missing = 1024 if size_mib < 6 else 0
         row = {"state": "here", "role": "learner" if missing else "voter", "lag": 0}
-        return {"members": [row], "figures": {"blobs_missing": missing}}
+        return {"members": [row], "figures": {"blobs_missing": missing, "blob_live_bytes": size_mib << 20}}
 
     monkeypatch.setattr(join, "time", clock)
     monkeypatch.setattr(join, "_status", status)
@@ -204,7 +205,7 @@ def test_a_join_waits_for_as_long_as_chunks_arrive(monkeypatch: pytest.MonkeyPat
     reporter = join._JoinReporter(quiet=False)
     reporter.bar = bar = Mock()
     assert join._wait_until_caught_up(Mock(), Mock(), False, reporter) == "voter"
-    assert bar.call_args_list[0].args[0] == "copying the contents of files (5 chunks left)"
+    assert bar.call_args_list[0].args[0] == "copying the contents of files (1 MiB so far)"
 
 
 def test_the_bar_of_a_join_shows_the_lag() -> None:

@@ -120,7 +120,7 @@ def test_members_are_sorted_by_name_below_the_chunks_still_to_copy(directory: Pa
     answer = {"members": [member(2), member(1)], "figures": {"blobs_missing": 1200}}
     with Daemon(directory / "ctl.sock", lambda: answer):
         lines = status(directory, code=HEALTHY).output.splitlines()
-    assert "  chunks of files still to copy from other members: 1,200" in lines
+    assert "  copying files from other members: 0 B here, and about 1,200 chunks queued" in lines
     assert [line.split()[0] for line in lines[-2:]] == ["db1", "db2"]
 
 
