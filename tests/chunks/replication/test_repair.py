@@ -48,6 +48,20 @@ def test_what_a_node_did_not_get_it_fetches_once_it_applies_the_name() -> None:
     run(test)
 
 
+def test_a_node_that_has_not_applied_a_file_yet_does_not_claim_to_have_its_chunks() -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+            nodes.network.down.add(3)
+            nodes[3].store.lagging = True
+            await nodes[1].create(b"f", chunk(1))
+            await trio.sleep(5)
+            nodes.network.down.remove(3)
+            with pytest.raises(errors.NoQuorum):  # the barrier of this store fails while it lags
+                await nodes[1].replicator.lacking(NodeId(3))
+
+    run(test)
+
+
 def test_what_is_on_its_way_is_not_asked_for() -> None:
     async def test() -> None:
         async with cluster(3) as nodes:
@@ -92,6 +106,7 @@ def test_after_a_state_transfer_the_same() -> None:
             forget, nodes[3]._forget = nodes[3]._forget, lambda: None
             forget()  # a state transfer tells observers nothing
             nodes[3].store.follow()
+            nodes[3].store.lagging = False
             await trio.sleep(5)
             assert not nodes[3].has(pieces[0])
             nodes[3].replicator.state_replaced()
