@@ -193,7 +193,7 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
     assert any("READY" in service.hear() for _ in range(2_000))
     assert service.hear() == {"WATCHDOG": "1"}
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=DEADLINE_S) as answer:
-        assert b"aspen_feature_level %d" % levels.WRITERS in answer.read()
+        assert b"aspen_feature_level %d" % levels.KNOWN in answer.read()
     subprocess.run(["setfacl", "-m", "u:1000:r", unmounted.mountpoint / "files"], check=True)
     assert not os.statvfs(unmounted.mountpoint).f_flag & os.ST_NOEXEC
     assert f"this node is {host_name()}," in unmounted.aspen("status").decode()

@@ -19,7 +19,7 @@ from tools.stress_runs.vault_comparison import answers, intended, openapi, recor
 async def test_answers_differ_from_vaults_only_as_the_manual_says() -> None:
     """After a change of requests.txt, record again; a difference that is intended goes into the manual."""
     secrets = Secrets(entropy=SystemEntropy())  # counted bytes can give two root tokens the same text
-    await secrets.core.store.require_level(levels.WRITERS)  # as a new cluster has it
+    await secrets.core.store.require_level(levels.KNOWN)  # as a new cluster has it
     application = VaultApi(secrets.core)
 
     async def send(method: str, target: str, headers: Mapping[str, str], body: bytes) -> answers.Reply:
