@@ -1,4 +1,4 @@
-"""What release 0.6.0 offers to scripts and programs is still there (`tests/compat/surface-0.6.0.txt`).
+"""What release 0.7.0 offers to scripts and programs is still there (`tests/compat/surface-0.7.0.txt`).
 
 Metrics, paths and JSON fields need a mount (`tests/mount/upgrades/test_frozen_states.py`).
 """
@@ -36,7 +36,7 @@ from tests.support.mount.networks import free_port
 from tests.support.mount.releases import surface
 
 ENGINES = {"secret": kv, "KV1": unversioned, "keys": plain_keys, "pki": pki, "ssh": ssh, "transit": transit}
-FLAG = re.compile(r"(?<![\w-])--?\w[\w-]*")
+FLAG = re.compile(r"(?<![\w[-])--?\w[\w-]*")
 
 
 def by_command(kind):

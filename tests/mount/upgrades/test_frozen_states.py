@@ -37,6 +37,7 @@ THIRD = "909ee45"
 FOURTH = "801300d"
 FIFTH = "4e879c6"
 SIXTH = "ef9b8d2"
+SEVENTH = "cb9e7b6"
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -463,18 +464,33 @@ def check_what_level_7_stores(node: FrozenNode) -> None:
         node.check({"grant to a group": shared["data"]["data"]})
 
 
+def check_what_level_8_stores(node: FrozenNode) -> None:
+    versions = node.vault("secret/metadata/shared/team")["versions"]
+    node.check(
+        {
+            "a key's writer": node.listing("kv history written/port")[-1]["writer"],
+            "a secret's writer": versions["1"]["created_by"],
+            "administrators": node.listing("account admin"),
+            "mutes": [[one["name"], one["reason"]] for one in node.listing("mute")],
+            "exempt from the trash": node.listing("trash exempt"),
+            "root's own HEAD": git(node.mountpoint / "forge/team/deployed.git", "symbolic-ref", "HEAD"),
+        }
+    )
+
+
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
-        (SIXTH, "state"),
-        (SIXTH, "encrypted_backup"),
+        (SEVENTH, "state"),
+        (SEVENTH, "encrypted_backup"),
         (THIRD, "state"),
         (SECOND, "state"),
         long=[
+            (SIXTH, "state"),
             (FIFTH, "state"),
             (FOURTH, "state"),
-            *((commit, "encrypted_backup") for commit in (FIFTH, FOURTH, THIRD)),
-            *((commit, "backup") for commit in (SIXTH, FIFTH, FOURTH, THIRD, SECOND)),
+            *((commit, "encrypted_backup") for commit in (SIXTH, FIFTH, FOURTH, THIRD)),
+            *((commit, "backup") for commit in (SEVENTH, SIXTH, FIFTH, FOURTH, THIRD, SECOND)),
         ],
     ),
 )
@@ -494,12 +510,14 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check(access_of_identities(node))
             if source == "state":  # a restored cluster has another CA
                 check_saved_client_mounts(node)
-        if commit in (FOURTH, FIFTH, SIXTH):
+        if commit in (FOURTH, FIFTH, SIXTH, SEVENTH):
             check_what_level_5_stores(node, is_restored=source != "state")
-        if commit in (FIFTH, SIXTH):
+        if commit in (FIFTH, SIXTH, SEVENTH):
             check_what_level_6_stores(node)
-        if commit == SIXTH:
+        if commit in (SIXTH, SEVENTH):
             check_what_level_7_stores(node)
+        if commit == SEVENTH:
+            check_what_level_8_stores(node)
         check_work_goes_on(node)
         if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
@@ -508,8 +526,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.6.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(SIXTH)) as node:
+    """The rest of `surface-0.7.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(SEVENTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount
