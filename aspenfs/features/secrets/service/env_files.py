@@ -1,13 +1,14 @@
-"""Reads a .env file, and finds the lines that python-dotenv or Compose would read differently.
+"""Reads a .env file, and finds the lines that python-dotenv, Compose or systemd would read differently.
 
 The format has no standard, and nobody knows which program read a file before. The syntax is python-dotenv's,
-but a line that it would skip is an error. `tools/stress env-files` lets both programs judge the warnings.
+but a line that it would skip is an error. `tools/stress env-files` lets the first two judge the warnings.
 Errors and warnings have the number of a line, and never any of its text, which may be a secret.
 `core/kv/environment.py` writes the files of secrets/.env/.
 """
 
 import io
 import re
+from collections import ChainMap
 from collections.abc import Container, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
@@ -25,6 +26,8 @@ _QUOTED: Final = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*\"""", re.DOTA
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 _COMPOSE_DOLLAR: Final = re.compile(r"\$[$a-z_]", re.IGNORECASE)
 _COMPOSE_BLANKS: Final = " \t\v\f\x85\xa0"  # which it skips after the equals sign
+# In double quotes, either systemd or python-dotenv resolves these. $ and ' get the warning about Compose.
+_SYSTEMD_ESCAPES: Final = "\n`abfrtv"
 
 
 class EnvDifference(Enum):
@@ -42,6 +45,9 @@ class EnvDifference(Enum):
     COMMENT = "Compose would take the comment or some white space for a part of the value; quote the value"
     COLON = "Compose would end the name at its colon; write NAME=VALUE"
     CARRIAGE_RETURN = "Compose would keep the carriage return as text; save the file with Unix line ends"
+    SYSTEMD = "systemd reads a backslash here differently; join continued lines, and use single quotes"
+    CONTINUED_COMMENT = "systemd may take this for a part of the comment above; remove that one's backslash"
+    REPEATED = "an earlier line has the same name, and the last one wins; remove one of them"
 
     def warning(self, lines: Sequence[int]) -> str:
         numbers = ", ".join(map(str, lines[:LINES_SHOWN_MAX]))
@@ -68,29 +74,44 @@ class _Assignment(NamedTuple):
         return self.quoted.startswith("'")
 
 
-def read_env(text: str, *, expands: bool = False, inherited: Container[str] = ()) -> EnvFile:
+def read_env(
+    text: str,
+    *,
+    expands: bool = False,
+    inherited: Container[str] = (),
+    weaker: Mapping[str, str] = {},
+    stronger: Mapping[str, str] = {},
+) -> EnvFile:
     """Returns the fields of a text. Raises InvalidArgument.
 
-    If it `expands`, references get the values of earlier lines. `inherited` has the names in the caller's
-    environment, which only serve for a warning.
+    If it `expands`, a reference gets its value from `stronger`, or else from an earlier line, or else from
+    `weaker`. `inherited` has the names in the caller's environment, which only serve for a warning.
     """
     file = EnvFile({}, {})
+    known = ChainMap(dict(stronger), file.fields, dict(weaker))
+    lines = _LINE_END.split(text)
     line_ends = _LINE_END.findall(text)
     room_chars = _EXPANDED_CHARS_MAX
-    for assignment in _assignments(_LINE_END.sub("\n", text)):
-        differences = [*_reference_differences(assignment, expands), *_compose_differences(assignment)]
+    for assignment in _assignments("\n".join(lines)):
+        differences = [
+            *_reference_differences(assignment, expands),
+            *_compose_differences(assignment),
+            *_systemd_differences(assignment, lines),
+        ]
         value = assignment.value
         try:
-            _check(assignment, file.fields)
+            _check(assignment)
             if expands and not assignment.is_literal:
                 parts = parse_references(value)
-                value = _joined(list(expand_references(parts, file.fields)), room_chars)
+                value = _joined(list(expand_references(parts, known)), room_chars)
                 room_chars -= len(value)
-                differences += _expansion_differences(parts, file.fields, inherited)
+                differences += _expansion_differences(parts, known, inherited)
         except errors.InvalidArgument as error:
             raise _error(assignment.line, str(error)) from None
         if _has_carriage_return(assignment, line_ends):
             differences.append(EnvDifference.CARRIAGE_RETURN)
+        if assignment.name in file.fields:
+            differences.append(EnvDifference.REPEATED)
         file.fields[assignment.name] = value
         for difference in dict.fromkeys(differences):
             file.differences.setdefault(difference, []).append(assignment.line)
@@ -121,15 +142,13 @@ def _assignments(text: str) -> Iterator[_Assignment]:
         yield _Assignment(line, name, value, source, quoted[0] if quoted else "")
 
 
-def _check(assignment: _Assignment, earlier: Mapping[str, str]) -> None:
+def _check(assignment: _Assignment) -> None:
     if not assignment.name.isprintable():
         raise errors.InvalidArgument("the name has an invisible character; type it again")
     # python-dotenv halves two backslashes in single quotes. A shell, Compose and Node keep both.
     # After an escaped quote they only get a warning, since release 0.6.0 has accepted them there.
     if assignment.is_literal and "\\\\" in assignment.quoted.split("'")[1]:
         raise errors.InvalidArgument(EnvDifference.BACKSLASHES.value)
-    if assignment.name in earlier:
-        raise errors.InvalidArgument("an earlier line has the same name; remove one of them")
 
 
 def _joined(pieces: Sequence[str], room_chars: int) -> str:
@@ -179,6 +198,19 @@ def _compose_differences(assignment: _Assignment) -> Iterator[EnvDifference]:
     # Its comments begin only after a value and a space.
     if not is_quoted and source.partition(" #")[0].rstrip() != assignment.value:
         yield EnvDifference.COMMENT
+
+
+def _systemd_differences(assignment: _Assignment, lines: Sequence[str]) -> Iterator[EnvDifference]:
+    """Finds backslashes, except the escape for a newline, which is meant as that in nearly all files."""
+    in_quotes = set(_ESCAPE.findall(assignment.quoted))
+    disputed = "'" if assignment.is_literal else _SYSTEMD_ESCAPES
+    outside_quotes = assignment.source.replace(assignment.quoted, "", 1)
+    has_bare_backslash = "\\" in outside_quotes.replace(r"\n", "")
+    if has_bare_backslash or not in_quotes.isdisjoint(disputed):
+        yield EnvDifference.SYSTEMD
+    above = lines[assignment.line - 2] if assignment.line > 1 else ""
+    if above.lstrip().startswith("#") and above.endswith("\\"):
+        yield EnvDifference.CONTINUED_COMMENT
 
 
 def _has_carriage_return(assignment: _Assignment, line_ends: Sequence[str]) -> bool:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs.console.output import Failure
 from aspenfs.features.secrets.cli.run.inputs import Inputs
 from aspenfs.features.secrets.cli.run.variables import Secret
 
@@ -128,3 +129,23 @@ def test_a_broken_env_file_is_held_back_until_it_is_mended(tmp_path, capsys, bro
     assert "keeps running" in held
     assert "hush" not in held
     assert "line 2" in warned
+
+
+def test_references_see_env_and_earlier_files_and_follow_them(tmp_path):
+    common, own, password = (tmp_path / name for name in ("common", "own", "password"))
+    common.write_text("HOST=db\nWHO=all\nP=weak")
+    own.write_text("P=changeme\nWHO=app\nURL=${WHO}:${P}@${HOST:-default}")
+    password.write_bytes(b"\xff${WHO}")
+    files = [Secret(str(one), is_env_file=True) for one in (common, own)]
+    inputs = Inputs([*files, Secret(str(password), "P")], [])
+    state = inputs.first(waits=False)
+    assert state.variables[b"URL"] == b"app:\xff${WHO}@db"
+    password.write_text("new")
+    common.write_text("HOST=other")
+    assert inputs.read(state).variables[b"URL"] == b"app:new@other"
+
+
+def test_a_huge_file_is_refused_with_the_limit(tmp_path):
+    (tmp_path / "huge").write_bytes(b"#" * (5 << 20))
+    with pytest.raises(Failure, match="more than 4 MiB"):
+        Inputs([Secret(f"{tmp_path}/huge", is_env_file=True)], []).first(waits=False)

@@ -1,6 +1,7 @@
 """References and warnings of .env files. `tools/stress env-files` compares them with Compose too."""
 
 import io
+import string
 
 import pytest
 from dotenv import dotenv_values
@@ -9,6 +10,7 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.features.secrets.service.env_files import EnvDifference, read_env
+from tests.support.secrets.systemd_env import by_systemd
 
 EARLIER = "A=one\nE=\n"
 
@@ -27,7 +29,8 @@ EARLIER = "A=one\nE=\n"
         ("${OUTER:-x}", "x", "INHERITED"),
         ("pa$$word$A", "pa$$word$A", "DOLLAR"),
         (r'"5\$"', r"5\$", "ESCAPE"),
-        (r"'\'\\'", "'\\", "BACKSLASHES"),
+        (r"'\'\\'", "'\\", "BACKSLASHES SYSTEMD"),
+        (r"a\nb", r"a\nb", None),
         (" # note", "", "COMMENT"),
         ("x\t# note", "x", "COMMENT"),
         ('"x\r\ny"', "x\ny", "CARRIAGE_RETURN"),
@@ -36,7 +39,7 @@ EARLIER = "A=one\nE=\n"
 def test_a_line_is_expanded_and_gets_a_warning_if_others_read_it_differently(typed, expanded, difference):
     file = read_env(f"{EARLIER}\nV={typed}\r\n", expands=True, inherited={"OUTER", "A"})
     assert file.fields["V"] == expanded
-    assert file.differences == ({EnvDifference[difference]: [4]} if difference else {})
+    assert file.differences == {EnvDifference[name]: [4] for name in (difference or "").split()}
 
 
 @pytest.mark.parametrize(
@@ -86,3 +89,26 @@ def test_python_dotenv_agrees_with_each_file_that_gets_no_warning(quote, value, 
     except errors.InvalidArgument:
         return
     assert file.differences or file.fields == dotenv_values(stream=io.StringIO(text))
+
+
+def test_the_last_of_repeated_names_wins_with_a_warning():
+    file = read_env("A=1\nB=${A}\nA=${A}2", expands=True)
+    assert file == ({"A": "12", "B": "1"}, {EnvDifference.REPEATED: [3]})
+
+
+@pytest.mark.parametrize("quote", ["", "'", '"'])
+def test_a_backslash_gets_a_warning_if_systemd_reads_it_differently(tmp_path, quote):
+    for escaped in string.printable.replace("n", ""):
+        if (quote, escaped) == ("'", "\\"):  # which is refused
+            continue
+        text = f"V={quote}a\\{escaped}b=c{quote}\n"
+        (tmp_path / "env").write_text(text)
+        file = read_env(text)
+        if by_systemd(tmp_path / "env") == [f"V={file.fields['V']}".encode()]:
+            assert EnvDifference.SYSTEMD not in file.differences, text
+        else:
+            assert file.differences, text
+
+
+def test_a_continued_comment_gets_a_warning_only_before_an_assignment():
+    assert read_env("# a \\\n# b\nA=1\n# c \\\nB=2").differences == {EnvDifference.CONTINUED_COMMENT: [5]}

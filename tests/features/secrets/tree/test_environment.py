@@ -1,6 +1,5 @@
 """Secrets as environment files, with the parsers of dash, bash, systemd, Node and python-dotenv as judges."""
 
-import ctypes
 import io
 import itertools
 import json
@@ -9,7 +8,6 @@ import re
 import subprocess
 import tempfile
 from functools import partial
-from pathlib import Path
 
 import dotenv
 import pytest
@@ -17,6 +15,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.secrets.core.kv.environment import VARIABLE_BYTES_MAX, environment_file
 from tests.features.secrets.tree.user import User, as_root
+from tests.support.secrets.systemd_env import by_systemd
 
 VALUES = [
     *("".join(some) for count in range(4) for some in itertools.product("'\"\\\n\r $`#n", repeat=count)),
@@ -42,20 +41,6 @@ def by_shell(shell, path):
     done = subprocess.run(command, cwd=path.parent, env={}, capture_output=True, check=True)
     assert os.listdir(path.parent) == [path.name]
     return done.stdout.split(b"\0")[:-1]
-
-
-def by_systemd(path):
-    """Calls the two functions by which the service manager reads an EnvironmentFile=."""
-    places = "lib/*", "lib*"  # that of Debian 12, and those of Fedora, RHEL and Ubuntu 22.04
-    files = [
-        file for place in places for file in Path("/usr").glob(f"{place}/systemd/libsystemd-shared-*.so")
-    ]
-    assert files, "systemd's shared library is not installed"
-    library = ctypes.CDLL(str(max(files)))
-    found = ctypes.POINTER(ctypes.c_char_p)()
-    assert library.load_env_file(None, bytes(path), ctypes.byref(found)) >= 0
-    library.strv_env_clean_with_callback(found, None, None)
-    return list(itertools.takewhile(bool, found))
 
 
 def by_node(contents):

@@ -1,4 +1,4 @@
-"""Turns the content of one --env or --env-file into variables.
+"""Turns the contents of --env and --env-file into variables.
 
 An input that gives the program nothing that it is likely to use gets a warning with the option that was
 probably meant. The variables never depend on such a guess, and no message repeats a value.
@@ -32,11 +32,32 @@ class InputVariables(NamedTuple):
     warnings: Sequence[str]
 
 
-def variables_of(secret: Secret, reading: Reading) -> InputVariables:
-    """Returns what an input gives. Raises Failure if it is broken, or execve(2) could not pass a variable."""
+def variables_of_each(secrets: Sequence[Secret], readings: Mapping[str, Reading]) -> list[InputVariables]:
+    """Returns what each input gives, in their order. `readings` is by path. Raises as `variables_of` does."""
+    of_env = {one: variables_of(one, readings[one.path]) for one in secrets if not one.is_env_file}
+    stronger: dict[bytes, bytes] = {}
+    for secret in secrets:
+        if secret in of_env:
+            stronger.update(of_env[secret].values)
+    weaker: dict[bytes, bytes] = {}
+    each = []
+    for secret in secrets:
+        found = of_env.get(secret) or variables_of(secret, readings[secret.path], weaker, stronger)
+        weaker.update(found.values)
+        each.append(found)
+    return each
+
+
+def variables_of(
+    secret: Secret, reading: Reading, weaker: Mapping[bytes, bytes] = {}, stronger: Mapping[bytes, bytes] = {}
+) -> InputVariables:
+    """Returns what an input gives. Raises Failure if it is broken, or execve(2) could not pass a variable.
+
+    References in a .env file also see the variables of earlier files (`weaker`) and of --env (`stronger`).
+    """
     path = shown(secret.path)
     if secret.is_env_file:
-        found = _of_env_file(path, reading.content)
+        found = _of_env_file(path, reading.content, weaker, stronger)
     elif secret.variable:
         found = _of_whole_content(path, secret.variable, reading)
     else:
@@ -46,7 +67,9 @@ def variables_of(secret: Secret, reading: Reading) -> InputVariables:
     return found
 
 
-def _of_env_file(path: str, content: bytes) -> InputVariables:
+def _of_env_file(
+    path: str, content: bytes, weaker: Mapping[bytes, bytes], stronger: Mapping[bytes, bytes]
+) -> InputVariables:
     from aspenfs.features.secrets.service.env_files import read_env  # imported late, to keep --env fast
 
     if shape_of(content) is Shape.FIELDS:
@@ -56,7 +79,9 @@ def _of_env_file(path: str, content: bytes) -> InputVariables:
     except errors.InvalidArgument as error:
         raise Failure(str(error)) from None
     try:
-        file = read_env(text, expands=True, inherited=os.environ)
+        file = read_env(
+            text, expands=True, inherited=os.environ, weaker=_decoded(weaker), stronger=_decoded(stronger)
+        )
     except errors.InvalidArgument as error:
         raise Failure(f"{path}: {error}") from None
     if "sops_mac" in file.fields:
@@ -64,7 +89,16 @@ def _of_env_file(path: str, content: bytes) -> InputVariables:
     warnings = [f"{path}: {difference.warning(lines)}" for difference, lines in file.differences.items()]
     if not file.fields:
         warnings.append(f"{path} has no line NAME=VALUE, so the program gets no variables from it")
-    return InputVariables(_encoded(file.fields), warnings)
+    values = {name.encode(): value.encode(errors="surrogateescape") for name, value in file.fields.items()}
+    return InputVariables(values, warnings)
+
+
+def _decoded(variables: Mapping[bytes, bytes]) -> dict[str, str]:
+    """Loses no byte of a password that is not UTF-8."""
+    return {
+        name.decode(errors="surrogateescape"): value.decode(errors="surrogateescape")
+        for name, value in variables.items()
+    }
 
 
 def _of_whole_content(path: str, variable: str, reading: Reading) -> InputVariables:
@@ -87,7 +121,7 @@ def _of_whole_content(path: str, variable: str, reading: Reading) -> InputVariab
 
 def _as_env_file(content: bytes) -> Mapping[bytes, bytes]:
     try:
-        return _of_env_file("", content).values
+        return _of_env_file("", content, {}, {}).values
     except Failure:
         return {}
 
