@@ -37,6 +37,7 @@ WALK_PAUSE_S: Final = 0.01
 WALK_AHEAD: Final = 1_024  # the walk waits while so many are to be fetched
 AFTER_FAILURE_S: Final = 5.0
 CATCH_UP_S: Final = 3.0  # above DELAY_S + LOOK_S, and below the timeout of `blob.lacks`
+BEHIND_S: Final = 5.0  # a chunk that is overdue by this much is not just on its way
 _POLL_S: Final = 0.05
 
 
@@ -82,6 +83,15 @@ class ChunkRepair:
         return len(self._unavailable)
 
     @property
+    def is_behind(self) -> bool:
+        """Whether this node has more to fetch than the latest chunks, which any writer keeps missing."""
+        first_due_at = next(iter(self._missing.values()), math.inf)
+        overdue_s = trio.current_time() - first_due_at
+        # The walk keeps the queue short, so the queue's age says nothing about how much is left.
+        is_walking = self._position is not None
+        return overdue_s > (0 if is_walking else BEHIND_S)
+
+    @property
     def waiting_for_room(self) -> int:
         """The number of missing chunks that are not fetched because this node's disk is full."""
         return len(self._missing) if self._no_room or not self._fetcher.has_room() else 0
@@ -115,13 +125,16 @@ class ChunkRepair:
 
     async def catch_up(self) -> bool:
         """Waits up to CATCH_UP_S for the chunks that are missing now. True if none of them is left."""
-        if self._overlooked or self.missing > WALK_AHEAD:
+        if self._overlooked:
             return False
         left = [*self._missing, *self._unavailable]
         with trio.move_on_after(CATCH_UP_S):
             while left:
-                await trio.sleep(_POLL_S)
-                left = [digest for digest in left if digest in self._missing or digest in self._unavailable]
+                # A pushed chunk stays in the queue until its turn, so the queue cannot tell what has arrived.
+                if self._is_missing(left[-1]):
+                    await trio.sleep(_POLL_S)
+                else:
+                    left.pop()
         return not left
 
     def _is_missing(self, digest: bytes) -> bool:
@@ -170,6 +183,8 @@ class ChunkRepair:
     async def _fetch_some(self) -> None:
         self._try_again()
         batch = self._due()
+        if self._overlooked and not self.missing:  # the whole queue has arrived by pushes, or was deleted
+            self.walk()
         if not batch or not self._connected() or not self._fetcher.has_room():
             with trio.move_on_after(LOOK_S if self.missing else math.inf):
                 await self._woken()

@@ -40,7 +40,7 @@ _INTRODUCE_AGAIN_S = 5.0
 _LOOK_AT_ADDRESSES_S = 5.0
 _FORWARD = "member.forward"  # the body is a member, and the kind and body of a request for it
 # The kinds of request that a third member may forward: small ones, whose handlers ignore the sender.
-_FORWARDED = ("delegation.", "secrets.unseal", "inotify.")
+_FORWARDED = ("delegation.", "secrets.unseal", "inotify.", "blob.lacks")
 
 Handler = Callable[[NodeId, Any], Awaitable[Any]]
 

@@ -59,6 +59,7 @@ from aspenfs.state_machine import levels
 log = logging.getLogger(__name__)
 
 BULK_KINDS = ("blob.", "snapshot.")  # requests whose answers are long
+_SHORT_KINDS = ("blob.lacks",)  # except this one, which on a slow link would time out behind the chunks
 
 _LINK_WAIT_S = 10.0  # for the second link to a peer, which may die before that connects
 _SAME_MAX = 4  # connections of one peer and kind
@@ -171,7 +172,8 @@ class PeerNetwork:
         assert to != self.node_id, "a request to oneself"
         number = next(self._numbers)
         frame = frames.encode_request(number, kind, body)
-        bulk = kind.startswith(BULK_KINDS) or sum(map(len, frame)) > PEER_SMALL_REQUEST_BYTES
+        has_long_answer = kind.startswith(BULK_KINDS) and kind not in _SHORT_KINDS
+        bulk = has_long_answer or sum(map(len, frame)) > PEER_SMALL_REQUEST_BYTES
         link = self._links.get((to, LinkKind.BULK if bulk else LinkKind.MESSAGES))
         with trio.move_on_after(timeout_s):
             if link is not None and link.channel is None and to in self.connected():

@@ -39,10 +39,9 @@ def test_what_a_node_did_not_get_it_fetches_once_it_applies_the_name() -> None:
             with pytest.raises(errors.PeerUnreachable):
                 await nodes[1].replicator.lacking(NodeId(3))
             nodes.network.down.remove(3)
-            assert await nodes[1].replicator.lacking(NodeId(3)) == (1, True)
-            await until(lambda: nodes[3].has(chunk(1)), 5)
-            await until(lambda: is_complete(nodes[3].replicator), 5)
             assert await nodes[1].replicator.lacking(NodeId(3)) == (0, True)
+            assert nodes[3].has(chunk(1))
+            await until(lambda: is_complete(nodes[3].replicator), 5)
             assert nodes[3].replicator.status().repaired == 1
 
     run(test)
@@ -58,6 +57,46 @@ def test_a_node_that_has_not_applied_a_file_yet_does_not_claim_to_have_its_chunk
             nodes.network.down.remove(3)
             with pytest.raises(errors.NoQuorum):  # the barrier of this store fails while it lags
                 await nodes[1].replicator.lacking(NodeId(3))
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_beside_a_steady_writer_only_a_slow_node_is_behind(is_slow: bool) -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+
+            async def write() -> None:
+                for number in range(COUNT):
+                    await nodes[1].create(b"%d" % number, chunk(number))
+                    await trio.sleep(0.3)
+
+            nodes.network.delay_s[3] = 60 if is_slow else 0.5
+            third = nodes[3].replicator
+            if is_slow:
+                third.fetcher.fill = lambda digests: trio.sleep_forever()
+            nodes.nursery.start_soon(write)
+            await trio.sleep(2 * repair.BEHIND_S)
+            assert third.repair.missing
+            assert third.repair.is_behind == is_slow
+            missing, _ = await third.lacking(NodeId(3))
+            assert bool(missing) == is_slow
+
+    run(test)
+
+
+def test_what_overflowed_the_queue_is_fetched_although_the_queue_needed_no_fetch() -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+            await until(lambda: is_complete(nodes[3].replicator), 5)
+            nodes.network.down.add(3)
+            nodes[3].replicator.repair.missing_max = 1
+            await nodes[1].create(b"queued", chunk(1))
+            await nodes[1].create(b"overlooked", chunk(2))
+            nodes[3].chunk_store.put(chunk(1))
+            await trio.sleep(5)
+            nodes.network.down.remove(3)
+            await until(lambda: nodes[3].has(chunk(2)), 60)
 
     run(test)
 
