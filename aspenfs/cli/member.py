@@ -165,11 +165,15 @@ def promote(settings: GlobalOptions, which: str, as_json: bool) -> None:
 
 @member.command(epilog=EXIT_CODES_HELP)
 @_WHICH
+@click.option("--force", is_flag=True, help="Demote it even if the other voters lack files.")
 @json_option
 @click.pass_obj
-def demote(settings: GlobalOptions, which: str, as_json: bool) -> None:
-    """Make a voter a learner, or keep a learner one: it gets everything, but nobody waits for it."""
-    _change(settings, "demote", which, as_json)
+def demote(settings: GlobalOptions, which: str, force: bool, as_json: bool) -> None:
+    """Make a voter a learner, or keep a learner one: it gets everything, but nobody waits for it.
+
+    It is refused while another voter is known to lack files. For an unreachable member that is a warning.
+    """
+    _change(settings, "demote", which, as_json, force)
 
 
 @member.command(
@@ -177,6 +181,7 @@ def demote(settings: GlobalOptions, which: str, as_json: bool) -> None:
 Examples:
   aspen member remove db3
   aspen member remove 4611686018427387
+  aspen member remove db3 --force        it is stolen
 
 \b
 Removing needs a quorum of both the current voters and the remaining ones. The files in the removed
@@ -186,16 +191,26 @@ deletes its saved credentials for object stores as soon as it finds that it was 
 {EXIT_CODES_HELP}"""
 )
 @_WHICH
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Remove it at once, even if the other voters lack files. Whatever only this member has is lost, "
+    "including its unfinished writes.",
+)
 @json_option
 @click.pass_obj
-def remove(settings: GlobalOptions, which: str, as_json: bool) -> None:
-    """Remove a member permanently: every other node refuses it from now on."""
-    _change(settings, "remove", which, as_json)
+def remove(settings: GlobalOptions, which: str, force: bool, as_json: bool) -> None:
+    """Remove a member permanently: every other node refuses it from now on.
+
+    A voter is removed only when the other voters have all files. For an unreachable one that is a warning.
+    """
+    _change(settings, "remove", which, as_json, force)
 
 
-def _change(settings: GlobalOptions, act: str, which: str, as_json: bool) -> None:
+def _change(settings: GlobalOptions, act: str, which: str, as_json: bool, force: bool = False) -> None:
+    params: dict[str, Any] = {"force": True} if force else {}
     with failures(), settings.client() as client:
-        done = client.call("member.change", act=act, member=which).result
+        done = client.call("member.change", act=act, member=which, **params).result
     print_change(done, "is removed" if act == "remove" else f"is a {done['role']} now", as_json)
 
 

@@ -18,8 +18,12 @@ Belongs here: checking parameters and building results. Not here: connections an
         result  {members: [{id, name, role, state, lag, topology, addresses, since_ns, cause, code, refused,
                 release}]}
     member.change
-        params  act: promote|demote|remove, member: id or name
-        result  {node, name, role, warnings: of members that cannot reach each other, or of lost duties}
+        params  act: promote|demote|remove, member: id or name; force: demote or remove without waiting for
+                the member, and even if the other voters lack files
+        result  {node, name, role, warnings: of members that cannot reach each other, of voters that lack
+                files, or of lost duties}
+    member.copies
+        result  {incomplete: [{name, cause}]}: the voters that do not confirm that they have all files
     member.find
         params  addresses: where members may be, for 60 s
         result  {found, missing: names}; when none is missing, after 10 s at the latest
@@ -75,6 +79,8 @@ _HAS_ADDRESSES: Final = (
     "or with the mount options listen= and advertise=, and mount again"
 )
 _ACTS: Final[Mapping[str, Act]] = {"promote": "promote", "demote": "demote", "remove": "remove"}
+# The answering node may apply a change later than the leader, and a demoted leader still leads for a moment.
+_ROLE_AFTER: Final = {"promote": "voter", "demote": "learner", "remove": "none"}
 
 
 class PeerServicePort(Protocol):
@@ -129,6 +135,7 @@ class ClusterControl:
             "ticket.revoke": self.ticket_revoke,
             "member.list": self.member_list,
             "member.change": self.member_change,
+            "member.copies": self.member_copies,
             "member.find": self.member_find,
             "leader.transfer": self.leader_transfer,
             "ca.rotate": self.ca_rotate,
@@ -281,15 +288,22 @@ class ClusterControl:
         word = call.params.get("member")
         if act is None or type(word) is not str:
             raise InvalidArgument("act is promote, demote or remove; member is an id or a name")
+        force = call.params.get("force", False)
+        if type(force) is not bool or (force and act == "promote"):
+            raise InvalidArgument("force is true or false, and only for demote and remove")
         member = self._find(word)
         sources = self._members.removal_warnings if act == "remove" else ()
         warnings = [warning for source in sources for warning in source(member.node)]
-        await self._members.change(act, member.node)
-        log.info("node=%d name=%s: %s", member.node, member.name, act)
+        warnings += await self._members.change(act, member.node, force)
+        log.info("node=%d name=%s force=%s: %s", member.node, member.name, force, act)
         if act == "promote":
             warnings = self._warnings(member.node, self._members.leader)
-        role = self._members.role(member.node)
-        return {"node": member.node, "name": member.name, "role": role, "warnings": warnings}
+        return {"node": member.node, "name": member.name, "role": _ROLE_AFTER[act], "warnings": warnings}
+
+    async def member_copies(self, call: Call) -> dict[str, Any]:
+        """Queries each voter, and returns {incomplete}: those that do not confirm having all files."""
+        found = await self._members.incomplete(self._members.configuration.voters)
+        return {"incomplete": [{"name": member.name, "cause": member.cause} for member in found]}
 
     def _warnings(self, voter: int, leader: int) -> list[str]:
         """Returns what it costs that `voter` cannot reach other members while `leader` leads."""

@@ -25,7 +25,9 @@ def test_a_node_without_a_network_finds_no_members() -> None:
 
 def test_a_change_of_roles_avoids_or_names_members_that_cannot_reach_each_other() -> None:
     links = {1: LinkStates({2, 3, 4}), 2: LinkStates({1, 3}, set(), {4: APART_S})}
-    members = Mock(change=AsyncMock(), leader=1, configuration=Mock(voters=(1, 2, 3)), table=dict)
+    members = Mock(
+        change=AsyncMock(return_value=[]), leader=1, configuration=Mock(voters=(1, 2, 3)), table=dict
+    )
     members.find, members.role = lambda word: Mock(node=int(word)), {1: "leader"}.get
     reports, unused = Mock(reach=lambda _: Reach(links)), Mock()
     methods = ClusterControl(unused, unused, members, Mock(of=lambda _: 0), unused, reports, unused, unused)

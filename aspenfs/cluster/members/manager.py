@@ -7,11 +7,12 @@ output.
 
 A row is written before its node enters the configuration, and stays as "removed" afterwards, so an id is
 never admitted twice. Row: `c/member/<id, 8 bytes big-endian>` -> msgpack map, see `Member`. The leader makes
-all changes; other nodes forward them to it (`member.change`).
+all changes; other nodes forward them to it (`member.change`). That request is [act, node], with a third item
+`true` if it is forced. Its answer is a list of warnings, or nil from releases up to 0.7.0.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple
 
@@ -20,6 +21,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cluster.consensus.driver import Consensus
+from aspenfs.cluster.members.copies import CountMissing, IncompleteMember, causes, find_incomplete
 from aspenfs.cluster.peers.admission import NewMember
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.types import Configuration, NodeId
@@ -39,6 +41,10 @@ CHANGE: Final = "member.change"
 State = Literal["joining", "member", "removed"]
 Act = Literal["promote", "demote", "remove", "lead"]
 _EQUAL: Final = 1
+_MALFORMED: Final = "not a change of members"  # releases up to 0.7.0 answer a forced change with these words
+_WAIT_OR_FORCE: Final = (
+    "try again after `aspen status --wait 1h`, or add --force at the risk of losing those files"
+)
 _STEP_DOWN_S: Final = 2.0
 assert _STEP_DOWN_S < PROPOSAL_TIMEOUT_MS / 1000
 
@@ -84,7 +90,7 @@ class MemberManager:
         store: Store,
         consensus: Consensus,
         requests: PeerRequests | None = None,
-        lacking: Callable[[NodeId], Awaitable[tuple[int, bool]]] | None = None,
+        lacking: CountMissing | None = None,
     ) -> None:
         """`requests` sends requests to other nodes.
 
@@ -96,6 +102,7 @@ class MemberManager:
         self._lacking = lacking
         self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
         # Awaited on the leader with a node that is about to be removed, while it is still a member.
+        # A forced removal skips them, since it must not wait for a host that may be stolen.
         self.before_removal: list[Callable[[int], Awaitable[None]]] = []
         self.removal_warnings: list[Callable[[int], list[str]]] = []  # say what ends with a member
         store.observe(self._observe, (PREFIX[:2],))
@@ -144,6 +151,14 @@ class MemberManager:
         if node in configuration.learners or node in configuration.learners_next:
             return "learner"
         return "none"
+
+    def _name(self, node: int) -> str:
+        member = self.table().get(node)
+        return member.name if member is not None else f"node {node}"
+
+    def _is_reachable(self, node: int) -> bool:
+        connected = self._requests.connected() if self._requests is not None else ()
+        return node == self._consensus.node_id or node in connected
 
     def find(self, word: str) -> Member:
         """Returns the member with this id or name. Raises NotFound, or InvalidArgument if the name is
@@ -233,28 +248,35 @@ class MemberManager:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a learner")
         if not self.has_caught_up(node):
             raise errors.Busy(f"node {node} has not caught up yet: try again when it has")
-        await self._check_complete(node)
+        if incomplete := await self.incomplete([node]):
+            raise incomplete[0].error or errors.Busy(f"{causes(incomplete)}: try again when it has them")
         await self._change(ChangeKind.ADD_VOTER, node)
         await self._write(node, state="member", promote=False)
 
-    async def demote(self, node: int) -> None:
-        """Makes a voter, or a learner that awaits promotion, a learner that is not promoted automatically."""
+    async def demote(self, node: int, force: bool = False) -> list[str]:
+        """Makes a voter, or a learner that awaits promotion, a learner that is not promoted automatically.
+
+        Returns warnings. Without `force`, raises Busy if the other voters lack files.
+        """
         self._lead()
         voters = self.configuration.voters
         member = self.table().get(node)
         if node in self.configuration.learners and member is not None and member.promote:
             await self._write(node, promote=False)
-            return
+            return []
         if node not in voters:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a voter")
         if len(voters) == 1:
             raise errors.InvalidArgument("the only voter cannot be demoted: promote another one before")
+        warnings = [] if force else await self._check_rest("demote", node)
         await self._write(node, promote=False)
         await self._change(ChangeKind.ADD_LEARNER, node)
+        return warnings
 
-    async def remove(self, node: int) -> None:
+    async def remove(self, node: int, force: bool = False) -> list[str]:
         """Removes a member for good; its id is never admitted again. Idempotent.
 
+        Returns warnings. Without `force`, raises Busy if the other voters lack files.
         To remove itself, the leader only transfers leadership and raises NotLeader: without a vote it could
         not write its row any more.
         """
@@ -263,7 +285,8 @@ class MemberManager:
         configuration = self.configuration
         if configuration.voters == (node,):
             raise errors.InvalidArgument("the only voter cannot be removed")
-        await self._check_rest(node)
+        self._check_quorum_without(node)
+        warnings = [] if force else await self._check_rest("remove", node)
         if node == own:
             heir = self._best_successor()
             if heir is None:
@@ -271,10 +294,24 @@ class MemberManager:
             await self.lead(heir)
             raise errors.NotLeader(leader=heir)
         if self.role(node) != "none":
-            for prepare in self.before_removal:
-                await prepare(node)
+            if not force:
+                for prepare in self.before_removal:
+                    await prepare(node)
             await self._change(ChangeKind.REMOVE, node)
         await self._write(node, state="removed", promote=False)
+        return warnings
+
+    def _check_quorum_without(self, leaving: int) -> None:
+        """Raises PeerUnreachable if the cluster would stop without `leaving`, before its row is written."""
+        if not self.is_voter(leaving) or not self._is_reachable(leaving):
+            return
+        rest = [node for node in self.configuration.voters if node != leaving]
+        down = [self._name(node) for node in rest if not self._is_reachable(node)]
+        if 2 * len(down) >= len(rest):
+            raise errors.PeerUnreachable(
+                f"the voters would have no quorum without {self._name(leaving)}: "
+                f"first start or remove the unreachable {', '.join(down)}"
+            )
 
     async def lead(self, node: int) -> None:
         """Transfers leadership to `node`, and waits until it leads. Raises Busy on a timeout."""
@@ -370,27 +407,25 @@ class MemberManager:
 
     # --- changes, on any node ---
 
-    async def change(self, act: Act, node: int) -> None:
-        """Carries out a change of members on this node if it leads, else forwards it to the leader."""
+    async def change(self, act: Act, node: int, force: bool = False) -> list[str]:
+        """Carries out a change of members on this node if it leads, else forwards it to the leader.
+
+        Returns warnings. `force` is as in `demote` and `remove`.
+        """
         if act == "remove":
-            await self._remove_with_retries(node)
-            return
+            return await self._remove_with_retries(node, force)
         for _ in range(3):
             try:
-                await self._do(act, node)
-                return
+                return await self._do(act, node, force)
             except errors.NotLeader as error:
                 if not error.leader:
                     raise errors.NoQuorum("there is no leader now: `aspen status` says why") from None
                 if self._requests is not None and error.leader != self._consensus.node_id:
-                    await self._requests.request(
-                        NodeId(error.leader), CHANGE, [act, node], timeout_s=2 * PROPOSAL_TIMEOUT_MS / 1000
-                    )
-                    return
+                    return await self._forward(error.leader, act, node, force)
             await trio.sleep(TICK_MS / 1000)
         raise errors.NotLeader("leadership moves about: try again")
 
-    async def _remove_with_retries(self, node: int) -> None:
+    async def _remove_with_retries(self, node: int, force: bool) -> list[str]:
         """Removes a member through the current leader, and retries across changes of leader.
 
         A leader that is to be removed first hands over. Removal is idempotent, so a request can be repeated.
@@ -401,16 +436,9 @@ class MemberManager:
             failure: errors.AspenError
             try:
                 if self._consensus.leading:
-                    await self.remove(node)
-                    return
+                    return await self.remove(node, force)
                 if self._requests is not None and self.leader not in (0, consensus.node_id):
-                    await self._requests.request(
-                        NodeId(self.leader),
-                        CHANGE,
-                        ["remove", node],
-                        timeout_s=2 * PROPOSAL_TIMEOUT_MS / 1000,
-                    )
-                    return
+                    return await self._forward(self.leader, "remove", node, force)
                 failure = errors.NoQuorum("there is no leader now: `aspen status` says why")
             except errors.NotLeader as error:
                 failure = error
@@ -418,50 +446,92 @@ class MemberManager:
                 if node != consensus.node_id:
                     raise
                 if (error.code, error.node) == (REMOVED, node):
-                    return  # the connections of this node end before the answer comes
+                    return []  # the connections of this node end before the answer comes
                 failure = error
             if trio.current_time() > end:
                 raise failure
             await trio.sleep(TICK_MS / 1000)
 
-    async def answer(self, sender: NodeId, body: Any) -> None:
+    async def _forward(self, leader: int, act: Act, node: int, force: bool) -> list[str]:
+        """Sends a change to the leader, and returns its warnings."""
+        if not force:
+            return await self._request(leader, [act, node])
+        try:
+            return await self._request(leader, [act, node, True])
+        except errors.InvalidArgument as error:
+            if _MALFORMED not in str(error):
+                raise
+        # The leader's release cannot force a change, but mostly has no reason to refuse it.
+        try:
+            return await self._request(leader, [act, node])
+        except errors.Busy as error:
+            raise errors.Busy(
+                f"{error}, and the release of the leader {self._name(leader)} has no --force: "
+                "run `aspen leader transfer NAME` with an upgraded voter, and try again"
+            ) from None
+
+    async def _request(self, leader: int, body: list[Any]) -> list[str]:
+        assert self._requests is not None
+        timeout_s = 2 * PROPOSAL_TIMEOUT_MS / 1000
+        warnings = await self._requests.request(NodeId(leader), CHANGE, body, timeout_s=timeout_s)
+        return [str(warning) for warning in warnings or ()]
+
+    async def answer(self, sender: NodeId, body: Any) -> list[str]:
         """Answers `member.change`, which another node has forwarded to this leader."""
         match body:
             case ["promote" | "demote" | "remove" | "lead" as act, int() as node]:
-                await self._do(act, node)
+                return await self._do(act, node, force=False)
+            case ["demote" | "remove" as act, int() as node, True]:
+                return await self._do(act, node, force=True)
             case _:
-                raise errors.InvalidArgument("not a change of members")
+                raise errors.InvalidArgument(_MALFORMED)
 
-    async def _do(self, act: Act, node: int) -> None:
-        await {"promote": self.promote, "demote": self.demote, "remove": self.remove, "lead": self.lead}[act](
-            node
-        )
+    async def _do(self, act: Act, node: int, force: bool) -> list[str]:
+        match act:
+            case "demote":
+                return await self.demote(node, force)
+            case "remove":
+                return await self.remove(node, force)
+            case "promote":
+                await self.promote(node)
+            case "lead":
+                await self.lead(node)
+        return []
 
     # --- copies of chunks ---
 
-    async def _check_complete(self, node: int) -> None:
-        """Raises Busy unless `node` is known to have all chunks.
+    async def incomplete(self, nodes: Iterable[int]) -> list[IncompleteMember]:
+        """Returns those of `nodes` that do not confirm that they have all chunks referenced before this call.
 
-        A majority must hold every referenced chunk, also when the voters change
-        (docs/dev/design/chunks.md).
+        A majority must hold every referenced chunk, also when the voters change (docs/dev/design/chunks.md).
+        It takes a few seconds if one of them is fetching.
         """
-        if self._lacking is not None:
-            missing, all_known = await self._lacking(NodeId(node))
-            if missing or not all_known:
-                raise errors.Busy(f"node {node} is still fetching {missing or 'the'} chunks of files")
+        if self._lacking is None:
+            return []
+        return await find_incomplete({node: self._name(node) for node in nodes}, self._lacking)
 
-    async def _check_rest(self, leaving: int) -> None:
-        """Raises Busy unless the remaining voters have all chunks; `leaving` may hold the only copy of one.
+    async def _check_rest(self, act: Act, leaving: int) -> list[str]:
+        """Checks that the other voters have all chunks, since `leaving` may hold the only copy of one.
 
-        Skips the check if `leaving` does not answer, since nothing can be fetched from it.
+        Raises Busy or PeerUnreachable if the change has to wait, and returns any lesser doubt as a warning.
         """
-        progress = self._consensus.progress().get(leaving)
-        own = leaving == self._consensus.node_id
-        if not self.is_voter(leaving) or progress is None or not (progress.active or own):
-            return
-        for node in self.configuration.voters:
-            if node != leaving:
-                await self._check_complete(node)
+        rest = [node for node in self.configuration.voters if node != leaving]
+        incomplete = await self.incomplete(rest)
+        is_any_complete = len(incomplete) < len(rest)
+        if not incomplete or (is_any_complete and not self.is_voter(leaving)):
+            return []
+        if not self._is_reachable(leaving):
+            obstacles = []  # nothing can be fetched from it, so waiting would gain nothing
+        elif act == "remove" and self.is_voter(leaving):
+            obstacles = incomplete
+        else:
+            # A demoted member still serves its chunks, and no write has relied on a learner's.
+            obstacles = [member for member in incomplete if member.missing]
+        name = self._name(leaving)
+        if obstacles:
+            refusal = errors.PeerUnreachable if obstacles[0].error else errors.Busy
+            raise refusal(f"cannot {act} {name} while {causes(obstacles)}: {_WAIT_OR_FORCE}")
+        return [f"{causes(incomplete)}: keep the disk of {name} until `aspen status --wait 1h` succeeds"]
 
     # --- learners that have caught up ---
 

@@ -47,12 +47,14 @@ class Line:
 
 @asynccontextmanager
 async def cluster_with_members(
-    directory: Path,
+    directory: Path, lacking: Any = None, wire: Wire | None = None
 ) -> AsyncIterator[tuple[StoreCluster, dict[int, MemberManager]]]:
     async with store_cluster(directory) as cluster:
-        wire, everybody = Wire(), dict[int, MemberManager]()
+        wire, everybody = wire or Wire(), dict[int, MemberManager]()
         for node, store in cluster.stores.items():
-            everybody[node] = members = MemberManager(store, store.consensus, Line(node, wire, everybody))
+            everybody[node] = members = MemberManager(
+                store, store.consensus, Line(node, wire, everybody), lacking
+            )
             wire.handlers[node, CHANGE] = members.answer  # type: ignore[assignment]  # NodeId is an int
             await members.introduce(f"n{node}", [f"192.0.2.{node}:7420"], b"", 1)
         for store in cluster.stores.values():
@@ -121,6 +123,93 @@ def test_leader_that_nobody_can_succeed_stays(tmp_path: Path) -> None:
             assert leader in everybody[leader].configuration.voters
 
     trio.run(main)
+
+
+class ThreeVoters:
+    """Three voters by their parts: `leaving` is to go, and `other` is the follower that stays."""
+
+    def __init__(self) -> None:
+        self.wire = Wire()
+        self.missing = {}  # the answer to `blob.lacks` of each node that is not complete
+        self.queried = []
+
+    async def lacking(self, node):
+        self.queried.append(node)
+        return self.missing.get(node, (0, True))
+
+    def disconnect(self, node):
+        del self.wire.handlers[node, CHANGE]
+
+    def run(self, directory, test):
+        async def main():
+            async with cluster_with_members(directory, self.lacking, self.wire) as (cluster, everybody):
+                self.leader = leader_of(cluster)
+                self.leaving, self.other = everybody.keys() - {self.leader}
+                self.members = everybody[self.leader]
+                self.change = everybody[self.other].change
+                await test(self)
+
+        trio.run(main)
+
+
+@pytest.mark.parametrize("act", ["demote", "remove"])
+def test_a_voter_stays_while_another_lacks_files_and_force_waits_for_nobody(tmp_path, act):
+    async def test(at):
+        at.missing[at.other] = 7, True
+        at.members.before_removal.append(at.lacking)
+        with pytest.raises(errors.Busy, match=f"n{at.other} is still fetching 7 chunks.*--force"):
+            await at.change(act, at.leaving)
+        assert at.members.is_voter(at.leaving)
+        at.queried.clear()
+        await at.change(act, at.leaving, force=True)
+        assert not at.members.is_voter(at.leaving)
+        assert not at.queried
+
+    ThreeVoters().run(tmp_path, test)
+
+
+@pytest.mark.parametrize("act", ["demote", "remove"])
+def test_an_unreachable_voter_goes_with_a_warning_while_another_lacks_files(tmp_path, act):
+    async def test(at):
+        at.missing[at.other] = 7, True
+        at.disconnect(at.leaving)
+        (warning,) = await at.change(act, at.leaving)
+        assert f"7 chunks of files: keep the disk of n{at.leaving}" in warning
+        assert not at.members.is_voter(at.leaving)
+
+    ThreeVoters().run(tmp_path, test)
+
+
+def test_a_doubt_about_another_voter_prevents_a_removal_but_no_demotion(tmp_path):
+    async def test(at):
+        at.missing[at.other] = 0, False
+        with pytest.raises(errors.Busy, match="counting"):
+            await at.change("remove", at.leaving)
+        assert "counting" in (await at.change("demote", at.leaving))[0]
+
+    ThreeVoters().run(tmp_path, test)
+
+
+def test_a_learner_stays_only_while_no_voter_has_all_files(tmp_path):
+    async def test(at):
+        at.missing = dict.fromkeys([at.leader, at.other], (7, True))
+        await at.change("demote", at.leaving, force=True)
+        with pytest.raises(errors.Busy, match="fetching 7 chunks"):
+            await at.change("remove", at.leaving)
+        del at.missing[at.leader]
+        assert await at.change("remove", at.leaving) == []
+
+    ThreeVoters().run(tmp_path, test)
+
+
+def test_force_does_not_remove_a_voter_that_the_quorum_needs(tmp_path):
+    async def test(at):
+        at.disconnect(at.other)
+        with pytest.raises(errors.PeerUnreachable, match=f"no quorum.*unreachable n{at.other}"):
+            await at.members.change("remove", at.leaving, force=True)
+        assert at.members.is_voter(at.leaving)
+
+    ThreeVoters().run(tmp_path, test)
 
 
 def test_a_row_is_stored_with_the_keys_of_the_first_release() -> None:
