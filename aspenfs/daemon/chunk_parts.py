@@ -12,9 +12,11 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.service import ObjectService
 from aspenfs.chunks.replication.group_sync import GroupSync
+from aspenfs.chunks.replication.healing import ChunkHealer
 from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.daemon.chunk_scrubber import ChunkScrubber
 from aspenfs.daemon.garbage_collection import GarbageCollection
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.status.cluster import ChunkFacts
@@ -82,6 +84,8 @@ class ChunkParts:
             directory=path,
         )
         self.collection = GarbageCollection(port, chunk_store, store.space.note_collection, self._room)
+        self.healer = ChunkHealer(replicator, garbage)
+        self.scrubber = ChunkScrubber(chunk_store, path, clock)
 
     def usage(self) -> Usage:
         """Returns the size and free space that statfs(2) reports."""

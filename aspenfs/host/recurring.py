@@ -178,7 +178,9 @@ BACKUP_REPORTS = RecurringTask(
 CA = RecurringTask("ca", "follows the cluster's CA, and renews the member's certificate")
 CERTIFICATE_FILES = RecurringTask("certificate_files", "loads changed certificate files")
 CHUNK_COLLECTION = RecurringTask("chunk_collection", "frees the disk space of unused chunks")
+CHUNK_HEALING = RecurringTask("chunk_healing", "replaces damaged chunks with good copies")
 CHUNK_REPAIR = RecurringTask("chunk_repair", "fetches the chunks that this member lacks")
+CHUNK_SCRUBBING = RecurringTask("chunk_scrubbing", "verifies all chunks on this member's disk, once a month")
 CLIENT_SESSIONS = RecurringTask("client_sessions", "maintains the sessions of client mounts")
 EARLY_WARNINGS = RecurringTask(
     "early_warnings", "looks for what expires soon, or would fail at the next start"

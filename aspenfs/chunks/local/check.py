@@ -26,7 +26,7 @@ class ChunkCheckResult(NamedTuple):
 
 
 def verify(
-    segments: SegmentSet, index: ChunkIndex, damaged: set[int], *, quarantine: bool
+    segments: SegmentSet, index: ChunkIndex, damaged: dict[int, int], *, quarantine: bool
 ) -> Iterator[ChunkCheckResult]:
     """Verifies the chunks one by one, and yields a result for each. With `quarantine`, removes damaged ones.
 
@@ -51,16 +51,16 @@ def verify(
                 digest = header.digest
                 segments.files.chunk(location, header)
             except Corrupt as problem:
-                damaged.add(location)
+                damaged[location] = prefix
                 if quarantine:
                     _put_aside(segments, segment, offset, RECORD_HEADER_BYTES + length)
                     segments.append_tombstone(digest or bytes(32), location, length)
                     index.remove(prefix, location)
-                    damaged.discard(location)
+                    damaged.pop(location, None)
                     segment.live -= record_size(length)
                 yield ChunkCheckResult(digest, problem)
             else:
-                damaged.discard(location)
+                damaged.pop(location, None)
                 yield ChunkCheckResult(digest, None)
         if quarantine and number in segments.segments:
             _clear(segments, segment, table)

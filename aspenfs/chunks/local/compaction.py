@@ -36,7 +36,7 @@ class CollectStep(NamedTuple):
 
 
 def collect(
-    segments: SegmentSet, index: ChunkIndex, damaged: set[int], step_bytes: int, live_share_max: float
+    segments: SegmentSet, index: ChunkIndex, damaged: dict[int, int], step_bytes: int, live_share_max: float
 ) -> Iterator[CollectStep]:
     """Compacts, in bounded steps, the segments whose live share is at most `live_share_max`, and many small
     ones.
@@ -82,7 +82,7 @@ class _SegmentMove:
         self,
         segments: SegmentSet,
         index: ChunkIndex,
-        damaged: set[int],
+        damaged: dict[int, int],
         segment: ChunkSegment,
         step_bytes: int,
     ) -> None:
@@ -115,21 +115,23 @@ class _SegmentMove:
             segment.kept = True
             return
         cost = copied = 0
+        is_copied = True  # `kept` cannot tell: the repair of one chunk clears it between two steps
         for prefix, offset, _ in self._table.chunks():
             cost += _ENTRY_COST
             if self._index.contains(prefix, self._base | offset):
                 try:
                     size = self._move_chunk(prefix, self._base | offset)
                 except Corrupt:
-                    self._damaged.add(self._base | offset)
+                    self._damaged[self._base | offset] = prefix
                     segment.kept = True
+                    is_copied = False
                     continue  # the others are safe in two places; this one stays for `verify`
                 copied += size
                 cost += size + _RECORD_COST
             if cost >= self._step_bytes:
                 yield CollectStep(segment.id, copied, 0, False)
                 cost = copied = 0
-        if segment.kept:
+        if not is_copied:
             return
         for step in self._move_tombstones(copied, cost):
             yield step
@@ -152,7 +154,7 @@ class _SegmentMove:
                         segments.files.chunk(other, there)
                         return 0
                 except Corrupt:
-                    self._damaged.add(other)
+                    self._damaged[other] = prefix
         self._index.add(prefix, segments.append_chunk(header.digest, chunk))
         return header.length
 
@@ -199,4 +201,4 @@ class _SegmentMove:
 
     def _forget(self, prefix: int, offset: int) -> None:
         self._index.remove(prefix, self._base | offset)
-        self._damaged.discard(self._base | offset)
+        self._damaged.pop(self._base | offset, None)

@@ -36,7 +36,7 @@ class ChunkSegment:
         self.used = segment  # the id of the next segment when this one was last read
         self.full = False  # nothing is appended any more
         self.sealed = False  # and all of it is durable
-        self.kept = False  # holds damage that only `verify(quarantine=True)` may clear away
+        self.kept = False  # not compacted, until its damage is replaced, deleted or put aside
 
 
 class SegmentFiles:

@@ -63,9 +63,7 @@ class ChunkReceiver:
         if not self._pins.add(digest):  # pin first, so that collection cannot remove it in between
             return PutResult.BUSY
         try:
-            # A copy that was here before may have gone bad since somebody looked.
-            if not self._chunk_store.add(digest, data) and self._read(digest) is None:
-                self._chunk_store.add(digest, data)
+            self._chunk_store.add(digest, data)
         except errors.NoSpace:
             return PutResult.FULL
         self.received_bytes += len(data)

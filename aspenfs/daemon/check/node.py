@@ -266,7 +266,7 @@ class OnlineCheck:
             call.report("checking chunks", chunks, total)
             chunks += 1
             if damage is not None:
-                lost = await self._fetched(found, "") if found and self._is_named(found) else "not named"
+                lost = await self._fetched(found, "") if found else "its digest is unreadable"
                 where = found.hex() if found else damage.file
                 await call.item([*CheckFinding("blobs", where, str(damage), True, mended=not lost)])
             await trio.lowlevel.checkpoint()
@@ -283,11 +283,6 @@ class OnlineCheck:
         except (errors.Unavailable, errors.BucketError) as error:
             return str(error)
         return "" if is_uploaded or self.chunk_store.has(digest) else "there is no space to keep it"
-
-    def _is_named(self, digest: bytes) -> bool:
-        """Returns whether the chunk is still referenced now; it may have become garbage during the check."""
-        row = self.store.get(CHUNK_PREFIX + digest)
-        return row is not None and any(row.value[:8])
 
     def _verify_checksums(self) -> tuple[StateCheckSummary, list[CheckFinding]]:
         """Verifies the checksums of all rows, and returns the summary and the findings. Runs in a thread."""

@@ -101,6 +101,7 @@ class NodeStatus:
             "blob_live_bytes": chunks.live_bytes,
             "blob_total_bytes": chunks.total_bytes,
             "blob_damaged": chunks.damaged,
+            "blob_repaired_total": chunks.repaired,
             "invalidations": notified.calls,
             "invalidations_pending": notified.pending + filesystem.coherence.inodes.held_count,
             "problems": len(self._failing_health(others.conditions)),

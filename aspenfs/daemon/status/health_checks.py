@@ -28,8 +28,8 @@ from aspenfs.host.problem import ClusterProblem
 from aspenfs.seams import Clock
 
 _DAMAGED: Final = (
-    "run `aspen check` to see which files they belong to, and restore those, or delete them with their "
-    "copies in snapshots and trash"
+    "run `aspen check` there, which repairs them if another copy exists; restore the files that it names, "
+    "or delete them with their copies in snapshots and trash"
 )
 # The findings of a check are used again for a time between these two.
 _KEPT_S_MIN = 2.0

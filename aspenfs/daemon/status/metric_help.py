@@ -109,7 +109,8 @@ HELP: Final = {
     "blob_chunks": "Chunks on this node's disk.",
     "blob_live_bytes": "Bytes of the chunks on this node's disk that are not deleted.",
     "blob_total_bytes": "Size of the files that hold chunks on this node's disk.",
-    "blob_damaged": "Chunks that were found damaged on this node's disk.",
+    "blob_damaged": "Chunks that were found damaged on this node's disk, and are not repaired yet.",
+    "blob_repaired_total": "Damaged chunks on this node's disk that a good copy has replaced.",
     "blobs_missing": "Chunks that this node has yet to fetch.",
     "blobs_unavailable": "Missing chunks that no reachable node has.",
     # --- the object store ---

@@ -294,6 +294,8 @@ def test_a_damaged_copy_from_an_interrupted_collection_does_not_replace_the_orig
     collect(store)
     assert "00000001.segment" not in disk.list("blobs")
     assert store.stats().damaged == 1
+    assert store.recheck(*store.damaged_prefixes()) == []
+    assert store.stats().damaged == 0
     assert store.get(digests[0]) == chunk(0)
 
 

@@ -86,17 +86,36 @@ def test_a_flipped_bit_in_a_header_is_found_by_get_and_has(byte: int) -> None:
     assert store.has(digests[4])
 
 
-def test_putting_a_damaged_chunk_again_heals_it() -> None:
+@pytest.mark.parametrize("byte", [30, RECORD_HEADER_BYTES], ids=["header", "data"])
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_putting_a_damaged_chunk_again_replaces_it(byte: int, is_noticed: bool) -> None:
     disk = SimDisk()
     store, digests = filled(disk)
-    disk.flip(FIRST, at(3, RECORD_HEADER_BYTES), 0)
-    with pytest.raises(Corrupt):
-        store.get(digests[3])
-    assert not store.has(digests[3])
+    disk.flip(FIRST, at(3, byte), 0)
+    if is_noticed:
+        with pytest.raises(Corrupt):
+            store.get(digests[3])
     store.put(chunk(3))
     assert store.get(digests[3]) == chunk(3)
+    assert (store.stats().damaged, store.stats().repaired) == (0, 1)
     store.close()
-    assert open_store(disk).get(digests[3]) == chunk(3)
+    assert sorted(open_store(disk).verify()) == [(digest, None) for digest in sorted(digests)]
+
+
+def test_a_segment_is_compacted_only_when_all_its_damage_is_repaired() -> None:
+    disk = SimDisk()
+    store, digests = filled(disk)
+    store.delete(digests[3:])
+    for record in (0, 1):
+        disk.flip(FIRST, at(record, RECORD_HEADER_BYTES), 0)
+    for step in store.collect(1):
+        if step.copied_bytes:  # it has passed both damaged chunks
+            store.put(chunk(0))
+    assert FIRST in store.segment_paths().values()
+    list(store.collect())
+    store.put(chunk(1))
+    list(store.collect())
+    assert FIRST not in store.segment_paths().values()
 
 
 def test_a_read_that_fails_for_want_of_handles_does_not_brand_the_chunk() -> None:

@@ -299,15 +299,15 @@ def on_disk(chunk_store: ChunkStore, data: bytes) -> bool:
     )
 
 
-def damage(node: Node, data: bytes) -> None:
-    """Flips a bit of the only copy on that disk."""
+def damage(node: Node, data: bytes, byte: int = 100) -> None:
+    """Flips a bit in this byte of the only record on that disk."""
     chunk_store = node.chunk_store
     (location,) = (
         place
         for place in chunk_store._index.find(prefix_of(digest_of(data)))
         if chunk_store._segments.files.header(place).digest == digest_of(data)
     )
-    node.disk.flip(chunk_store._segments.segments[location >> 32].path, (location & 0xFFFFFFFF) + 100, 3)
+    node.disk.flip(chunk_store._segments.segments[location >> 32].path, (location & 0xFFFFFFFF) + byte, 3)
 
 
 def chunk(number: int, size: int = 20 * KIB) -> bytes:
