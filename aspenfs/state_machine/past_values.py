@@ -11,7 +11,15 @@ from typing import Final, NamedTuple
 
 from aspenfs.state_machine import history, keys, spared
 from aspenfs.state_machine.attribution import stamp_of
-from aspenfs.state_machine.endings import Ending, Endings, changed_ns, is_backup, is_step, written_ns
+from aspenfs.state_machine.endings import (
+    Ending,
+    Endings,
+    changed_ns,
+    is_backup,
+    is_step,
+    is_traced_backup,
+    written_ns,
+)
 from aspenfs.state_machine.state import State
 from aspenfs.state_machine.types import Record, prefix_end
 
@@ -75,7 +83,7 @@ def past_values(
     newer = live
     for record, ending in islice(_versions(state, key, live), versions_max):
         if ending is not None and (ending.is_deletion or ending.moved_to):
-            if (target := ending.moved_to) and found and is_backup(key, target):
+            if (target := ending.moved_to) and found and is_traced_backup(key, target):
                 # An editor saves by renaming the key to its backup, and writing the key anew.
                 has_left |= _has_left_by_backup(state, record, target, closed_in)
             else:

@@ -28,7 +28,7 @@ from aspenfs import errors
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, MIB
 from aspenfs.state_machine import deletions, history, keys, levels, records
 from aspenfs.state_machine.attribution import BY, stamp_of, time_in, with_stamp
-from aspenfs.state_machine.endings import Ending, Endings, is_backup, is_step, version_at, written_ns
+from aspenfs.state_machine.endings import Ending, Endings, is_step, is_traced_backup, version_at, written_ns
 from aspenfs.state_machine.state import Effect, Listable, State, internal
 from aspenfs.state_machine.types import Record
 
@@ -122,7 +122,7 @@ class _Changes:
             if is_same or is_step(version, successor):
                 return
             _, time_ns, _, moved_to, deleted_by = self._endings.of(key, version, successor)
-            if moved_to and not is_backup(key, moved_to):
+            if moved_to and not is_traced_backup(key, moved_to):
                 identity += moved_to  # so that the same bytes, written again, do not erase the rename
             note = _NOTE.pack(min(time_ns, 2**63 - 1), is_deleted) + (moved_to or b"")
             version = Record(*version[:6], {**version.attributes, _ENDING: note})
@@ -151,7 +151,8 @@ class _Changes:
         equal = self._values.get(row_key) or self._state.get(row_key)
         if equal is None or not isinstance(note := equal.attributes.get(_ENDING), bytes):
             return version
-        return with_stamp(version, BY, stamp_of(equal)) if is_backup(key, note[_NOTE.size :]) else version
+        was_set_aside = is_traced_backup(key, note[_NOTE.size :])
+        return with_stamp(version, BY, stamp_of(equal)) if was_set_aside else version
 
     def _drop(self, key: bytes, place: bytes, size: int) -> None:
         self._values[keys.SPARED + place + key] = None

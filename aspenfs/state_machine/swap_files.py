@@ -5,27 +5,19 @@ with such a name, and a write by an API removes it. A marked key that is renamed
 a recovery, is an ordinary key.
 """
 
-import re
 from typing import Final
 
+from aspenfs.editor_names import Use, pattern_for
 from aspenfs.state_machine.types import Attributes
 
 SWAP: Final = "swap"  # the attribute
 
-_NAME: Final = re.compile(
-    rb"""/(?:
-        (?:\.[^/]+)?\.(?:sw[a-z]|swpx)  # Vim and nano; Vim's buffer without a name has `.swp`
-        | \.[^/]+\.kate-swp
-        | \#[^/]+\#                     # Emacs saves automatically to this name,
-        | \.\#[^/]+                     # and locks by this one
-    )\Z""",
-    re.VERBOSE,
-)
+_NAME: Final = pattern_for(Use.SWAP)
 
 
 def has_swap_name(path: bytes) -> bool:
     """Whether a path or a key ends in a name that an editor uses while it has a file open."""
-    return _NAME.search(b"/" + path) is not None
+    return _NAME.fullmatch(path, path.rfind(b"/") + 1) is not None
 
 
 def is_swap_file(key: bytes, attributes: Attributes) -> bool:

@@ -1,11 +1,13 @@
-"""The names under which editors and other programs keep a copy of a file beside it.
+"""Finds the original of a copy that an editor or another program keeps beside it (`editor_names.py`).
 
 On a disk such a copy gets the mode of its original. Policies go by names, so reading a copy needs the right
-to read its original too (`decide`). docs/reference/access.md has the same table.
+to read its original too (`decide`).
 """
 
 import re
 from typing import Final, NamedTuple
+
+from aspenfs.editor_names import NameForm, Use, forms_for
 
 NESTING_MAX: Final = 4  # copies of copies that are traced; a name can have several originals at each step
 
@@ -20,18 +22,12 @@ class CopyForm(NamedTuple):
     example: str
 
 
-_WORDS: Final = "bak backup old orig rej save new tmp".split()  # noqa: SIM905 – shorter so
-FORMS: Final = (
-    CopyForm(".", r"\.sw[a-z]", ".swp"),
-    CopyForm(".", r"\.un~", ".un~"),
-    CopyForm(".", r"\.kate-swp", ".kate-swp"),
-    CopyForm("#", "#", "#"),
-    CopyForm("", "~", "~"),
-    CopyForm("", r"\.~\d+~", ".~1~"),
-    CopyForm("", r"\.\d+\.\d+-\d+-\d+@\d+:\d+:\d+~", ".1.2030-01-31@12:00:00~"),
-    CopyForm("", r"\.save\.\d+", ".save.1"),
-    *(CopyForm("", rf"\.{word}", f".{word}") for word in _WORDS),
-)
+def _around_name(form: NameForm) -> CopyForm:
+    lead, _, example = form.example.partition("NAME")
+    return CopyForm(lead, form.pattern.partition("NAME")[2], example)
+
+
+FORMS: Final = tuple(map(_around_name, forms_for(Use.COPY)))
 # Vim adds no second dot, so `.env.swp` belongs to `env` or to `.env`.
 _PATTERNS: Final = [
     re.compile(f"{start}{form.ending}", re.DOTALL)
@@ -40,7 +36,8 @@ _PATTERNS: Final = [
 ]
 _ENDING: Final = re.compile(f"(?:{'|'.join(form.ending for form in FORMS)})\\Z")
 _LEADS: Final = tuple({form.lead for form in FORMS} - {""})
-_TAILS: Final = sorted({form.example[at:] for form in FORMS for at in range(1, len(form.example) + 1)})
+_RANGE_EXAMPLES: Final = [_around_name(form).example for form in forms_for(Use.COPY_IN_RANGE)]
+_TAILS: Final = sorted({example[at:] for example in _RANGE_EXAMPLES for at in range(1, len(example) + 1)})
 
 
 def originals(path: str) -> list[str]:

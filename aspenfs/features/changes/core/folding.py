@@ -10,7 +10,6 @@ No line has two writers, so a heartbeat never hides another writer's change. Eac
 changes in order of time.
 """
 
-import re
 from bisect import bisect
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
@@ -18,14 +17,14 @@ from itertools import takewhile
 from typing import Final
 
 from aspenfs.access.core.policies import copy_names
+from aspenfs.editor_names import VIM_PROBE, Use, pattern_for
 from aspenfs.stored.changes import CHANGED, CREATED, DELETED, ERASED, KEY, RENAMED, SAVE_NS, SECRET, Change
 from aspenfs.stored.undo_commands import undo_key
 
 REPETITIONS_MIN: Final = 5  # fewer writes are more likely a person's attempts, each of which matters
 _TEMPORARY_NS: Final = 60 * 10**9  # the life of a temporary file
 _NAMES_SHOWN: Final = 3
-_VIM_PROBE: Final = b"4913"  # Vim makes and removes this file, to see whether it may create one
-_EDITORS_OWN: Final = re.compile(rb"\..+\.(sw[a-z]x?|kate-swp)|.+~|#.+#|\.#.+", re.DOTALL)
+_EDITORS_OWN: Final = pattern_for(Use.UNLISTED)
 _WRITES: Final = (CREATED, CHANGED)
 
 
@@ -129,7 +128,7 @@ def _without_copies(changes: list[Change]) -> list[Change]:
         if change.action == RENAMED:  # that line stands for its target too
             return False
         last = change.name.rpartition(b"/")[2]
-        if last == _VIM_PROBE:
+        if last == VIM_PROBE:
             own = by_name[change.kind, change.name]
             return any(
                 one.action in (DELETED, ERASED) and _is_near(one, change) and _was_brief(one) for one in own

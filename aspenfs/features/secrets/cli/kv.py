@@ -11,6 +11,7 @@ from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes, print_json
 from aspenfs.console.table import print_table
+from aspenfs.editor_names import VIM_PROBE
 from aspenfs.features.secrets.cli.api import field_option, raw_option, show
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.field_files import expand_option, file_option, format_option, given_fields
@@ -235,7 +236,7 @@ def ls(settings: GlobalOptions, path: str, as_json: bool, everything: bool = Fal
 
 def _is_left_by_editor(settings: GlobalOptions, listing: str, name: str) -> bool:
     """Whether a listed name is that of an editor's file, and deleted."""
-    is_vims_test_file = name == "4913"
+    is_vims_test_file = name.encode() == VIM_PROBE
     if not (is_vims_test_file or is_scratch(name.encode())):
         return False
     try:

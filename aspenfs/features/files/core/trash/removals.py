@@ -31,6 +31,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from functools import cache
 from typing import Final, NamedTuple
 
+from aspenfs.editor_names import Use, pattern_for
 from aspenfs.features.files.core import units
 from aspenfs.features.files.core.layout import Inode
 from aspenfs.features.files.core.trash.rows import TrashItem
@@ -41,9 +42,8 @@ _REPEATS_MIN: Final = 3  # a name that its writer removes so often is a lock fil
 _ITEMS_A_STEP: Final = 1_000
 _NS_PER_S: Final = 10**9
 
-_JOURNAL_OR_LOCK: Final = re.compile(
-    rb".*(-journal|-wal|-shm|\.lck|\.pid|\.sw[o-px]|\.lock)|lock", re.I | re.S
-)
+_JOURNAL_OR_LOCK: Final = re.compile(rb".*(-journal|-wal|-shm|\.lck|\.pid|\.lock)|lock", re.I | re.S)
+_EDITORS_LOCK: Final = pattern_for(Use.LOCK)
 _DEPENDENCY_LIST: Final = re.compile(rb"(Cargo|Gemfile|Pipfile|composer|flake|poetry|uv|yarn)\.lock")
 
 
@@ -221,6 +221,8 @@ def _up_to(top: bytes, path: bytes) -> Iterator[bytes]:
 
 
 def _is_journal_or_lock(item: TrashItem) -> bool:
+    if _EDITORS_LOCK.fullmatch(item.name):
+        return True
     return bool(_JOURNAL_OR_LOCK.fullmatch(item.name)) and not _DEPENDENCY_LIST.fullmatch(item.name)
 
 

@@ -10,13 +10,13 @@ holds.
 """
 
 import os
-import re
 import stat
 from abc import abstractmethod
 from collections.abc import Hashable, Mapping
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.editor_names import Use, pattern_for
 from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
 from aspenfs.features.forge.tree.browse.field_file import FieldFile, LimitedBufferedFile
 from aspenfs.features.forge.tree.browse.fields import EditableField
@@ -27,7 +27,7 @@ from aspenfs.text import decode_text
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
-_TEMPORARY: Final = re.compile(rb"[.#].*|.*(~|\.bak|\.tmp(\.\w+)*|___jb_\w+)", re.DOTALL)
+_TEMPORARY: Final = pattern_for(Use.DRAFT, name=".*")
 _MKSTEMP: Final = os.O_RDWR | os.O_EXCL
 
 
