@@ -1,7 +1,7 @@
 """Single, blocking S3 requests through botocore, and the translation of their failures.
 
-Threads, retries and deadlines are in `s3_bucket.py`. Error messages contain the store's error code but never
-its text, because stores repeat access keys and signatures in it.
+Threads, retries and deadlines are in `s3_bucket.py`. Error messages contain the store's error code, but its
+text only if that is plain words, because stores repeat access keys and signatures in it.
 """
 
 import base64
@@ -41,6 +41,8 @@ _LOOK: Final = "check that the store is running and that this host can reach it"
 _LOOK_AT_PROXIES: Final = "check that the store is running, AWS_ENDPOINT_URL, and any proxy on the way"
 _LOOK_AT_PROXY_VARIABLES: Final = "check the proxy, or run `aspen chunks login` with other proxy variables"
 _FULL: Final = re.compile("Quota|StorageFull|Insufficient(Storage|Capacity)")
+_PLAIN_WORDS: Final = re.compile(r"(?:[A-Za-z][a-z]{0,13}\b[ ,.()&]{0,3}){2,40}")
+_NAMES_LIMIT: Final = re.compile(r"\b(cap|quota|limit)\b", re.IGNORECASE)
 _PASSING: Final = {"SlowDown", "RequestTimeout", "OperationAborted", "ConditionalRequestConflict",
                    "BadDigest", "IncompleteBody", "Throttling", "ThrottlingException", "RequestLimitExceeded",
                    "TooManyRequests", "InternalError", "ServiceUnavailable",
@@ -59,6 +61,10 @@ _OTHER_CHECKSUM: Final = (
 _ADVICE: Final = {
     "NoSuchBucket": "create the bucket, or correct its name",
     "AccessDenied": f"allow these credentials to get, put, delete and list there, or {_LOG_IN_AGAIN}",
+    "SignatureDoesNotMatch": (
+        f"{_LOG_IN_AGAIN}. If they are right, the store may reject checksums, as Google Cloud Storage does: "
+        "set AWS_REQUEST_CHECKSUM_CALCULATION=when_required"
+    ),
     "RequestTimeTooSkewed": "correct the clock of this host or of the store",
     "ExpiredToken": _LOG_IN_AGAIN,
     "InvalidToken": _LOG_IN_AGAIN,
@@ -310,10 +316,27 @@ class S3Requests:
                 retry_after_s(headers.get("retry-after", ""), time.time()),
             )
         kind = code.partition(".")[0]  # as in KMS.DisabledException
+        explanation = self._explanation(response)
+        if explanation:
+            answer += f": {explanation}"
         if status in expected and status in (400, 501) and kind not in _ADVICE:  # perhaps for a header
             return errors.NotSupported(f"{self._address} refuses ({answer})")
         otherwise = _LOG_IN_AGAIN if status in (401, 403) else "check AWS_ENDPOINT_URL and AWS_REGION"
-        return errors.BucketRefused(f"{self._address} refuses ({answer}); {_ADVICE.get(kind, otherwise)}")
+        advice = _ADVICE.get(kind, otherwise)
+        if status == 403 and _NAMES_LIMIT.search(explanation):  # Backblaze B2's caps give AccessDenied
+            advice = "raise that limit in the store's settings"
+        return errors.BucketRefused(f"{self._address} refuses ({answer}); {advice}")
+
+    def _explanation(self, response: Mapping[str, Any]) -> str:
+        """Returns the text of an error response, or "" if it could contain a key or a signature."""
+        text = str(response.get("Error", {}).get("Message"))
+        if not _PLAIN_WORDS.fullmatch(text):
+            return ""
+        login = self._made.credentials
+        if isinstance(login, RefreshableCredentials):  # these are random, and reading them may fetch new ones
+            return text
+        repeats_key = login.access_key in text or login.secret_key in text  # a key may be a plain word
+        return "" if repeats_key else text
 
     @contextmanager
     def _supplied(self) -> Iterator[None]:

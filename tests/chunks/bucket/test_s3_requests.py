@@ -271,6 +271,21 @@ def test_lasting_faults_are_not_retried_and_name_the_next_step(proxy: Proxy) -> 
             assert ACCESS_KEY not in str(raised.value)
 
 
+@pytest.mark.parametrize(
+    ("code", "text", "words"),
+    [
+        ("AccessDenied", "Cannot upload files, storage cap exceeded.", r"exceeded\.\); raise that limit"),
+        ("SignatureDoesNotMatch", "Invalid argument.", "Invalid argument.*CALCULATION=when_required"),
+        ("AccessDenied", "Nothing is allowed for minioadmin.", r"\(403 AccessDenied\); allow"),
+    ],
+)
+def test_a_refusal_has_the_stores_words_unless_they_repeat_a_key(proxy, code, text, words):
+    proxy.always = page(403, f"<Error><Code>{code}</Code><Message>{text}</Message></Error>".encode())
+    login = {**LOGIN, "AWS_ACCESS_KEY_ID": "minioadmin"}
+    with opened(proxy, login) as bucket, pytest.raises(errors.BucketRefused, match=words):
+        trio.run(bucket.put, "z", DATA)
+
+
 def test_an_upload_fails_only_with_the_errors_of_the_port(proxy: Proxy, tmp_path: Path) -> None:
     with opened(proxy) as bucket:
         for fault in (error(404, "NoSuchKey"), error(416, "InvalidRange"), error(412, "PreconditionFailed")):
