@@ -11,6 +11,13 @@ import click
 
 # Where a group has two of a kind, the missing one means the first: `aspen secrets rm` can be undone.
 SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
+# Maps a group and a command that it lacks to the commands that do that job under another name.
+_ELSEWHERE: Final = {
+    ("secrets", "share"): ("secrets allow",),
+    ("secrets", "unshare"): ("secrets disallow",),
+    ("account", "list"): ("identity list",),
+    ("account", "remove"): ("identity disable", "identity revoke"),
+}
 
 
 def aliases(names: Collection[str]) -> dict[str, str]:
@@ -42,12 +49,12 @@ def commands_below(parent: click.Context) -> Iterator[click.Context]:
 
 
 def no_such_command(ctx: click.Context, name: str, names: Collection[str]) -> click.UsageError:
-    """Returns an error that suggests similar `names`, or else the subcommands that have this name."""
+    """Returns an error that suggests the commands for that job, similar `names`, or subcommands so named."""
     error = click.NoSuchCommand(name, possibilities=[*names, *aliases(names)], ctx=ctx)
-    if error.possibilities:
-        return error
     meant = {name, *aliases([name])}
-    paths = [f"\n  {one.command_path}" for one in commands_below(ctx) if one.info_name in meant]
+    paths = [f"\n  aspen {line}" for word in meant for line in _ELSEWHERE.get((str(ctx.info_name), word), ())]
+    if not paths and not error.possibilities:
+        paths = [f"\n  {one.command_path}" for one in commands_below(ctx) if one.info_name in meant]
     return click.UsageError(f"{error.message} Did you mean:{''.join(paths)}", ctx) if paths else error
 
 

@@ -173,7 +173,7 @@ FEATURE: Final = Feature(
         "account": (
             "aspenfs.features.forge.cli.account",
             "account",
-            "Your name for merges, SSH keys and tokens.",
+            "Add or invite people; your SSH keys, tokens and logins.",
         ),
         "forge": ("aspenfs.features.forge.cli.forge", "forge", "Git repositories: create, list, import."),
         "issue": (
