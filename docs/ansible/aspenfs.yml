@@ -12,6 +12,7 @@
   any_errors_fatal: true
   vars:
     new_keys_file: /root/{{ aspen_cluster }}-new-keys.txt
+    new_cluster_mark: /root/{{ aspen_cluster }}-is-new
   tasks:
     - name: Look for aspenfs
       ansible.builtin.shell: command -v aspen
@@ -93,6 +94,11 @@
           ansible.builtin.set_fact:
             aspen_members: "{{ groups.aspen[:1] }}"
 
+        # If this run is interrupted, the next one must still know that the playbook has created the cluster.
+        - name: Mark the cluster as new
+          ansible.builtin.command: touch {{ new_cluster_mark | quote }}
+          when: inventory_hostname in aspen_members
+
     # This also finishes an interrupted setup, and starts a member that is stopped.
     - name: Set the members up
       ansible.builtin.command: >-
@@ -100,6 +106,15 @@
         --keys {{ new_keys_file | quote }} --yes --if-missing
       register: set_up
       changed_when: "'unchanged:' not in set_up.stderr"
+      when: inventory_hostname in aspen_members
+
+    # Snapshots keep deleted data and its space, so an existing cluster gets none unasked.
+    - name: Schedule the snapshots of a new cluster
+      ansible.builtin.shell:
+        cmd: >-
+          aspen snapshot schedule {{ aspen_snapshots | default('daily=7') | quote }}
+          && rm {{ new_cluster_mark | quote }}
+        removes: "{{ new_cluster_mark }}"
       when: inventory_hostname in aspen_members
 
     - name: Look for the keys of a new cluster

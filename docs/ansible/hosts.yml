@@ -16,6 +16,9 @@ aspen:
     # Where the first host has mounted a network share or another disk. With "", no backups are scheduled.
     aspen_backup_disk: /srv/backups
 
+    # The snapshots of a cluster that the playbook creates, or "off". Later, use `aspen snapshot schedule`.
+    aspen_snapshots: daily=7
+
     aspen_repositories:
       - team/app
 

@@ -110,13 +110,15 @@ def first_run(site: Site) -> None:
     site.check_cluster()
     assert site.control.sh(f"stat -c %a {KEYS}") == "600"
     site.hosts["a"].sh("! ls /root/*keys*")
+    assert "KEEPS" in site.hosts["a"].sh("aspen snapshot schedule")
     (backup,) = Path(f"/proc/{site.hosts['a'].pid}/root/srv/backups/demo").iterdir()
     shutil.copy(backup, site.control.root / "root/backup.age")
     site.control.sh(f"aspen backup --verify --identity {KEYS} /root/backup.age")
 
 
 def second_run(site: Site) -> None:
-    """the same command changes nothing"""
+    """the same command changes nothing, and does not bring back a schedule of snapshots"""
+    site.hosts["a"].sh("aspen snapshot schedule off")
     before = [box.sh(STATE) for box in site.hosts.values()]
     assert site.play(CREATE) == 0
     assert site.play("--check") == 0

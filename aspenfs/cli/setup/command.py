@@ -146,6 +146,7 @@ def setup(
     click.echo(
         "\nNext:\n  aspen ticket create --setup    for each further host\n"
         "  aspen account add NAME         for each person; --admin for an administrator\n"
+        "  aspen snapshot schedule daily=7\n"
         "  aspen backup schedule DIR"
     )
     if result["keys_file"]:
