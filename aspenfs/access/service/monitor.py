@@ -43,12 +43,11 @@ class SecretsMonitor:
             losses.append(conditions.KEYS_SWAPPABLE(swap.RISK, advice))
         if (failure := self._seal.file_warning) and self._seal.is_open:
             cause = f"the file of unseal= will not open the secrets at this node's next start: {failure}"
-            return [
-                conditions.UNSEAL_FILE_OUTDATED(
-                    cause, "put a current opener's key or unseal_key into it", subject=conditions.HOST
-                ),
-                *losses,
-            ]
+            advice = (
+                "if `aspen setup` has made that file, run it again on this host; "
+                "otherwise put a current opener's key or unseal_key into the file"
+            )
+            return [conditions.UNSEAL_FILE_OUTDATED(cause, advice, subject=conditions.HOST), *losses]
         if not figures(self._seal).get("sealed"):
             return losses
         advice = "run `aspen secrets unseal`; with -o unseal=FILE a node opens them when it is mounted"

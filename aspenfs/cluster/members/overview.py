@@ -58,7 +58,9 @@ _LOST: Final = "start it again, or fix the network; if it is permanently lost"
 _BY_CLOCK: Final = ("certificate is not yet valid", "certificate has expired", "certificate expired")
 _OTHER_CLOCK: Final = (
     "compare the clocks of these hosts (date), and set the wrong one right, best by a time service "
-    "(timedatectl set-ntp true; chronyc makestep): they connect by themselves then"
+    "(timedatectl set-ntp true; chronyc makestep): they connect by themselves then. If the clocks are "
+    "right, the member with the expired certificate was away too long: aspen member remove it, empty its "
+    "state directory, and let it join again"
 )
 _LEARNER_NS: Final = 10 * _NS_PER_S  # one that joins is admitted before it listens
 _GETTING_WELL: Final = "that is done by itself; aspen status there shows how far it is"
