@@ -16,6 +16,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
+from aspenfs.features.setup.service import choices
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
 
@@ -137,7 +138,10 @@ def _print_result(made: QuorumRecoveryResult, path: Path, as_json: bool) -> None
         return
     click.echo(f"{path} holds the new cluster {name}, of this node alone; revision {made.index}")
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
-    click.echo("  more nodes:  aspen ticket create, once it is mounted; old members must be emptied before")
+    was_set_up = (path / choices.FILE_NAME).exists()
+    ticket = "aspen ticket create --setup" if was_set_up else "aspen ticket create"
+    click.echo(f"  more nodes:  {ticket}, once it is mounted; old members must be emptied before")
+    click.echo("  clients:     each is cut off until it gets the line of: aspen client rotate NAME")
     print_borrowed(made.borrowed)
     if made.missing_chunks:
         click.echo(
