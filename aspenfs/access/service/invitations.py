@@ -25,7 +25,7 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, recorded
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity import newcomer
-from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, Invitation
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.account_names import AccountName
@@ -95,7 +95,7 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     name = fields.text(params, "name")
     if not newcomer.is_name(name):
         raise errors.InvalidArgument(newcomer.NAME_RULE)
-    groups = list(dict.fromkeys([EVERYBODY, *fields.texts(params, "groups")]))
+    groups = newcomer.groups_to_join(fields.texts(params, "groups"))
     ttl_s = _ttl_s(params)
     login = PasswordLogin("userpass", name)
     await _permit(core, by, login)
@@ -183,6 +183,7 @@ async def _add(core: AccessCore, by: CallerCredentials, name: str, groups: list[
     is_folder_of_others = partial(trio.from_thread.run, core.is_folder_of_others, name)
     if obstacle := await trio.to_thread.run_sync(person.obstacle, is_folder_of_others):
         raise errors.AlreadyExists(f"{obstacle.cause}: choose another name, or {obstacle.advice}")
+    await trio.to_thread.run_sync(person.check_groups, groups)
     await trio.to_thread.run_sync(person.add, groups, core.entropy.random_bytes(_SECRET_BYTES).hex())
     return notes
 

@@ -317,3 +317,13 @@ def test_an_invitation_comes_with_the_login_command_and_the_fingerprint_of_the_c
     served = team.admin.api("GET", "/v1/aspen-https/ca").content
     text = team.admin.post("/people", {"name": "vic", "action": "invite"}).text()
     assert f"--user vic --git --ca-fingerprint {hashlib.sha256(served).hexdigest()}" in text
+
+
+@pytest.mark.parametrize("command", ["add", "invite"])
+def test_a_group_may_have_its_at_sign_and_a_wrong_one_leaves_nobody_behind(team, command):
+    team.write("identity/group", name="provided", type="external")
+    words = "account", command, f"by-{command}", "--group"
+    for wrong in ("a:b", "provided"):
+        assert team.mount.aspen(*words, wrong, check=False) == b""
+        assert not team.write("identity/lookup/entity", name=f"by-{command}")["data"]
+    assert b"added to people, crew." in team.mount.aspen(*words, "@crew")

@@ -24,6 +24,11 @@ def is_name(name: str) -> bool:
     return bool(re.fullmatch(r"[a-z][a-z0-9._-]{0,63}", name)) and name not in ("root", "anonymous")
 
 
+def groups_to_join(given: Sequence[str]) -> list[str]:
+    """Returns EVERYBODY and each given group once. A name may begin with the @ that shares and roles have."""
+    return list(dict.fromkeys([EVERYBODY, *(name.removeprefix("@") for name in given)]))
+
+
 @dataclass(frozen=True, slots=True)
 class Obstacle:
     """Why a name cannot be given to a new person. `error` is its name in a command's JSON."""
@@ -60,6 +65,25 @@ class Newcomer:
         if entity and entity["disabled"]:
             return Obstacle(f"{name} is disabled", f"run `aspen identity enable {name}` first", "Refused")
         return None
+
+    def check_groups(self, groups: Sequence[str]) -> None:
+        """Raises InvalidArgument for a group at which `add` would stop halfway."""
+        from aspenfs.access.core.identity.edits import checked_name  # which would delay other commands
+
+        for name in groups:
+            if not name:
+                raise errors.InvalidArgument("nobody was added, since the name of a group is empty")
+            known = self.ask("update", "identity/lookup/group", {"name": name})
+            if not known:
+                try:
+                    checked_name("group", name)
+                except errors.InvalidArgument as error:
+                    raise errors.InvalidArgument(f"nobody was added: group {error}") from None
+            elif known["type"] == "external":
+                raise errors.InvalidArgument(
+                    f"nobody was added, since @{name} gets its members from a provider or a Unix group: "
+                    "choose another group"
+                )
 
     def add(self, groups: Sequence[str], password: str) -> None:
         """Creates the entity, its memberships and the user, and any of the groups that is missing."""
