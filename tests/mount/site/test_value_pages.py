@@ -446,6 +446,28 @@ def test_a_typed_value_outlasts_its_session(team, browser):
     assert fields(team, "late") == {"PIN": "hunter2"}
 
 
+def test_a_value_in_a_row_of_the_editor_outlasts_its_session_too(team):
+    person = team.person({"secret/*": WRITES})
+    form = person.get("/secrets/secret/later?tab=edit")
+    team.write("auth/token/revoke", token=person.token)
+    typed = {form.all("textarea")[0].get("name"): "hunter2"}
+    assert "reload this one" in person.submit(form, "save", 401, **typed).text()
+
+
+def test_a_share_is_listed_before_anybody_has_a_login_for_it(team):
+    team.write("identity/group", name="unfilled")
+    team.write("identity/entity", name="awaited")
+    form = team.admin.get("/secrets/secret/planned/?tab=access")
+    for name, shown in (("@unfilled", "shared with @unfilled"), ("awaited", "awaited shared with them")):
+        assert shown in team.admin.submit(form, "allow", name=name).text("#readers")
+    assert "unfilled" not in team.admin.get("/secrets/secret/unplanned/?tab=access").text("#readers")
+
+
+def test_the_page_of_changes_takes_a_secret_as_the_command_does(team):
+    team.write("secret/data/changed/db", data={"a": "b"})
+    assert "secrets/secret/changed/db" in team.admin.get("/changes?path=secret/changed").text()
+
+
 def test_sharing_for_reading_says_that_the_right_to_write_remains(team):
     team.person({}, "demoted")
     for right in ("write", "read"):

@@ -9,7 +9,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.labels import OTHER_USERS
-from aspenfs.access.core.identity.rows import ENTITY, IdentitySubject
+from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentitySubject
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.users import ID_MAX
 from aspenfs.access.core.mounts import EngineMount
@@ -83,6 +83,30 @@ async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]
                 label = f"{mount.path.removeprefix('auth/')}:{alias.name}"
                 member = await group_member(core, id_, groups[id_].listed_name, label)
                 found.append((member, {group.listed_name for group in groups.values()}))
+    return found
+
+
+async def future_logins(core: AccessCore, present: Sequence[Credential]) -> list[Credential]:
+    """Returns a stand-in for each group or person that has shares, and none of the `present` credentials.
+
+    Without it, no report would show such a share until somebody can use it. Raises Sealed.
+    """
+    opened = core.opened()
+    rows = opened.identities
+    people = (one.subject.identity.person for one in present)
+    in_use = {policy for person in people if not person.is_disabled for policy in person.policies}
+    found = []
+    for kind in (GROUP, ENTITY):
+        for id_ in rows.index.below(kind):
+            await trio.lowlevel.checkpoint()
+            holder = await rows.get(kind, id_)
+            if holder is None or in_use.issuperset(holder.grants):
+                continue
+            if kind == GROUP:
+                found.append(await group_member(core, id_, holder.listed_name, "a member's future login"))
+            elif not holder.aliases:
+                known = CallerIdentity(name="", person=await opened.people.named(holder.name))
+                found.append(Credential(holder.name, "login", "a future login", await core.subject_of(known)))
     return found
 
 

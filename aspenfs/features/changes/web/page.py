@@ -35,6 +35,8 @@ async def _answer(site: Site, changes: ChangeList, clock: Clock, visit: Visit) -
 
 def _params(visit: Visit, now_ns: int) -> dict[str, Any]:
     params: dict[str, Any] = {name: visit.query.get(name, "").strip() for name in ("path", "by")}
+    if params["path"].partition("/")[0] == "secret":  # as the command and the pages of secrets name it
+        params["path"] = f"secrets/{params['path']}"
     params |= {name: name in visit.query for name in ("diff", "all")}
     for name in ("since", "until"):
         if text := visit.query.get(name, "").strip():
