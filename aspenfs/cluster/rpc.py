@@ -22,7 +22,7 @@ Belongs here: checking parameters and building results. Not here: connections an
                 the member, and even if the other voters lack files
         result  {node, name, role, warnings: of members that cannot reach each other, of voters that lack
                 files, or of lost duties}
-    member.copies
+    member.check
         result  {incomplete: [{name, cause}]}: the voters that do not confirm that they have all files
     member.find
         params  addresses: where members may be, for 60 s
@@ -135,7 +135,7 @@ class ClusterControl:
             "ticket.revoke": self.ticket_revoke,
             "member.list": self.member_list,
             "member.change": self.member_change,
-            "member.copies": self.member_copies,
+            "member.check": self.member_check,
             "member.find": self.member_find,
             "leader.transfer": self.leader_transfer,
             "ca.rotate": self.ca_rotate,
@@ -300,7 +300,7 @@ class ClusterControl:
             warnings = self._warnings(member.node, self._members.leader)
         return {"node": member.node, "name": member.name, "role": _ROLE_AFTER[act], "warnings": warnings}
 
-    async def member_copies(self, call: Call) -> dict[str, Any]:
+    async def member_check(self, call: Call) -> dict[str, Any]:
         """Queries each voter, and returns {incomplete}: those that do not confirm having all files."""
         found = await self._members.incomplete(self._members.configuration.voters)
         return {"incomplete": [{"name": member.name, "cause": member.cause} for member in found]}

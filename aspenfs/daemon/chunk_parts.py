@@ -95,7 +95,8 @@ class ChunkParts:
 
     def facts(self) -> ChunkFacts:
         status = self.replicator.status()
-        return ChunkFacts(status.missing, status.unavailable, status.waiting_for_room)
+        is_behind = self.replicator.repair.is_behind
+        return ChunkFacts(status.missing, status.unavailable, status.waiting_for_room, is_behind)
 
     def _room(self) -> int:
         total, free = self._disk_size()

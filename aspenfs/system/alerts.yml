@@ -59,6 +59,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind the leader"
+      - alert: AspenVoterLacksFiles
+        expr: max without (instance) (aspen_condition{name="chunks_behind"} unless aspen_condition_muted) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The voter {{ $labels.member }} lacks the contents of some files"
       - alert: AspenSlowDisk
         expr: aspen_sync_last_us > 500000
         for: 10m

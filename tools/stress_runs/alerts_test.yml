@@ -169,3 +169,16 @@ tests:
           - {labels: '{alertname="AspenSealed", instance="b"}', value: 1}
           - {labels: '{alertname="AspenMemberUnreachable", instance="b"}', value: 1}
           - {labels: '{alertname="AspenBackupOverdue", instance="b"}', value: 1}
+  - name: a voter that lacks files raises one alert, unless it is muted or soon has them
+    interval: 1m
+    input_series:
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="chunks_behind", member="slow", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition{job="aspenfs", instance="b", name="chunks_behind", member="slow", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="chunks_behind", member="brief", severity="warning"}', values: _x8 1x4}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="chunks_behind", member="muted", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition_muted{job="aspenfs", instance="a", name="chunks_behind", member="muted", severity="warning"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="AspenVoterLacksFiles", member="slow"}', value: 1}

@@ -22,7 +22,7 @@ from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.transfer.client import StateTransferProgress
 from aspenfs.daemon.status.condition_list import ConditionList, status_fields
-from aspenfs.host.conditions import CHUNKS_UNAVAILABLE, TWO_VOTERS, Condition
+from aspenfs.host.conditions import CHUNKS_BEHIND, CHUNKS_UNAVAILABLE, TWO_VOTERS, Condition
 from aspenfs.host.display import member_for_display, utc
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine import levels
@@ -30,6 +30,11 @@ from aspenfs.state_machine import levels
 _TWO_VOTERS: Final = TWO_VOTERS(
     "the cluster has two voters, so the failure of either stops it",
     "add a third member, which can be a small one without a mount; or accept it with `aspen mute two_voters`",
+)
+# It is a warning, or a bulk write that outruns one voter would fail the health checks of all members.
+_BEHIND: Final = CHUNKS_BEHIND(
+    "this voter is still copying files, so they have fewer copies than there are voters",
+    "run `aspen status --wait 1h`, and stop or change no other member until that succeeds",
 )
 
 
@@ -39,6 +44,7 @@ class ChunkFacts(NamedTuple):
     missing: int = 0  # not on this node yet; they are being fetched
     unavailable: int = 0  # missing, and on no reachable node
     waiting_for_room: int = 0  # available on other nodes, but this node's disk is full
+    is_behind: bool = False  # more than the latest ones are missing
 
 
 class StateFacts(NamedTuple):
@@ -118,6 +124,9 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     warnings = list(reach.warnings)
     if len(consensus.configuration.voters) == 2:
         warnings.append(_TWO_VOTERS)
+    is_copying = chunk_store.is_behind and not chunk_store.waiting_for_room  # that is reported as a full disk
+    if is_copying and members.is_voter(facts.node):
+        warnings.append(_BEHIND)
     found = facts.conditions.update(problems + warnings, reports)
     shown = [member_for_display(row) for row in rows if row["state"] != "removed"]
     fields: dict[str, Any] = {

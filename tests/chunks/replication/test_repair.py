@@ -74,7 +74,7 @@ def test_beside_a_steady_writer_only_a_slow_node_is_behind(is_slow: bool) -> Non
             nodes.network.delay_s[3] = 60 if is_slow else 0.5
             third = nodes[3].replicator
             if is_slow:
-                third.fetcher.fill = lambda digests: trio.sleep_forever()
+                third.fetcher.fill = lambda digests: trio.Event().wait()
             nodes.nursery.start_soon(write)
             await trio.sleep(2 * repair.BEHIND_S)
             assert third.repair.missing

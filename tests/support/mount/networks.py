@@ -150,6 +150,12 @@ class HostNetwork(Network):
             f"route add default via {_address(254)}\n",
         )
 
+    def limit(self, node: int, mbit: int) -> None:
+        """Limits both directions of a node's link, with a queue of 100 ms. 0 ends the limit."""
+        queue = f"tbf rate {mbit}mbit burst 128k latency 100ms" if mbit else "pfifo"
+        for host, device in (self.hosts[node], "eth0"), (self.bridge, f"port{node}"):
+            host.run("tc", "qdisc", "replace", "dev", device, "root", *queue.split())
+
     def behind_nat(self, node: int, *, whole: bool = True) -> Host:
         """Returns a host that reaches the network through the node's, and cannot be dialled."""
         router, host = self.hosts[node], Host(whole=whole)
