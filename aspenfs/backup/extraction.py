@@ -33,7 +33,7 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.features.files.api import units
 from aspenfs.limits import MIB
 from aspenfs.state_machine.rows import Row
-from aspenfs.stored.reader import Entry
+from aspenfs.stored.reader import Entry, RepositoryAdvice
 
 _DEPTH_MAX: Final = 400  # directories in each other; Python's stack has room for that many
 
@@ -52,6 +52,7 @@ class Extracted:
     left_out: dict[bytes, str] = field(default_factory=dict)
     unset: dict[bytes, int] = field(default_factory=dict)
     lost: tuple[tuple[bytes, str], ...] = ()  # chunks that the whole backup lacks, and why
+    repositories: list[RepositoryAdvice] = field(default_factory=list)
 
 
 def split_path(path: str) -> list[bytes]:
@@ -276,6 +277,9 @@ class _Copy(_Rows):
         if stat.S_ISDIR(attr.mode):
             for child in entry.children():
                 self._complete(child, path + b"/" + child.name, incomplete)
+        if entry.advise is not None:
+            copy = os.fsencode(result.path.absolute()) + path[len(self._draft) :]
+            result.repositories.append(entry.advise(os.fsdecode(copy)))
         result.entries += 1
         result.file_bytes += attr.size if stat.S_ISREG(attr.mode) else 0
         if not stat.S_ISDIR(attr.mode) and self._linked.get(attr.ino, path) != path:

@@ -44,7 +44,7 @@ from aspenfs.console.output import (
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.stored.reader import NO_OWNER, Entry
+from aspenfs.stored.reader import NO_OWNER, Entry, RepositoryAdvice
 
 _REVIVED: Final = (
     "WARNING: all that was revoked since the backup is valid again: people, tokens, keys, grants"
@@ -70,8 +70,9 @@ aspen backup --json has it.
 \b
 --path makes no cluster, and needs no daemon. It copies a file or directory of files/, a key or directory of
 kv/, or a repository of forge/, and replaces nothing. If a name must be left out, the exit code is 1.
-With --json: {{"path", "entries", "bytes", "left_out", "unset", "backup"}}; "left_out" are
-{{"path", "cause"}}, and "unset" counts the attributes that could not be set.
+With --json: {{"path", "entries", "bytes", "left_out", "unset", "repositories", "backup"}}; "left_out" are
+{{"path", "cause"}}, and "unset" counts the attributes that could not be set. "repositories" are
+{{"name", "lacks", "commands"}}: what each copy lacks, such as issues, and how to import it with its policy.
 With --list and --json, for each entry: {{"name", "mode", "uid", "gid", "size", "modified", "target"}}.
 
 {EXIT_CODES_HELP}"""
@@ -252,16 +253,31 @@ def _extract(source: Readable, file: str, names: list[bytes], directory: Path, a
     unset = {escape_bytes(what): count for what, count in made.unset.items()}
     if as_json:
         counts = {"entries": made.entries, "bytes": made.file_bytes, "left_out": left_out, "unset": unset}
-        print_json({"path": path, **counts, "backup": describe_backup(header, end, made.lost)})
+        repositories = [one._asdict() for one in made.repositories]
+        backup = describe_backup(header, end, made.lost)
+        print_json({"path": path, **counts, "repositories": repositories, "backup": backup})
     else:
         if made.entries:
             count = f"{made.entries:,} {'entry' if made.entries == 1 else 'entries'}"
             click.echo(
                 f"{path}: {count}, {format_size(made.file_bytes)}, as of {local_time(header.created_ns)}"
             )
+        _print_advice(made.repositories)
         for what, number in unset.items():
             click.echo(f"  not set: {what}, on {number:,}; it needs root or another file system", err=True)
         for each in left_out:
             click.echo(f"LEFT OUT: {each['path']}: {each['cause']}", err=True)
     if left_out:
         sys.exit(EXIT_REFUSED)
+
+
+def _print_advice(repositories: list[RepositoryAdvice]) -> None:
+    lines = [f"not in the copy of {one.name}: {', '.join(one.lacks)}" for one in repositories if one.lacks]
+    if lines:
+        lines.append("`aspen snapshot restore` brings issues and reviews back too, if a snapshot has them")
+    if repositories:
+        lines.append("check policy.toml: it lacks later revocations, and a name means whoever has it now")
+        lines.append("then run on a member:")
+        lines += [f"  {command}" for one in repositories for command in one.commands]
+    for line in lines:
+        click.echo(f"  {line}", err=True)

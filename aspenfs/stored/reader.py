@@ -18,8 +18,19 @@ from aspenfs.vfs.tree import Attr
 NO_OWNER: Final = -1  # as chown(2) takes it
 
 
+class RepositoryAdvice(NamedTuple):
+    """What the copy of a repository lacks, and the shell commands that bring it back into a cluster."""
+
+    name: str
+    lacks: Sequence[str]
+    commands: Sequence[str]
+
+
 class Entry(NamedTuple):
-    """A file, directory, link or special file. `target` is that of a symbolic link."""
+    """A file, directory, link or special file. `target` is that of a symbolic link.
+
+    A repository has `advise`, which takes the path of its copy.
+    """
 
     name: bytes
     attr: Attr
@@ -27,6 +38,7 @@ class Entry(NamedTuple):
     extents: Callable[[], Iterable[Extent]] = tuple
     target: bytes = b""
     xattrs: Sequence[tuple[bytes, bytes]] = ()
+    advise: Callable[[str], RepositoryAdvice] | None = None
 
 
 def inline_extent(data: bytes) -> Extent:

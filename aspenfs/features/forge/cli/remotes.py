@@ -4,10 +4,11 @@ An import runs git as the caller, who can answer its prompts. A mirror is run by
 """
 
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 from urllib.parse import unquote
 
 import click
@@ -27,7 +28,9 @@ from aspenfs.features.forge.cli.forge import (
 from aspenfs.features.forge.cli.git import run_git
 from aspenfs.features.forge.cli.lfs import copy_objects
 from aspenfs.features.forge.cli.transport import clone_address
-from aspenfs.features.forge.core import remotes
+from aspenfs.features.forge.core import policy_file, remotes
+from aspenfs.features.forge.core.policy import RepositorySettings, change_settings
+from aspenfs.host import user_files
 
 
 @click.command(
@@ -35,11 +38,18 @@ from aspenfs.features.forge.core import remotes
     epilog="""\b
 Examples:
   aspen forge import https://example.org/lib.git team/lib
+  aspen forge import found/app.git team/app --policy found/app.git/policy.toml
   aspen forge import https://git.example.org/team/app --gitea --token-file FILE""",
 )
 @click.argument("source", metavar="PATH-OR-URL")
 @click.argument("name", required=False)
 @setting_options
+@click.option(
+    "--policy",
+    type=click.File("rb"),
+    metavar="FILE",
+    help="Give it this policy, as `aspen forge policy` prints it. Until then it has no readers.",
+)
 @click.option(
     "--gitea",
     "--forgejo",
@@ -78,6 +88,7 @@ def import_(
     existing: bool,
     prune: bool,
     as_json: bool,
+    policy: IO[bytes] | None = None,
     **given: Any,
 ) -> None:
     """Bring the branches, tags and notes of a repository or bundle in, as NAME or under its own name.
@@ -85,10 +96,12 @@ def import_(
     git fetches them as you, with your keys. If that fails, no repository is left, except with --gitea.
     git-lfs copies the content of Git LFS files. The command names what it leaves behind, such as other refs.
     """
+    options = given_options(**given)
+    if policy and (gitea or options.keys() & policy_file.FIELDS):
+        raise click.UsageError("--policy decides who may do what: leave out --reader, --writer and --gitea")
     if gitea:
         from aspenfs.features.forge.cli.gitea_import import command
 
-        options = given_options(**given)
         command.run(
             settings,
             source,
@@ -103,6 +116,9 @@ def import_(
         return
     if token_file or people or existing or prune:
         raise click.UsageError("--token-file, --user, --prune and --existing need --gitea")
+    rights = _read_policy(policy) if policy else {}
+    if rights:
+        options["readers"] = []  # the policy comes last, since its rules could refuse the imported refs
     if os.path.exists(source):
         source = os.path.abspath(source)
     public = escape_bytes(os.fsencode(remotes.without_credentials(source)))
@@ -112,9 +128,7 @@ def import_(
     with failures():
         theirs = remotes.read_listing(listed)
     last = public.rstrip("/").removesuffix("/.git").replace(":", "/").rsplit("/", 1)[-1]
-    name = ask(settings, "create", name=name or last.removesuffix(".bundle"), **given_options(**given))[
-        "name"
-    ]
+    name = ask(settings, "create", name=name or last.removesuffix(".bundle"), **options)["name"]
     assert name is not None
     try:
         path = path_of(settings, name)
@@ -126,10 +140,31 @@ def import_(
         with suppress(Failure):  # the first failure is the one to report
             ask_patiently(settings, "delete", name=name)
         raise
-    report = [f"not imported: {note}" for note in (*_left_behind(listed), *copy_objects(path, source))]
+    try:
+        notes = [*_left_behind(listed), *copy_objects(path, source)]
+    finally:
+        if rights:  # the repository stays after a failure of Git LFS
+            ask(settings, "set", name=name, **rights)
+    if not rights and _has_policy(source):
+        apply = shlex.join(["aspen", "forge", "policy", name, f"{source}/{policy_file.FILE_NAME}"])
+        notes.append(f"its readers and rules, without --policy; `{apply}` applies them")
+    report = [f"not imported: {note}" for note in notes]
     for text in report:
         click.echo(text, err=True)
     click.echo(to_json({"name": name, "path": path, "report": report}) if as_json else path)
+
+
+def _read_policy(file: IO[bytes]) -> dict[str, Any]:
+    """Returns the fields of a policy file. Raises Failure if a repository would refuse them."""
+    with failures():
+        fields = policy_file.parse(user_files.read_text(file, policy_file.FILE_BYTES_MAX))
+        change_settings(RepositorySettings(""), fields)
+    return fields
+
+
+def _has_policy(source: str) -> bool:
+    """Whether the source is a bare repository with a policy, as `aspen restore --path` writes it."""
+    return all(os.path.isfile(f"{source}/{name}") for name in ("HEAD", policy_file.FILE_NAME))
 
 
 def _left_behind(listed: bytes) -> Iterator[str]:

@@ -8,6 +8,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.forge.core.policy import GIT, ROLES, SETTINGS_BYTES_MAX, RepositorySettings
 
+FILE_NAME: Final = "policy.toml"  # in the copy of a repository from a backup
 FILE_BYTES_MAX: Final = 4 * SETTINGS_BYTES_MAX
 FIELDS: Final = (*ROLES, "rules")
 MEANINGS: Final = {

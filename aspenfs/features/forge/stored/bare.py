@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from aspenfs.chunks.core.extents import Extent, slice_extent
+from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core import rows as forge_rows
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import SUFFIX
@@ -15,6 +16,7 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.pijul.channels import PijulRepository
 from aspenfs.features.forge.pijul.records import read_change
 from aspenfs.features.forge.pijul.tree import file_name, log_line
+from aspenfs.features.forge.stored.advice import advise
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.state_machine.types import prefix_end
@@ -37,11 +39,17 @@ class BareRepositories:
         for name in sorted({path[len(below) :].partition("/")[0] for path in self._forge.names(folder)}):
             if self._forge.names(below + name, 1):
                 yield self._directory(name.encode(), partial(self._repositories, below + name))
-            # No policy guards a copy, so only its owner may read it.
-            elif self._forge.find(below + name).settings.kind == PIJUL:
-                yield self._directory(name.encode(), partial(self._pijul, below + name), 0o700)
             else:
-                yield self._directory((name + SUFFIX).encode(), partial(self._bare, below + name), 0o700)
+                yield self._repository(name, below + name)
+
+    def _repository(self, last_part: str, name: str) -> Entry:
+        repository = self._forge.find(name)
+        # No policy guards a copy, so only its owner may read it.
+        if repository.settings.kind == PIJUL:
+            entry = self._directory(last_part.encode(), partial(self._pijul, name), 0o700)
+        else:
+            entry = self._directory((last_part + SUFFIX).encode(), partial(self._bare, name), 0o700)
+        return entry._replace(advise=partial(advise, repository))
 
     def _bare(self, name: str) -> Iterator[Entry]:
         """Returns the entries of a bare repository (gitrepository-layout(5))."""
@@ -51,6 +59,7 @@ class BareRepositories:
         texts = {b"config": _GIT_CONFIG, b"description": description + b"\n", b"packed-refs": refs.packed}
         texts |= {ref: refs.known[ref] + b"\n" for ref in {b"HEAD", *refs.symbolic}}
         files: dict[bytes, list[Extent]] = {path: [inline_extent(text)] for path, text in texts.items()}
+        files |= _policy_file(repository)
         return self._nested({b"objects/": [], b"refs/": [], **files, **dict(_git_objects(repository))})
 
     def _pijul(self, name: str) -> Iterator[Entry]:
@@ -58,7 +67,7 @@ class BareRepositories:
         repository = self._forge.find(name)
         pijul = PijulRepository(repository)
         start = forge_rows.PIJUL_CHANGE + repository.id
-        files = {}
+        files = _policy_file(repository)
         for key, record in repository.store.range(start, prefix_end(start)):
             change = read_change(record.value)
             files[b"changes/" + file_name(key[len(start) :])] = _chunk_extents(change.digests, 0, change.size)
@@ -81,6 +90,11 @@ class BareRepositories:
                 yield Entry(name, self._attr(stat.S_IFREG | 0o644, size), extents=extents.copy)
         for name, inner in directories.items():
             yield self._directory(name, partial(self._nested, inner))
+
+
+def _policy_file(repository: Repository) -> dict[bytes, list[Extent]]:
+    text = policy_file.render(repository.settings)
+    return {policy_file.FILE_NAME.encode(): [inline_extent(text.encode())]}
 
 
 def _git_objects(repository: Repository) -> Iterator[tuple[bytes, list[Extent]]]:
