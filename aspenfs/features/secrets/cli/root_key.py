@@ -18,7 +18,7 @@ from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.features.secrets.cli.access import read_recipient, write_key_file
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.cli.secrets import read_shares
-from aspenfs.features.secrets.cli.shares import shares_in
+from aspenfs.features.secrets.cli.shares import KEEP_BACKUP_KEY, shares_in
 from aspenfs.host import user_files
 
 _FILE_BYTES_MAX: Final = 64 * 1024  # 255 shares take a quarter of it
@@ -98,6 +98,7 @@ def replace_root(
         f"The root key was replaced at {status['replaced_time']}. Openers: {_listed(status['openers'])}."
     )
     click.echo(f"Hand out the shares in {file}, and delete it. Keep the former shares for older backups.")
+    click.echo(KEEP_BACKUP_KEY)
     click.echo("On each host with unseal=FILE, `aspen status` says if that file needs a new key.")
     for name, cause in status.get("sealed_members", {}).items():
         click.echo(f"{name} needs an opener or the new shares: {cause}")

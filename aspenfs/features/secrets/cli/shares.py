@@ -5,6 +5,11 @@
 import re
 from typing import Final
 
+# Said with new shares, since the file with the former ones may hold that key too.
+KEEP_BACKUP_KEY: Final = (
+    "The backups' key is unchanged, and new backups need it too: keep its file, "
+    "such as that of `aspen setup`."
+)
 _LABELLED: Final = re.compile(r"[# ]*share \d+: (\S+)")
 _OTHER: Final = ("#", "check:", "root token:", "AGE-SECRET-KEY-")
 _LAST_WORD: Final = re.compile(r"(\S+)|.*\s([A-Za-z0-9+/=]{40,})")  # as in Vault's "Unseal Key 1: …"
