@@ -26,7 +26,8 @@ BEGUN: Final = "begun"  # the result in the record that precedes an act of root
 
 # A new method of these families is recorded, unless `_READING` has its verb.
 _ADMINISTRATION: Final = re.compile(
-    r"backup|kv\.(compact|erase|guard)|tracker\.policy|topic\.(configure|create|delete|redrive|seek).*"
+    r"backup(\.recipients)?"
+    r"|kv\.(compact|erase|guard)|tracker\.policy|topic\.(configure|create|delete|redrive|seek).*"
     r"|(account|ca|chunks|client|export|forge|hook|leader|member|mute|pruning|quota|snapshot|ticket|trash)\..+"
 )
 _READING: Final = re.compile(
@@ -39,6 +40,7 @@ _READING_WITHOUT: Final = {
     "expire_early": "on",
     "exempt": "path",
     "schedule": "schedule",
+    "recipients": "recipients",
 }
 _FOLDERS: Final = {"forge": "forge", "tracker": "forge", "topic": "topics", "export": "exports"}
 _ACCESS_CONTROL: Final = re.compile(
