@@ -259,10 +259,13 @@ def test_a_user_who_has_never_logged_in_gets_a_link_and_only_that_needs_the_feat
     run(main)
 
 
-def test_a_second_attempt_names_the_groups_that_a_refused_one_has_left():
+def test_a_second_attempt_names_the_groups_that_an_interrupted_one_has_left():
     async def main():
         office = await Office().start()
-        await refused(office.call("invite", "cy", groups=["ops", "web", "a:b"]), "printable")
+        alias = (await office("read", "sys/auth")).data["userpass/"]["accessor"] + ":cy"
+        cy = (await office("update", "identity/entity/edit", {"name": "cy", "aliases": [alias]})).data["id"]
+        for group in ("ops", "web"):
+            await office("update", "identity/group/edit", {"name": group, "add_ids": [cy]})
         made = await office.call("invite", "cy", groups=["Web"])
         assert made["notes"] == ["the identity cy existed already, and stays in @ops"]
 
