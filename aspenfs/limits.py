@@ -74,6 +74,8 @@ WAL_SEGMENT_BYTES = 64 * MIB
 WAL_FRAME_BYTES_MAX = 4 * MIB
 AUDIT_FILE_BYTES = 16 * MIB  # one file of the audit trail, preallocated: some 50,000 accesses
 AUDIT_FILES_MAX = 64  # the oldest is condensed when a new one begins
+AUDIT_COPIES_BYTES = 2 * GIB  # all copies of other members' trails on one host, unless audit_copies= is set
+AUDIT_COPIES_BYTES_MIN = 64 * MIB  # holds the newest files of two members, and room for the next
 RESERVE_BYTES = 64 * MIB  # reserved for deletions on a full disk; holds most of a segment for compaction
 FREE_SHARE_MIN = 0.05  # of a disk that is not nearly full
 OVERLAY_BYTES_MAX = 64 * MIB  # accepted but not yet applied; beyond it writers wait for the disk

@@ -1,6 +1,7 @@
 """Declares a feature's mount options. `daemon/mount_options.py` parses them together with its own."""
 
 import os
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -11,6 +12,12 @@ def absolute_path(key: str, text: str) -> str:
     if not os.path.isabs(text):
         raise errors.InvalidArgument(f"option {key} is an absolute path; not {text!r}")
     return os.path.normpath(text)
+
+
+def size_bytes(text: str) -> int:
+    """Returns the bytes of a size such as 500M or 20G, or 0 for any other text."""
+    found = re.fullmatch(r"([0-9]{1,18})(?:([KMGT])(?:iB)?)?", text)
+    return int(found[1]) << 10 * " KMGT".index(found[2] or " ") if found else 0
 
 
 def address(key: str, text: str) -> str:

@@ -4,13 +4,15 @@ import os
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core.audit.acts import administering, by_process, is_administration
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials, clean
-from aspenfs.access.service.audit.trail import AuditTrail
+from aspenfs.access.service.audit.replica_files import replicas
+from aspenfs.access.service.audit.trail import AuditTrail, published_links
 from aspenfs.control.command import Call, Command, Handler
 from aspenfs.host import exact_json
 from aspenfs.host.local_user import MountView, Ownership
@@ -93,6 +95,17 @@ def audit_commands(trail: AuditTrail, **others: AuditTrail) -> Mapping[str, Comm
         return {"first": trail.head.first, "links": [[*link] for link in links], "condensed": condensed}
 
     return {"audit.heads": Command(heads)}
+
+
+def replica_commands(core: AccessCore) -> Mapping[str, Command]:
+    async def heads(call: Call) -> Mapping[str, Any]:
+        """Returns for each replica's folder, by its name, the last published [number, hash] of each trail."""
+        return {
+            folder.name: {trail: [*link] for trail, link in published_links(core.store, node).items()}
+            for node, folder in replicas(Path(core.audit.place)).items()
+        }
+
+    return {"audit.copy_heads": Command(heads)}
 
 
 def audited(core: AccessCore, commands: Mapping[str, Command]) -> Mapping[str, Command]:

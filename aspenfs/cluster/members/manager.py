@@ -103,7 +103,7 @@ class MemberManager:
         self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
         # Awaited on the leader with a node that is about to be removed, while it is still a member.
         # A forced removal skips them, since it must not wait for a host that may be stolen.
-        self.before_removal: list[Callable[[int], Awaitable[None]]] = []
+        self.before_removal: list[Callable[[int], Awaitable[Sequence[str] | None]]] = []  # give warnings
         self.removal_warnings: list[Callable[[int], list[str]]] = []  # say what ends with a member
         store.observe(self._observe, (PREFIX[:2],))
         consensus.configuration_changed.append(lambda _: self._tell())
@@ -296,7 +296,7 @@ class MemberManager:
         if self.role(node) != "none":
             if not force:
                 for prepare in self.before_removal:
-                    await prepare(node)
+                    warnings += await prepare(node) or ()
             await self._change(ChangeKind.REMOVE, node)
         await self._write(node, state="removed", promote=False)
         return warnings

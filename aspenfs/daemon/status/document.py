@@ -8,6 +8,7 @@ The control method `status` returns it as a map:
 - `conditions`: a list of {name, member, severity, since, cause, advice}, those of all members.
 - `problems`: those of that severity, as {cause, advice}. Empty or absent means healthy.
 - `warnings`: a list of the same form, of what needs attention on a healthy node too.
+- `notes`: lines for the first screen, which raise no condition.
 - `tasks`: a list of {name, last_success, failure}, the recurring tasks of this node. cluster/ omits it.
 - `mountpoint`: the client itself checks whether the mount answers. `pid` is for advice.
 - `members`, `upgrade` (what is to be upgraded) and `problems` appear on the first screen of `aspen status`.
@@ -44,7 +45,7 @@ _IDS: Final = ("node", "leader")  # node ids, which are not metrics
 
 
 class NodeStatus:
-    """The status of a node and its mount. Parts that are made later add themselves to the two lists."""
+    """The status of a node and its mount. Parts that are made later add themselves to its lists."""
 
     def __init__(
         self,
@@ -72,6 +73,7 @@ class NodeStatus:
         self._notifier = notifier
         self._filesystem = filesystem
         self.figures: list[Callable[[], Mapping[str, float]]] = []
+        self.notes: list[Callable[[], Sequence[str]]] = []
         self.series: list[Callable[[], Mapping[str, float]]] = []  # metrics that only Prometheus gets
 
     def document(self, *, with_paths: bool = False) -> Mapping[str, Any]:
@@ -122,6 +124,7 @@ class NodeStatus:
             "wsync": not options.nowsync,
             "health": {"ok": not problems, **(problems[0] if problems else {})},
             **listed,
+            "notes": [note for source in self.notes for note in source()],
             "state": state,
             **others.fields,
             "members": members,

@@ -249,11 +249,14 @@ class TrailHeads:
         """Returns the heads of this trail's condensed files."""
         return TrailHeads(self._store, f"{self._name}.condensed", self.is_kept)
 
-    def _key(self) -> bytes:
-        return HEADS + self._store.node_id.to_bytes(8, "big") + self._name.encode()
+    def _key(self, node: int | None = None) -> bytes:
+        return (
+            HEADS + (self._store.node_id if node is None else node).to_bytes(8, "big") + self._name.encode()
+        )
 
-    def read(self) -> TrailHead | None:
-        row = self._store.get(self._key())
+    def read(self, node: int | None = None) -> TrailHead | None:
+        """Returns the head that this node has stored, or that `node` has for its trail of the same name."""
+        row = self._store.get(self._key(node))
         if row is None:
             return None
         record, chain, first = msgpack.unpackb(row.value)

@@ -94,14 +94,14 @@ def condense_waiting(
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)  # the child of a crashed daemon may still be at work
         files = condensed_files(directory)
-        former_bytes = sum(map(_counted_bytes, files))
+        former_bytes = sum(map(counted_bytes, files))
         found = read_link(last_line(files[-1])) if files else None
         link = found if found is not None and found.record > known.record else known
         for source in numbered(directory, WAITING):
             target = directory / FOLDER / f"{source.stem}{CONDENSED}"
             if not target.exists():
                 content, link = _condense(source, link, origin_of(files[-1]) if files else None)
-                _write_whole(target, content)
+                write_whole(target, content)
                 files.append(target)
             os.fsync(folder)
             source.unlink(missing_ok=True)
@@ -161,7 +161,7 @@ def _fields(record: Record) -> str:
     return json.dumps(ordered, separators=(",", ":"))[1:-1]
 
 
-def _write_whole(target: Path, content: bytes) -> None:
+def write_whole(target: Path, content: bytes) -> None:
     unfinished = target.with_name("unfinished")
     try:
         with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
@@ -173,17 +173,17 @@ def _write_whole(target: Path, content: bytes) -> None:
         unfinished.unlink(missing_ok=True)
 
 
-def _counted_bytes(path: Path) -> int:
+def counted_bytes(path: Path) -> int:
     return max(path.stat().st_size, FILE_BYTES_MIN)
 
 
 def _trim(files: list[Path], bytes_max: int) -> int:
     """Deletes the oldest files beyond the bound, never the newest. Returns the oldest one's number, or 0."""
-    total = sum(map(_counted_bytes, files))
+    total = sum(map(counted_bytes, files))
     for path in files:
         if total <= bytes_max or path == files[-1]:
             return int(path.stem)
-        total -= _counted_bytes(path)
+        total -= counted_bytes(path)
         path.unlink()
     return 0
 

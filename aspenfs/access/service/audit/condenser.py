@@ -73,26 +73,27 @@ class Condenser:
     async def condense(self) -> None:
         """Condenses the waiting files, and tells the cluster. Raises OSError, or an error of the store."""
         if numbered(self._directory, WAITING):
-            self._head = await self._run_child(self.head.link if self.head else ChainLink())
+            known = self.head.link if self.head else ChainLink()
+            self._head = await condense_in_child(self._directory, known, self._bytes_max)
         if self._head is not None and self._heads.is_kept() and self._head != self._heads.read():
             await self._heads.write(self._head)
 
-    async def _run_child(self, known: ChainLink) -> TrailHead:
-        arguments = (
-            self._directory.absolute(),
-            known.record,
-            known.chain.hex(),
-            self._bytes_max,
-            FREE_BYTES_MIN,
-        )
-        options = python_child.prepare_bare(condensed.__name__, *arguments)
-        child = await trio.run_process(
-            options.pop("args"), capture_stdout=True, capture_stderr=True, check=False, **options
-        )
-        if child.returncode:
-            cause = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            raise OSError(
-                f"old records in {self._directory} cannot be condensed: {cause or 'its process was killed'}"
-            )
-        record, chain, first = child.stdout.decode().split()
-        return TrailHead(ChainLink(int(record), bytes.fromhex(chain)), int(first))
+
+async def condense_in_child(directory: Path, known: ChainLink, bytes_max: int) -> TrailHead:
+    """Runs `condensed.condense_waiting` in a child process. Raises OSError."""
+    arguments = (
+        directory.absolute(),  # noqa: ASYNC240 – it reads no file
+        known.record,
+        known.chain.hex(),
+        bytes_max,
+        FREE_BYTES_MIN,
+    )
+    options = python_child.prepare_bare(condensed.__name__, *arguments)
+    child = await trio.run_process(
+        options.pop("args"), capture_stdout=True, capture_stderr=True, check=False, **options
+    )
+    if child.returncode:
+        cause = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise OSError(f"old records in {directory} cannot be condensed: {cause or 'its process was killed'}")
+    record, chain, first = child.stdout.decode().split()
+    return TrailHead(ChainLink(int(record), bytes.fromhex(chain)), int(first))

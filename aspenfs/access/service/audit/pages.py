@@ -7,7 +7,8 @@ the first and the last line are read.
 
 import json
 import re
-from collections.abc import Hashable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import cache, partial
 from itertools import pairwise
 from pathlib import Path
@@ -94,18 +95,30 @@ def read_page(
     count: int,
     joins: bool = False,
     only_changes: bool = False,
+    accounts: Mapping[str, int] | None = None,
 ) -> dict[str, Any]:
-    """Returns the answer to one request (`search.py`). It blocks, and raises OSError."""
-    account = find_account(query.account)
-    uid = account.uid if account else int(query.account) if query.account.isdecimal() else None
+    """Returns the answer to one request (`search.py`). It blocks, and raises OSError.
+
+    For a replica, `accounts` has the uids of its source by name, since this host may number them otherwise.
+    """
+    if accounts is None:
+        account = find_account(query.account)
+        uid = account.uid if account else None
+        name_of: Callable[[int], str] = cache(user_name)
+    else:
+        uid = accounts.get(query.account)
+        name_of = defaultdict(str, {number: name for name, number in accounts.items()}).__getitem__
+    has_account = uid is not None
+    if query.account.isdecimal():
+        uid = int(query.account)
     try:
-        answer = _Page(query, uid, count, joins, only_changes).read(directory, before)
+        answer = _Page(query, uid, count, joins, only_changes, name_of).read(directory, before)
     except FileNotFoundError:  # a file has left the trail, or was condensed, since it was listed
-        answer = _Page(query, uid, count, joins, only_changes).read(directory, before)
-    return answer | {"has_account": account is not None}
+        answer = _Page(query, uid, count, joins, only_changes, name_of).read(directory, before)
+    return answer | {"has_account": has_account}
 
 
-def _files(directory: Path) -> list[Path]:
+def searched_files(directory: Path) -> list[Path]:
     """Returns all files, the newest first. They are listed in the order in which a file moves on."""
     found = [
         *numbered(directory, ".jsonl"),
@@ -121,7 +134,7 @@ def _time_in(line: bytes) -> str:
     return found[1].decode() if found else ""
 
 
-class _Extent(NamedTuple):
+class FileExtent(NamedTuple):
     """The times of a file's records, and the number of its last one. A damaged file has the defaults."""
 
     first: str = ""
@@ -129,7 +142,7 @@ class _Extent(NamedTuple):
     record: int | None = None
 
     @classmethod
-    def of(cls, file: Path) -> "_Extent":
+    def of(cls, file: Path) -> "FileExtent":
         if file.suffix == CONDENSED:
             origin = condensed.origin_of(file)
             return cls(origin.time, origin.until, origin.source_record) if origin else cls()
@@ -145,22 +158,28 @@ class _Page:
     """Collects at most `count` records. With `joins`, repeated reads are one record."""
 
     def __init__(
-        self, query: AuditQuery, uid: int | None, count: int, joins: bool, only_changes: bool
+        self,
+        query: AuditQuery,
+        uid: int | None,
+        count: int,
+        joins: bool,
+        only_changes: bool,
+        name_of: Callable[[int], str],
     ) -> None:
         self._query = query
         self._uid = uid
         self._count = count
         self._joins = joins
         self._only_changes = only_changes
-        self._user_name = cache(user_name)
+        self._user_name = name_of
         self._found = JoinedReads()
         self._found_bytes = 0
         # The found record that counts further lines with this `_sameness`, which then need no parsing.
         self._repeated: dict[Hashable, Record] = {}
 
     def read(self, directory: Path, before: int) -> dict[str, Any]:
-        files = _files(directory)
-        begins = _Extent.of(files[-1]).first if files else ""
+        files = searched_files(directory)
+        begins = FileExtent.of(files[-1]).first if files else ""
         gaps = [("", begins)] if files and int(files[-1].stem) > 1 else []
         read_bytes = 0
         goes_on = 0
@@ -168,9 +187,9 @@ class _Page:
             assert file is not None
             if int(file.stem) >= before:
                 continue
-            extent = _Extent.of(file)
+            extent = FileExtent.of(file)
             if newer and extent.record and extent.record + 1 < int(newer.stem):
-                gaps.append((extent.last, _Extent.of(newer).first))
+                gaps.append((extent.last, FileExtent.of(newer).first))
             if extent.last < self._query.since and file.suffix == CONDENSED:
                 break  # thousands of still older ones may follow
             if extent.last < self._query.since or extent.first >= self._query.until:

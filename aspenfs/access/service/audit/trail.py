@@ -23,7 +23,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import SECRETS
+from aspenfs.access.core.audit.acts import SECRETS, TRAILS
 from aspenfs.access.core.audit.chain import ChainLink, read_link
 from aspenfs.access.core.audit.records import OK, AuditRecord, HashedPath, TrailHead, TrailHeads
 from aspenfs.access.core.fields import show_time
@@ -33,6 +33,7 @@ from aspenfs.host.callers import CALLERS
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX, KIB
 from aspenfs.seams import Clock
+from aspenfs.state_machine.store import Store
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +58,16 @@ def files(directory: Path) -> list[Path]:
 def directory_of(top: Path, trail: str) -> Path:
     """Returns the directory of one of `TRAILS`, given that of the secrets."""
     return top if trail == SECRETS else top / trail
+
+
+def published_links(store: Store, node: int) -> dict[str, ChainLink]:
+    """Returns for each trail of a present or removed member the newest link that the cluster has."""
+    links = dict.fromkeys(TRAILS, ChainLink())
+    with suppress(errors.Corrupt, errors.Diverged):  # the files can be read without the state
+        for trail in TRAILS:
+            if head := TrailHeads(store, "" if trail == SECRETS else trail).read(node):
+                links[trail] = head.link
+    return links
 
 
 class AuditTrail:

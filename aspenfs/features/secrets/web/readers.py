@@ -106,7 +106,6 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
             first = one | {"name": result["known_as"].get(name, name), "count": 0}
             last.setdefault((name, one["result"] == OK), first)["count"] += one.get("count", 1)
     notes = [f"the records of {member} are missing: {cause}" for member, cause in result["missing"].items()]
-    notes += [f"the records of the former member {member} are missing" for member in result["removed"]]
     if len(records) >= _RECORDS:
         notes.append(
             f"each caller is listed, but the counts cover only a member's last {_RECORDS:,} different records"

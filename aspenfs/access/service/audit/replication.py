@@ -1,0 +1,201 @@
+"""Lets each unsealed voter copy the other members' audit trails, so that the records outlive their host.
+
+    audit.progress   nil               ->   map {heads: each trail's newest hash, copied: node ids}
+    audit.pull       [trail, Cursor]   ->   Piece
+    audit.last_pull  node id           ->   whether this member's replica of that node lacks nothing
+
+The holder pulls, so writing a record involves no other member. Releases up to 0.7.0 refuse these requests,
+and are not copied. The files are described in `replica_files.py`, and their bound in `replica_space.py`.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+from trio.to_thread import run_sync
+
+from aspenfs import errors
+from aspenfs.access.core.audit.acts import SECRETS, TRAILS
+from aspenfs.access.core.audit.chain import ChainLink
+from aspenfs.access.service.audit import replica_files, replica_space
+from aspenfs.access.service.audit.condenser import condense_in_child
+from aspenfs.access.service.audit.member_requests import MemberRequests
+from aspenfs.access.service.audit.replica_files import PIECE_BYTES, Cursor, Piece, replica_of
+from aspenfs.access.service.audit.trail import AuditTrail, directory_of
+from aspenfs.host import periodic
+from aspenfs.seams import PeerRequests
+
+log = logging.getLogger(__name__)
+
+PERIOD_S: Final = 10
+LAST_PULL_S: Final = 3.0  # for which a removal waits
+_PROGRESS: Final = "audit.progress"
+_PULL: Final = "audit.pull"
+_LAST_PULL: Final = "audit.last_pull"
+_PROGRESS_S: Final = 3.0
+_PULL_S: Final = 30.0  # a piece must also pass a slow link
+_PULLS_MAX: Final = 64  # of one trail in one round
+_ROUNDS_UNNOTED: Final = 2  # a new member is copied in one round, and the others see that in the next
+
+
+class TrailReplication:
+    """Copies the other members' trails, and serves this member's own `trails` to them.
+
+    `members` returns the names of all present members by node id, and `may_copy` whether this one is to pull.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        trails: Mapping[str, AuditTrail],
+        peers: PeerRequests | None,
+        members: Callable[[], Mapping[int, str]],
+        may_copy: Callable[[], bool],
+        bytes_max: int,
+    ) -> None:
+        self._node = node
+        self._trails = trails
+        self._top = Path(trails[SECRETS].place)
+        self._members = members
+        self._may_copy = may_copy
+        self._bytes_max = bytes_max
+        self._room_bytes = 0  # that may be stored before the next trim
+        # The heads that each member had before its last pull; no entry unless that pull has reached the end.
+        self._copied: dict[int, Mapping[str, bytes]] = {}
+        # For how many rounds no holder has had all records of a member, until one has.
+        self._uncopied_rounds: dict[int, int] = {}
+        self._uncopied_names: list[str] = []
+        self._failures: dict[int, str] = {}  # the last logged failure by member, until a pull succeeds
+        # By member. The pull before a removal can meet that of a round.
+        self._pulling: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+        handlers = {
+            _PROGRESS: self._answer_progress,
+            _PULL: self._answer_pull,
+            _LAST_PULL: self._answer_last_pull,
+        }
+        self._requests = MemberRequests(node, peers, handlers)
+
+    def notes(self) -> list[str]:
+        """Returns the line of `aspen status` that names the members whose trails are not copied."""
+        if not self._uncopied_names:
+            return []
+        return [
+            f"audit: no current copy of the trail of {', '.join(self._uncopied_names)}; that needs another "
+            "unsealed voter with room for audit_copies, and release 0.8.0 or later on both"
+        ]
+
+    def _reachable(self) -> set[int]:
+        return (self._members().keys() & self._requests.connected()) - {self._node}
+
+    # --- the source ---
+
+    async def _answer_progress(self, sender: Any, body: Any) -> Mapping[str, Any]:
+        heads = {name: trail.head.link.chain for name, trail in self._trails.items()}
+        return {"heads": heads, "copied": list(self._copied)}
+
+    async def _answer_pull(self, sender: Any, body: Any) -> list[Any]:
+        trail, cursor = body
+        if trail not in TRAILS:
+            raise errors.InvalidArgument(f"the trails are {', '.join(TRAILS)}")
+        try:
+            return [
+                *await run_sync(replica_files.read_piece, directory_of(self._top, trail), Cursor(*cursor))
+            ]
+        except OSError as error:
+            raise errors.Unavailable(f"its audit trail cannot be read: {error.strerror}") from None
+
+    # --- the holder ---
+
+    async def run(self) -> None:
+        async def attempt() -> None:
+            with suppress(errors.Corrupt, errors.Diverged):  # the status reports these
+                await self.copy_all()
+
+        await periodic.repeat(PERIOD_S, attempt)
+
+    async def copy_all(self) -> None:
+        """Runs one round: it frees space, pulls what is new, and finds the members that nobody copies."""
+        with suppress(OSError):  # a pull meets the same error, and logs it
+            await self._has_room()
+        others = self._reachable()
+        answers = await self._requests.ask_each(others, _PROGRESS, None, _PROGRESS_S)
+        if self._may_copy():
+            for node, answer in answers.items():
+                await self._copy_member(node, answer["heads"])
+        else:
+            self._copied.clear()
+        copied = set(self._copied).union(*(answer["copied"] for answer in answers.values()))
+        uncopied = {self._node, *others} - copied if others else ()
+        self._uncopied_rounds = {node: self._uncopied_rounds.get(node, 0) + 1 for node in uncopied}
+        late = {node for node, rounds in self._uncopied_rounds.items() if rounds > _ROUNDS_UNNOTED}
+        self._uncopied_names = sorted(name for node, name in self._members().items() if node in late)
+
+    async def _copy_member(self, node: int, heads: Mapping[str, bytes]) -> None:
+        replica = replica_of(self._top, node)
+        is_current = True
+        try:
+            known = self._copied.get(node, {}) if replica.exists() else {}
+            for trail in (one for one in TRAILS if heads[one] != known.get(one)):
+                is_current &= await self._pull(node, trail)
+                directory = directory_of(replica, trail)
+                if await run_sync(replica_files.retire_old_files, directory):
+                    await condense_in_child(directory, ChainLink(), self._bytes_max)
+            self._failures.pop(node, None)
+        except (OSError, errors.AspenError) as error:
+            is_current = False
+            if self._failures.get(node) != str(error):
+                log.info("audit: the trail of node %d is copied later: %s", node, error)
+            self._failures[node] = str(error)
+        if is_current:
+            self._copied[node] = heads
+        else:
+            self._copied.pop(node, None)
+
+    async def _pull(self, node: int, trail: str) -> bool:
+        """Returns whether it has reached the trail's end. Raises OSError, NoSpace or the source's error."""
+        replica = replica_of(self._top, node)
+        for _ in range(_PULLS_MAX):
+            async with self._pulling[node]:
+                if not await self._has_room():
+                    raise errors.NoSpace("this disk, or the size in the option audit_copies, has no room")
+                cursor = await run_sync(replica_files.resume, directory_of(replica, trail))
+                answer = await self._requests.ask(node, _PULL, [trail, [*cursor]], _PULL_S)
+                piece = Piece(*answer[: len(Piece._fields)])
+                self._room_bytes -= len(piece.lines)
+                await run_sync(replica_files.store_piece, replica, trail, cursor, piece)
+            if piece.is_last:
+                return True
+        return False
+
+    async def _has_room(self) -> bool:
+        """Trims the replicas if that is due, and returns whether another piece fits. Raises OSError."""
+        if min(self._room_bytes, replica_space.spare_bytes(self._top)) < PIECE_BYTES:
+            reachable = self._reachable()
+            self._room_bytes = await run_sync(replica_space.make_room, self._top, self._bytes_max, reachable)
+            self._copied = {node: {} for node in self._copied}  # an idle member's files may be gone too
+        return self._room_bytes >= PIECE_BYTES
+
+    # --- removals ---
+
+    async def before_removal(self, node: int) -> list[str]:
+        """Has all holders pull a member once more, for LAST_PULL_S at most. Returns the user's warnings."""
+        name = self._members().get(node)
+        if node != self._node and node not in self._reachable():
+            return []  # a search reports where its copies end
+        holders = {self._node, *self._reachable()} - {node}
+        answers = await self._requests.ask_each(holders, _LAST_PULL, node, LAST_PULL_S)
+        if any(answers.values()):
+            return []
+        return [f"no other member has all audit records of {name}: keep audit/ of its state directory"]
+
+    async def _answer_last_pull(self, sender: Any, node: Any) -> bool:
+        replica = replica_of(self._top, node)
+        with trio.move_on_after(LAST_PULL_S), suppress(OSError):
+            if self._may_copy() and all([await self._pull(node, trail) for trail in TRAILS]):
+                await run_sync(replica_files.mark_final, replica)
+                return await run_sync(replica_files.is_unbroken, replica)
+        return False

@@ -1,0 +1,71 @@
+"""The audit records of a member outlive its disk and its removal."""
+
+import json
+import shutil
+from collections import Counter
+from contextlib import closing
+
+from tests.support.control.calling import REFUSED, Aspen
+from tests.support.mount import releases
+from tests.support.mount.clients import open_secrets
+from tests.support.mount.clusters import Cluster
+
+SMALL_LOG = True
+
+
+def share(cluster):
+    open_secrets(cluster)
+    cluster[1].aspen("secrets", "put", "secret/db", "value=x")
+    cluster[1].aspen("secrets", "allow", "nobody", "secret/db")
+
+
+def read(node):
+    node.catch_up()
+    node.sh("setpriv --reuid=nobody --regid=nogroup --clear-groups cat secrets/secret/db")
+
+
+def reads(node):
+    lines = node.aspen("audit", "search", "nobody", "-n", "0", "--json", check=False).splitlines()
+    return Counter(one["member"] for one in map(json.loads, lines) if one["version"])
+
+
+def copied(node):
+    return b"".join(one.read_bytes() for one in node.state.glob("audit/members/*/*.jsonl"))
+
+
+def test_reads_are_found_after_a_lost_disk_and_after_a_removal():
+    with Cluster(3) as cluster:
+        first, second, third = cluster
+        second.options = "audit_copies=off"
+        share(cluster.start())
+        assert "at least 64M" in first.refused("restart", "-o", "audit_copies=1M")
+        read(third)
+        cluster.wait_for(lambda: b'"command":"cat"' in copied(first))
+        third.kill()
+        shutil.rmtree(third.state / "audit")
+        assert reads(second) == {"n3": 1}
+        assert "n3 are from a copy" in Aspen(first.state)("audit search nobody", REFUSED)
+        cluster.wait_leader()
+        first.insist("member", "remove", "n3")
+        read(second)
+        first.insist("member", "remove", "n2")
+        assert reads(first) == {"n2 (removed)": 1, "n3 (removed)": 1}
+        [gap] = first.call("audit.search", name="nobody")["gaps"]
+        assert "n3 (removed)" in gap
+        assert not copied(second)
+        first.aspen("audit", "verify")
+
+
+def test_an_older_member_is_searched_and_is_named_as_not_copied():
+    with closing(releases.SEVENTH()) as release, Cluster(2) as cluster:
+        old, new = cluster
+        release.used_by(old)
+        share(cluster.start())
+        read(old)
+        read(new)
+        assert reads(old) == reads(new) == {"n1": 1, "n2": 1}
+        cluster.wait_for(lambda: new.status()["notes"])
+        assert "no current copy of the trail of n1, n2" in Aspen(new.state)("status")
+        new.insist("leader", "transfer", "n2")
+        assert "keep audit/" in Aspen(new.state)("member remove n1")
+        assert "only on its disk" in Aspen(new.state)("audit search nobody")
