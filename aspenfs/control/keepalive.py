@@ -32,6 +32,7 @@ SLOW_METHODS: Final = frozenset({
     "secrets.check", "secrets.leftovers",
     "snapshot.delete", "snapshot.diff", "snapshot.list", "snapshot.restore",
     "topic.delete", "topic.delete_group", "topic.groups", "topic.list", "topic.redrive", "topic.seek",
+    "topic.upload",
     "tracker.diff", "tracker.dismiss", "tracker.list", "tracker.merge", "tracker.open_patch",
     "tracker.open_thread", "tracker.reflog", "tracker.review", "tracker.rollback", "tracker.show",
     "tracker.threads", "tracker.waiting",

@@ -14,6 +14,7 @@ from aspenfs.chunks.objects.service import ObjectService
 from aspenfs.chunks.replication.group_sync import GroupSync
 from aspenfs.chunks.replication.healing import ChunkHealer
 from aspenfs.chunks.replication.replicator import ChunkReplicator
+from aspenfs.cluster.members.peer_service import DeferredPeers
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.chunk_scrubber import ChunkScrubber
@@ -22,7 +23,7 @@ from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.status.cluster import ChunkFacts
 from aspenfs.host.disk import RealDisk, is_nearly_full
 from aspenfs.host.system import SystemEntropy
-from aspenfs.seams import Clock, PeerRequests
+from aspenfs.seams import Clock
 from aspenfs.vfs.tree import Usage
 
 
@@ -36,7 +37,7 @@ class ChunkParts:
         disk: RealDisk,
         chunk_store: ChunkStore,
         store: NodeStore,
-        peers: PeerRequests,
+        peers: DeferredPeers,
         clock: Clock,
     ) -> None:
         self._path = path
@@ -66,6 +67,7 @@ class ChunkParts:
             leads=lambda: consensus.leading,
             refusal=lambda: store.space.refusal,
             free_bytes=lambda: 0 if store.space.is_log_full else disk.free_bytes(),
+            delivered_bytes=peers.delivered_bytes,
         )
         store.await_before_proposals(replicator.before_propose)
         store.observe(replicator.observe, (CHUNK_PREFIX[:2],))

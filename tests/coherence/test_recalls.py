@@ -1,6 +1,6 @@
 """Recalls under contention, and from a holder that hangs, dies, is cut off or has a full disk."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -118,6 +118,30 @@ def test_a_slow_holder_that_answers_is_not_forced() -> None:
         assert a.holds(d)
 
     run(test)
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_writer_and_reader_wait_for_as_long_as_chunks_are_on_their_way(stops: bool) -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        until = trio.current_time() + 50
+
+        async def prepare(operations: object) -> None:
+            await trio.sleep_until(until)
+            if stops:
+                raise errors.NoQuorum
+
+        async def sync() -> None:
+            with pytest.raises(errors.NoQuorum) if stops else nullcontext():
+                await a.store.ahead.wait()
+            assert until <= trio.current_time() < until + 2
+
+        a.store.link.prepare = prepare
+        await a.create(d, b"f", bytes(100_000))
+        await together(sync, partial(b.create, d, b"g"))
+        assert b.delegations.recalls.revocations == stops
+
+    run(test, seconds=600)
 
 
 def test_a_broken_link_to_the_holder_loses_nothing() -> None:

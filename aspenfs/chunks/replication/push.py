@@ -5,19 +5,25 @@ it is proposed; `ensure` waits for the rest. Each peer has its own queue, so a s
 delays nothing while a majority exists without it. Such a peer fetches the chunks it missed by itself
 (`repair.py`).
 
+Timeouts count from a link's last progress (`progress.py`), so a slow link makes a wait long. The wait can
+then outlast the pins of its first chunks, so their holders are asked again, which renews the pins.
+
 All methods run in the loop's thread. Code between two awaits is atomic.
 """
 
 import logging
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Final, Literal
+from functools import partial
+from typing import Any, Final, Literal
 
 import trio
 
 from aspenfs import errors
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication import wire
+from aspenfs.chunks.replication.progress import LinkProgress
 from aspenfs.chunks.replication.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, PutResult
 from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.limits import (
@@ -39,8 +45,9 @@ REQUEST_TIMEOUT_S: Final = 10.0
 RENEW_S: Final = 0.25  # interval for rechecking reconnected peers and the set of voters
 PAUSE_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0)  # after a failure, before the next try
 FULL_NS: Final = 2 * 10**9  # a peer without room is sent nothing for so long
+FRESH_NS: Final = CHUNK_PIN_S * 10**9 // 4  # after this time, the holders of a chunk are asked again
 # A peer's confirmation is trusted for this long. Its pin, which began later, then outlasts the proposal.
-FRESH_NS: Final = CHUNK_PIN_S * 10**9 // 4
+TRUSTED_NS: Final = CHUNK_PIN_S * 10**9 // 3
 SPREAD_S: Final = 0.1  # copies that no writer waits for are batched this long, to share a sync
 
 Recipients = Literal["all", "majority", "none"]
@@ -65,6 +72,7 @@ class _Chunk:
         "failure",
         "full",
         "holders",
+        "is_repeated",
         "queued",
         "settled",
         "size",
@@ -83,10 +91,21 @@ class _Chunk:
         self.settled = trio.Event()  # a majority has it, or `failure` says why none will
         self.failure: errors.AspenError | None = None
         self.dropped = False  # nobody wants it any more
+        self.is_repeated = False  # a majority has confirmed it before, too long ago
 
 
 class _Peer:
-    __slots__ = ("failures", "full_until_ns", "in_flight", "node", "paused", "queue", "starting", "took_ns")
+    __slots__ = (
+        "failures",
+        "full_until_ns",
+        "in_flight",
+        "node",
+        "paused",
+        "progress",
+        "queue",
+        "starting",
+        "took_ns",
+    )
 
     def __init__(self, node: NodeId) -> None:
         self.node = node
@@ -95,6 +114,7 @@ class _Peer:
         self.full_until_ns = 0  # it reported a full disk, and gets no requests until then
         self.took_ns = 0  # the duration of its last request
         self.starting = self.paused = False
+        self.progress = LinkProgress(REQUEST_TIMEOUT_S)
 
 
 class ChunkPusher:
@@ -108,8 +128,15 @@ class ChunkPusher:
         node: NodeId,
         sync: Callable[[], Awaitable[None]],
         now_ns: Callable[[], int],
+        *,
+        pin: Callable[[bytes], object] = lambda digest: None,
+        delivered_bytes: Callable[[int], int] = lambda node: 0,
     ) -> None:
-        """`sync` waits until all chunks stored on this node so far are durable."""
+        """`sync` waits until all chunks stored on this node so far are durable, and `pin` pins one of them.
+        `delivered_bytes` returns how much a peer has received on the connection for chunks.
+        """
+        self._pin = pin
+        self._delivered_bytes = delivered_bytes
         self._chunk_store = chunk_store
         self._peers = peers
         self._configuration = configuration
@@ -167,36 +194,57 @@ class ChunkPusher:
     async def ensure(self, digests: Sequence[bytes]) -> None:
         """Waits until a majority of the voters has these chunks on disk and pinned.
 
-        Raises NoQuorum after a timeout, NoSpace if too many voters are full, or SyncFailed.
+        Raises NoQuorum after a timeout without progress, NoSpace if too many voters are full, or SyncFailed.
         """
-        waiting = []
-        for digest in digests:
-            chunk = self._fresh(digest)
-            if chunk is None:
-                chunk = self._begin(digest, self._length(digest), None)
-                self._offer(chunk, self._members(), ask=True)  # an old chunk may be on their disks too
-            if chunk.settled.is_set() and not has_majority(self._configuration(), chunk.holders):
-                chunk.settled = trio.Event()  # the set of voters has changed
-            if not chunk.settled.is_set():
-                waiting.append(chunk)
-        if waiting:
-            await self._wait(waiting)
+        began_ns = self._now()
+        chunks = [self._track(digest, self._chunks.get(digest)) for digest in digests]
+        # A chunk is dropped at once if the peers have just reported full disks. `_wait` raises that failure.
+        while waiting := [chunk for chunk in chunks if chunk.dropped or not chunk.settled.is_set()]:
+            await self._wait(waiting, began_ns)
+            if all(map(self._is_confirmed, chunks)):
+                return
+            chunks = [self._track(chunk.digest, chunk) for chunk in chunks]
 
     # --- waiting ---
 
-    async def _wait(self, chunks: list[_Chunk]) -> None:
+    def _track(self, digest: bytes, known: _Chunk | None) -> _Chunk:
+        """Returns the state to wait on: `known` if it is under way or fresh, otherwise a new one."""
+        is_repeated = False
+        if known is not None and not known.dropped:
+            if known.settled.is_set() and not has_majority(self._configuration(), known.holders):
+                known.settled = trio.Event()  # the set of voters has changed
+            is_under_way = bool(known.queued or known.users) and not known.settled.is_set()
+            if is_under_way or self._now() - known.began_ns <= FRESH_NS:
+                return known
+            is_repeated = known.settled.is_set()
+            self._release(known)
+            self._pin(digest)
+        chunk = self._begin(digest, self._length(digest), None)
+        chunk.is_repeated = is_repeated
+        self._offer(chunk, self._members(), ask=True)  # an old chunk may be on their disks too
+        return chunk
+
+    def _is_confirmed(self, chunk: _Chunk) -> bool:
+        is_recent = self._now() - chunk.began_ns <= TRUSTED_NS
+        return is_recent and has_majority(self._configuration(), chunk.holders)
+
+    async def _wait(self, chunks: list[_Chunk], began_ns: int) -> None:
+        """Waits until these chunks are settled, or until it is time to renew pins. Raises like `ensure`."""
         self._keep_here(chunks)
         late_at = trio.current_time() + RENEW_S
+        has_given_up = True
         for chunk in chunks:
             chunk.users += 1
         try:
-            with trio.move_on_after(ENSURE_TIMEOUT_S) as scope:
+            with trio.move_on_after(FRESH_NS / 1e9):
                 for chunk in chunks:
                     while not chunk.settled.is_set():
                         # A push to a bare majority widens when a recipient has refused, or is late.
                         if trio.current_time() >= late_at:
                             late_at = trio.current_time() + RENEW_S
                             for late in [each for each in chunks if not each.settled.is_set()]:
+                                if self._has_stalled(late, began_ns):
+                                    raise self._no_quorum(chunks)
                                 self._renew(late)
                         elif not has_majority(self._configuration(), chunk.holders | chunk.queued):
                             self._renew(chunk)
@@ -205,13 +253,22 @@ class ChunkPusher:
                             await chunk.settled.wait()
                     if chunk.failure is not None:
                         raise chunk.failure.with_traceback(None)
-            if scope.cancelled_caught:
-                raise self._no_quorum(chunks)
+            has_given_up = False
         finally:
             for chunk in chunks:
                 chunk.users -= 1
-                if not chunk.users and not chunk.settled.is_set():
+                if has_given_up and not chunk.users and not chunk.settled.is_set():
                     self._drop(chunk)
+
+    def _has_stalled(self, chunk: _Chunk, began_ns: int) -> bool:
+        """Whether a wait that began at `began_ns` is overdue, and the links that work make no majority."""
+        waited_s = (self._now() - max(began_ns, chunk.began_ns)) / 1e9
+        if waited_s < ENSURE_TIMEOUT_S:
+            return False
+        if chunk.data is None and not self._chunk_store.has(chunk.digest):
+            return True  # whatever the links carry, it is not this chunk
+        working = {node for node, peer in self._queues.items() if peer.progress.is_moving(waited_s)}
+        return not has_majority(self._configuration(), chunk.holders | working - chunk.full)
 
     def _no_quorum(self, chunks: list[_Chunk]) -> errors.NoQuorum:
         late = [chunk for chunk in chunks if not chunk.settled.is_set()]
@@ -354,7 +411,10 @@ class ChunkPusher:
         queue = peer.queue
         while len(queue) >= CHUNK_PUSH_QUEUE_MAX and queue[0][0].settled.is_set():
             queue.popleft()[0].queued.discard(node)
-        queue.append((chunk, ask))
+        if ask:
+            queue.appendleft((chunk, ask))  # a pin could expire behind the data for a slow link
+        else:
+            queue.append((chunk, ask))
         chunk.queued.add(node)
         self._pump(peer)
 
@@ -364,7 +424,9 @@ class ChunkPusher:
         """
         if self._nursery is None or peer.starting or peer.paused or not peer.queue:
             return
-        if peer.in_flight < CHUNK_PUSH_REQUESTS_MAX:
+        _, ask = peer.queue[0]
+        requests_max = CHUNK_PUSH_REQUESTS_MAX + 1 if ask else CHUNK_PUSH_REQUESTS_MAX
+        if peer.in_flight < requests_max:
             peer.starting = True  # what is queued before it starts goes with it
             self._nursery.start_soon(self._send, peer)
 
@@ -378,10 +440,10 @@ class ChunkPusher:
         began_ns = self._now()
         try:
             if ask:
-                answer = await self._peers.request(peer.node, wire.HAVE, body, timeout_s=REQUEST_TIMEOUT_S)
+                answer = await self._request(peer, wire.HAVE, body)
                 self._asked(peer, batch, wire.flags_of(answer, len(batch)))
             else:
-                answer = await self._peers.request(peer.node, wire.PUT, body, timeout_s=REQUEST_TIMEOUT_S)
+                answer = await self._request(peer, wire.PUT, body)
                 self._stored(peer, batch, wire.verdicts_of(answer, len(batch)))
         except errors.AspenError as error:
             self._failed(peer, batch, ask, error)
@@ -389,6 +451,14 @@ class ChunkPusher:
             peer.in_flight -= 1
         peer.took_ns = self._now() - began_ns
         self._pump(peer)
+
+    async def _request(self, peer: _Peer, kind: str, body: object) -> Any:
+        """Sends a request, which times out only if the link makes no progress. Raises an AspenError."""
+        if self._nursery is not None:
+            peer.progress.watch(self._nursery, partial(self._delivered_bytes, peer.node))
+        with peer.progress.time_limit():
+            return await self._peers.request(peer.node, kind, body, timeout_s=math.inf)
+        raise errors.PeerUnreachable(f"node {peer.node} did not answer {kind} in {REQUEST_TIMEOUT_S:g} s")
 
     def _take(self, peer: _Peer) -> tuple[bool, list[_Chunk], list[bytes] | list[tuple[bytes, bytes]]]:
         """Takes the chunks for one request from a peer's queue. Returns (HAVE rather than PUT,
@@ -402,10 +472,13 @@ class ChunkPusher:
         asked = queue[0][1] if queue else False
         while queue and len(batch) < CHUNK_ASK_MAX:
             chunk, ask = queue[0]
-            wanted = not chunk.dropped and node not in chunk.holders and not (ask and chunk.settled.is_set())
+            is_superfluous = chunk.settled.is_set() and (ask or chunk.is_repeated)
+            wanted = not chunk.dropped and node not in chunk.holders and not is_superfluous
             if wanted:
                 if batch and (ask != asked or size + chunk.size + CHUNK_OVERHEAD > BATCH_BYTES_MAX):
                     break
+                if not ask and peer.in_flight >= CHUNK_PUSH_REQUESTS_MAX:
+                    break  # the last request is reserved for asking
                 asked = ask
                 if not ask:
                     data = chunk.data or self._read(chunk.digest)
@@ -445,12 +518,14 @@ class ChunkPusher:
             if verdict == PutResult.STORED:
                 self.pushed_bytes += chunk.size
                 self.pushed_chunks += 1
+                peer.progress.note_stored()
                 self._add_holder(chunk, peer.node)
             elif verdict == PutResult.FULL:
                 peer.full_until_ns = self._now() + FULL_NS
                 chunk.full.add(peer.node)
                 self._settle(chunk, self._configuration())
             else:
+                peer.progress.note_failure()
                 logger.error("node=%d chunk=%s was damaged on its way", peer.node, chunk.digest.hex())
         if busy:
             self._failed(peer, busy, False, errors.Overloaded("it spares as much as it can"))
@@ -462,6 +537,7 @@ class ChunkPusher:
 
         The peer's own repair fetches the other chunks.
         """
+        peer.progress.note_failure()
         for chunk in reversed(batch):
             if chunk.dropped or chunk.settled.is_set():
                 chunk.queued.discard(peer.node)

@@ -103,6 +103,9 @@ class DeferredPeers:
     def connected(self) -> Set[Any]:
         return self._network.connected() if self._network is not None else frozenset()
 
+    def delivered_bytes(self, peer: int) -> int:
+        return self._network.delivered_bytes(peer) if self._network is not None else 0
+
     def reached_at(self) -> Mapping[int, str]:
         return self._network.reached_at() if self._network is not None else {}
 

@@ -59,7 +59,7 @@ from aspenfs.state_machine import levels
 log = logging.getLogger(__name__)
 
 BULK_KINDS = ("blob.", "snapshot.")  # requests whose answers are long
-_SHORT_KINDS = ("blob.lacks",)  # except this one, which on a slow link would time out behind the chunks
+_SHORT_KINDS = ("blob.lacks", "blob.have")  # except these, which on a slow link would wait behind the chunks
 
 _LINK_WAIT_S = 10.0  # for the second link to a peer, which may die before that connects
 _SAME_MAX = 4  # connections of one peer and kind
@@ -332,6 +332,11 @@ class PeerNetwork:
         """Returns the round-trip time of the last ping to `peer`, or 0 if unknown."""
         link = self._links.get((peer, LinkKind.MESSAGES))
         return link.channel.round_trip_ns if link is not None and link.channel is not None else 0
+
+    def delivered_bytes(self, peer: int) -> int:
+        """Returns how many bytes `peer` has received on the current connection for bulk requests."""
+        link = self._links.get((peer, LinkKind.BULK))
+        return link.channel.stream.delivered_bytes() if link is not None and link.channel is not None else 0
 
     def _not_connected(self, peer: int) -> PeerUnreachable:
         found = self._errors.get(peer)

@@ -14,8 +14,11 @@ the one sender is about to write it.
 
 import contextlib
 import errno
+import fcntl
 import socket
 import ssl
+import sys
+import termios
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
@@ -67,6 +70,7 @@ class TlsStream:
         self.flushing = False  # a record may have been sent in part; for ever, if a sender was cancelled
         self._left = b""  # of what `send_now` began to send
         self.bytes_sent = self.bytes_received = 0  # encrypted
+        self._taken_bytes = 0  # by the socket
         self._now = trio.lowlevel.current_clock().current_time
         self.received_at = self._now()  # when bytes last came in
 
@@ -153,6 +157,7 @@ class TlsStream:
             sent = 0
         except OSError as error:
             raise Broken(_cause(error)) from None
+        self._taken_bytes += sent
         self._left = encrypted[sent:]
         self.flushing = bool(self._left)
         return not self._left
@@ -167,12 +172,24 @@ class TlsStream:
         self.flushing = True
         while view:
             try:
-                view = view[self.socket.send(view) :]
+                sent = self.socket.send(view)
+                self._taken_bytes += sent
+                view = view[sent:]
             except BlockingIOError:
                 await self._wait(trio.lowlevel.wait_writable)
             except OSError as error:
                 raise Broken(_cause(error)) from None
         self.flushing = False
+
+    def delivered_bytes(self) -> int:
+        """Returns how many bytes the other host has acknowledged (tcp(7), SIOCOUTQ), or 0 once closed."""
+        if self._closed:
+            return 0
+        try:
+            queued = fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4))
+        except OSError:  # a sandbox may lack this request
+            return self._taken_bytes
+        return self._taken_bytes - int.from_bytes(queued, sys.byteorder)
 
     def _send_alert(self) -> None:
         """Sends OpenSSL's pending alert, if the socket takes it without waiting."""

@@ -54,6 +54,7 @@ async def test_chunks_of_all_sizes_are_pushed_and_fetched_over_tls(tmp_path: Pat
             for piece in pieces:  # on a majority, not of all the same one
                 assert sum(on_disk(host.chunk_store, piece) for host in hosts) >= 2
             await until(lambda: all(map(second.has, pieces)) and all(map(third.has, pieces)), what="pushed")
+            await until(lambda: nodes[0].network.delivered_bytes(2) > sum(sizes), what="acknowledged")
             third.chunk_store.delete(digests)
             assert await third.replicator.fetch(digests[0], digests[1:]) == pieces[0]
             await until(lambda: all(map(third.has, pieces)), what="fetched ahead")

@@ -3,6 +3,7 @@
 The log is one list that all nodes apply in its order; which of them lag is up to the test. Time is trio's.
 """
 
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence, Set
 from contextlib import asynccontextmanager
 from typing import Any
@@ -55,6 +56,17 @@ class Network:
         self.refusals: list[tuple[int, str, errors.AspenError]] = []  # the next answers of a node, by kind
         self.requests: list[tuple[int, int, str, int]] = []  # from, to, kind, chunks
         self.times: list[float] = []  # of these
+        self.bytes_per_s: dict[int, int] = {}  # of the chunks that are pushed to a node; 0 stops them
+        self.delivered: Counter[int] = Counter()
+        self._lines: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+
+    async def carry(self, to: int, size: int) -> None:
+        async with self._lines[to]:
+            while size > 0:
+                await trio.sleep(1)
+                step = min(size, self.bytes_per_s[to])
+                self.delivered[to] += step
+                size -= step
 
     def asked(self, to: int, kind: str) -> int:
         """Chunks that a node was asked about, or sent."""
@@ -86,6 +98,8 @@ class Port:
         with trio.move_on_after(timeout_s):
             await trio.lowlevel.checkpoint()
             self._check(to)
+            if to in network.bytes_per_s and kind == "blob.put":
+                await network.carry(to, len(packed))
             if to in network.hung:
                 await trio.sleep_forever()
             if to in network.delay_s:
@@ -190,6 +204,7 @@ class Node:
             leads=lambda: self.leads,
             refusal=lambda: errors.NoSpace("full") if self.full else None,
             free_bytes=lambda: self.free_bytes,
+            delivered_bytes=self.cluster.network.delivered.__getitem__,
         )
         self.store.before_propose = self.replicator.before_propose
         self.volume = Volume(

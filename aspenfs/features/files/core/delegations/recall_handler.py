@@ -14,7 +14,7 @@ from aspenfs import errors, limits
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import OwnGrants
 from aspenfs.features.files.core.delegations.policy import DelegationPolicy
-from aspenfs.features.files.core.delegations.recalls import COMMIT, LEAVE, RECALL
+from aspenfs.features.files.core.delegations.recalls import COMMIT, LEAVE, RECALL, SENDING
 from aspenfs.features.files.core.ports import VolumePort
 from aspenfs.file_locks.ports import BUSY, DONE, FAILED, LIST_LOCKS, RECALL_LOCKS
 from aspenfs.seams import PeerRequests
@@ -61,6 +61,7 @@ class RecallHandler:
         peers.handle(RECALL, self.answer_recall)
         peers.handle(COMMIT, self.answer_commit)
         peers.handle(LEAVE, self.answer_leave)
+        peers.handle(SENDING, self.answer_sending)
         self._peers = peers
 
     def serve_locks(self, locks: LocksPort) -> None:
@@ -128,6 +129,10 @@ class RecallHandler:
         self._own.close_all()
         await self._delegations.wait_committed()
         return DONE
+
+    async def answer_sending(self, sender: int, body: Any) -> int:
+        """Replies BUSY while the chunks of accepted changes are on their way, which postpones force."""
+        return BUSY if self._store.ahead.is_sending else DONE
 
     def _has(self, number: int) -> bool:
         grant = grants.read(self._store, number)

@@ -5,7 +5,7 @@ A node tries three things in turn:
 1. A request to the holder: to release the inodes or, for a read, to commit its changes to them.
 2. A flag in the grant. It reaches a holder that still follows the log, which then ends the grant.
 3. Force: it revokes the lease of the holder's writer row. That is safe at any moment, but loses the holder's
-   uncommitted changes.
+   uncommitted changes. So it waits while the holder sends their chunks over a slow link.
 
 A lock delegation is recalled by the first two steps, and never by force (`file_locks/manager.py`).
 
@@ -30,9 +30,11 @@ from aspenfs.state_machine.types import exists
 RECALL: Final = "delegation.recall"
 COMMIT: Final = "delegation.commit"
 LEAVE: Final = "delegation.leave"
+SENDING: Final = "delegation.sending"  # the answer is BUSY while chunks are on their way
 
 _POLL_MS: Final = 20
 _LEAVE_S: Final = 3.0
+_SENDING_S: Final = 5.0  # the answer shares a saturated link
 
 
 class Recalls:
@@ -54,7 +56,10 @@ class Recalls:
         if grant.holder == self._store.node_id or not self._volume.is_member(grant.holder):
             await grants.revoke(self._store, grant.lease)  # that writer epoch can commit nothing any more
             return
-        answer = await self.request(kind, grant, inodes)
+        answer = await self.send(grant.holder, kind, (grant.number, list(inodes)))
+        was_busy = answer == BUSY
+        if was_busy:
+            answer = await self.request(kind, grant, inodes)
         if answer == DONE:
             await self._store.barrier(inodes)
             return
@@ -65,8 +70,17 @@ class Recalls:
         if kind == COMMIT or answer == BUSY:
             wait_ms *= 2  # a mere read, or a holder that is alive, is less reason to lose work
         await self._store.txn([exists(grant_key(grant.number))], [grants.set_recalled(grant.number)])
-        if not await self._wait_ended(grant, wait_ms):
-            await self._force(grant)
+        while not await self._wait_ended(grant, wait_ms):
+            if not (was_busy and await self._is_sending(grant.holder)):
+                await self._force(grant)
+                return
+
+    async def _is_sending(self, holder: int) -> bool:
+        """Asks a holder whether only a slow link delays its commits. Releases up to 0.7.0 refuse that."""
+        if self._peers is not None:
+            with suppress(errors.AspenError):
+                return bool(await self._peers.request(holder, SENDING, None, timeout_s=_SENDING_S) == BUSY)
+        return False
 
     async def request(self, kind: str, grant: Grant, inodes: Sequence[int]) -> int:
         """Sends a request to a grant's holder, repeating it while the reply is BUSY. Returns the last reply,
