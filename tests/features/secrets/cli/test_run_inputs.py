@@ -149,3 +149,46 @@ def test_a_huge_file_is_refused_with_the_limit(tmp_path):
     (tmp_path / "huge").write_bytes(b"#" * (5 << 20))
     with pytest.raises(Failure, match="more than 4 MiB"):
         Inputs([Secret(f"{tmp_path}/huge", is_env_file=True)], []).first(waits=False)
+
+
+@pytest.mark.parametrize("option", ["", "--watch", "--env-file"])
+def test_an_env_file_in_a_watched_folder_is_reported_unless_it_is_followed(tmp_path, capsys, option):
+    (tmp_path / "my app/venv/.env").mkdir(parents=True)
+    file = tmp_path / "my app/.env"
+    file.write_text("A=1")
+    secrets = [Secret(str(file), is_env_file=True)] if option == "--env-file" else []
+    watched = [str(file)] if option == "--watch" else []
+    Inputs(secrets, [str(tmp_path), *watched]).first(waits=False)
+    advice = [line.partition(" add ")[2] for line in capsys.readouterr().err.splitlines()]
+    assert advice == ([] if option else [f"--watch '{file}'"])
+
+
+@pytest.fixture
+def current(tmp_path, monkeypatch):
+    """A link to the first of two equal releases, in which the test runs."""
+    for release in "one", "two":
+        (tmp_path / release / "app").mkdir(parents=True)
+        (tmp_path / release / "conf").touch()
+    (tmp_path / "current").symlink_to("one")
+    monkeypatch.chdir(tmp_path / "current/app")
+    return tmp_path / "current"
+
+
+@pytest.mark.parametrize("watched", ["{}", "{}/", "{}/conf", "../../current"])
+def test_the_working_directory_follows_a_link_and_its_removal_is_a_change(tmp_path, current, watched):
+    inputs = Inputs([], [watched.format(current)])
+    first = inputs.first(waits=False)
+    current.unlink()
+    current.symlink_to("two")
+    assert inputs.read(first).directory.real == f"{tmp_path}/two/app"
+    assert inputs.read(first).has_values_of(first)
+    (tmp_path / "one/app").rmdir()
+    assert not inputs.read(first).has_values_of(first)
+    (tmp_path / "two/app").rmdir()
+    with pytest.raises(FileNotFoundError):
+        inputs.read(first)
+
+
+def test_a_link_inside_a_watched_folder_cannot_move_the_program(tmp_path, current, capsys):
+    assert Inputs([], [str(tmp_path)]).first(waits=False).directory is None
+    assert "will always start in" in capsys.readouterr().err

@@ -32,7 +32,7 @@ _OF_HANGUPS: Final = (signal.SIGHUP, signal.SIGCONT)  # to a session's leader al
 
 
 class Reaction(NamedTuple):
-    """What a change does. With both a signal and `restarts`, only other variables cause a restart."""
+    """What a change does. With both a signal and `restarts`, changed files only cause the signal."""
 
     restarts: bool
     signal: signal.Signals | None
@@ -43,6 +43,14 @@ class Reaction(NamedTuple):
     def renews_variables(self) -> bool:
         """Whether changed variables reach the program. After SIGTERM, a service manager starts it anew."""
         return self.restarts or self.signal in (None, signal.SIGTERM)
+
+
+def _cause(former: InputState, state: InputState) -> str:
+    if state.variables != former.variables:
+        return "its variables have changed"
+    if not state.has_files_of(former):
+        return "its files have changed"
+    return "the commit or directory that it runs from is gone"
 
 
 class Program:
@@ -110,13 +118,15 @@ class Program:
 
     def _apply(self, state: InputState) -> None:
         former, self._state = self._state, state
-        what = "its files have" if state.variables == former.variables else "its variables have"
+        cause = _cause(former, state)
         number = self._reaction.signal
-        if number is None or (self._reaction.restarts and state.variables != former.variables):
-            say(f"restarting the program, because {what} changed")
+        if number is None or (self._reaction.restarts and state.needs_restart_after(former)):
+            say(f"restarting the program, because {cause}")
             self._restart()
         else:
-            say(f"sending {number.name} to the program, because {what} changed")
+            say(f"sending {number.name} to the program, because {cause}")
+            if state.directory != former.directory and number != signal.SIGTERM:
+                say("a signal cannot change the working directory: unless the program does, drop --signal")
             if state.variables != former.variables and not self._reaction.renews_variables:
                 say("the program keeps its old variables, since a signal cannot change them: add --restart")
             self._pass_on(number)
@@ -130,7 +140,9 @@ class Program:
             if callable(signal.getsignal(signal.SIGINT)):
                 signal.signal(signal.SIGINT, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_SETMASK, self._callers_mask)
-            process.execute(self._command, self._state.variables)
+            if self._state.directory:
+                self._state.directory.enter()
+            process.execute(self._command, self._state.environment())
 
         self._child = process.fork(run)
         self._child_code = self._code = None

@@ -25,6 +25,7 @@ class Secret(NamedTuple):
     variable: str = ""
     fetch: Callable[[str], Reading] | None = None  # reads `path`, if that is no file
     is_env_file: bool = False
+    typed: str = ""  # the path of a .env file as it was given, unless it names a secret
 
 
 class InputVariables(NamedTuple):

@@ -39,7 +39,7 @@ class Precautions(NamedTuple):
 def run_check(command: str, state: InputState) -> None:
     """Runs a shell's command with the variables, and its output on stderr. Raises Failure if it fails."""
     parent = os.getpid()
-    variables = environment(state.variables)
+    variables = environment(state.environment())
     variables.pop(b"NOTIFY_SOCKET", None)
 
     def prepare() -> None:
@@ -49,6 +49,7 @@ def run_check(command: str, state: InputState) -> None:
     former = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, the exit code would be lost
     with subprocess.Popen(
         ["/bin/sh", "-c", command],
+        cwd=state.directory.to_enter() if state.directory else None,
         env=variables,
         stdin=subprocess.DEVNULL,
         stdout=2,
