@@ -464,7 +464,9 @@ class MemberManager:
         # The leader's release cannot force a change, but mostly has no reason to refuse it.
         try:
             return await self._request(leader, [act, node])
-        except errors.Busy as error:
+        except (errors.Busy, errors.PeerUnreachable) as error:
+            if not self._is_reachable(leader) or node == self._consensus.node_id:
+                raise  # it may be no refusal: a node that removes itself loses its connections
             raise errors.Busy(
                 f"{error}, and the release of the leader {self._name(leader)} has no --force: "
                 "run `aspen leader transfer NAME` with an upgraded voter, and try again"

@@ -42,7 +42,7 @@ def test_a_stolen_host_is_shut_out_and_each_backup_needs_the_shares_of_its_time(
     former = start(own_cluster, [tmp_path / name for name in ("kept", "dropped", "lost")])
     first.aspen("backup", str(tmp_path / "older"))
     assert lost.sh("cat secrets/secret/before") == "1"
-    first.insist("member", "remove", "n3")
+    first.insist("member", "remove", "n3", "--force")
     own_cluster.wait_for(lambda: not is_open(lost))
     assert "Required key not available" in lost.sh("cat secrets/secret/before 2>&1 || true")
     lost.kill()

@@ -50,9 +50,9 @@ def replace_root(
     Former shares, openers and disks open nothing that is sealed afterwards. Older backups still need the
     former shares. Batch tokens, the sessions of browsers and unused tickets of `aspen setup` are revoked.
 
-    First run `aspen member remove` for a lost host, and `aspen ca rotate`: every unsealed member gets the new
-    key. The current shares are read as `aspen secrets unseal` reads them. After any failure, keep FILE and
-    run the same command again, on any unsealed member.
+    First run `aspen member remove --force` for a lost host, and `aspen ca rotate`: every unsealed member gets
+    the new key. The current shares are read as `aspen secrets unseal` reads them. After any failure, keep
+    FILE and run the same command again, on any unsealed member.
     """
     if user_files.output_descriptor(str(file)) is not None or (os.path.exists(file) and not file.is_file()):
         raise click.UsageError("FILE must be a regular file, not a stream: the shares are read back from it")
