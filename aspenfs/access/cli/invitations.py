@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from aspenfs.access.cli import administrators
+from aspenfs.access.cli import administrators, sign_out
 from aspenfs.access.cli.people import login_line
 from aspenfs.access.cli.requests import follow, login_in_use
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
@@ -20,10 +20,12 @@ from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_j
 Examples:
   aspen account invite ann --group developers
   aspen account invite ann --reset        she has forgotten her password, or her link has expired
+  aspen account invite ann --reset --sign-out     she has lost a device
   aspen account invite ann --withdraw
 
 \b
 With --json: {{"name", "link", "expires_ns"}}, or for --withdraw {{"name", "withdrawn"}}.
+--sign-out adds "sign_out", as `aspen identity sign-out` prints it.
 
 {EXIT_CODES_HELP}"""
 )
@@ -32,6 +34,12 @@ With --json: {{"name", "link", "expires_ns"}}, or for --withdraw {{"name", "with
 @click.option("--admin", is_flag=True, help="Make them an administrator, as `aspen account admin` does.")
 @click.option("--same-person", is_flag=True, help="Let them have the repository roles that NAME has already.")
 @click.option("--reset", is_flag=True, help="Make a link for an existing user, who may be METHOD:NAME.")
+@click.option(
+    "--sign-out",
+    "signs_out",
+    is_flag=True,
+    help="With --reset: end their password and logins now, with child tokens and leased certificates.",
+)
 @click.option("--withdraw", is_flag=True, help="Make the person's link invalid.")
 @click.option(
     "--ttl",
@@ -53,6 +61,7 @@ def invite(
     ttl_s: int | None,
     url: str | None,
     as_json: bool,
+    signs_out: bool = False,
 ) -> None:
     """Add a person, and print a link at which they choose their password. For administrators.
 
@@ -61,6 +70,8 @@ def invite(
     """
     if same_person and (reset or withdraw):
         raise click.UsageError("--same-person is only for a new person")
+    if signs_out and not reset:
+        raise click.UsageError("--sign-out needs --reset")
     if withdraw:
         if groups or admin or reset or ttl_s or url:
             raise click.UsageError("--withdraw takes no other option but --json")
@@ -71,29 +82,47 @@ def invite(
             "--reset changes no groups: use `aspen identity group` or `aspen account admin`"
         )
     pages = _pages_url(settings, url)
-    # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
-    login = "" if url or reset or as_json else login_line(settings, name)
     if reset:
-        made = _send(settings, "identity.invite-again", name=name, ttl=ttl_s)
-    else:
-        if admin:
-            administrators.create_group(settings)
-            groups = (*groups, ADMINISTRATORS)
-        made = _send(
-            settings, "identity.invite", name=name, groups=list(groups), ttl=ttl_s, same_person=same_person
-        )
+        _reset(settings, name, pages, ttl_s, signs_out=signs_out, as_json=as_json)
+        return
+    # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
+    login = "" if url or as_json else login_line(settings, name)
+    if admin:
+        administrators.create_group(settings)
+        groups = (*groups, ADMINISTRATORS)
+    made = _send(
+        settings, "identity.invite", name=name, groups=list(groups), ttl=ttl_s, same_person=same_person
+    )
     _print_link(made, pages + made["link"], as_json)
     has_address = pages in login
     if has_address:
         click.echo(f"Send this command too, which logs in with the new password:\n  {login}")
 
 
-def _print_link(made: Mapping[str, Any], link: str, as_json: bool) -> None:
+def _reset(
+    settings: GlobalOptions, name: str, pages: str, ttl_s: int | None, *, signs_out: bool, as_json: bool
+) -> None:
+    if not signs_out:
+        made = _send(settings, "identity.invite-again", name=name, ttl=ttl_s)
+        _print_link(made, pages + made["link"], as_json)
+        sign_out.note_logins_stay(name)
+        return
+    who = name if ":" in name else f"userpass:{name}"
+    sign_out.preview(settings, who)
+    made = _send(settings, "identity.invite-again", name=name, ttl=ttl_s, end_password=True)
+    result = sign_out.end_logins(settings, who)
+    _print_link(made, pages + made["link"], as_json, sign_out=result)
+    if not as_json:
+        click.echo(f"ended: the password of {who}")
+        sign_out.print_result(who, result)
+
+
+def _print_link(made: Mapping[str, Any], link: str, as_json: bool, **more: Any) -> None:
     name = made["name"]
     for note in made["notes"]:
         click.echo(f"aspen: {note}", err=True)
     if as_json:
-        print_json({"name": name, "link": link, "expires_ns": made["expires_ns"]})
+        print_json({"name": name, "link": link, "expires_ns": made["expires_ns"], **more})
         return
     if "groups" in made:
         click.echo(f"{name} is added to {', '.join(made['groups'])}.")

@@ -4,7 +4,7 @@ identity.invite
     params  name; groups; ttl; same_person, which accepts the roles that the name has already
     result  {name, id, groups, link, expires_ns, notes}. `link` follows the URL of any member's pages
 identity.invite-again
-    params  name, which is USER or METHOD:USER; ttl
+    params  name, which is USER or METHOD:USER; ttl; end_password
     result  the same without groups
 identity.withdraw
     params  name, as for invite-again
@@ -118,10 +118,14 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
 
 
 async def invite_again(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
-    """Issues a link for an existing user, whose password works until the link is used."""
-    _check_fields(params, "name", "ttl")
+    """Issues a link for an existing user, whose password works until the link is used.
+
+    `end_password` ends it now, since a lost device that has saved it could sign in again meanwhile.
+    """
+    _check_fields(params, "name", "ttl", "end_password")
+    ends_password = fields.boolean(params, "end_password", False)
     login = PasswordLogin.parse(fields.text(params, "name"))
-    return {**await _issue(core, by, login, _ttl_s(params)), "notes": []}
+    return {**await _issue(core, by, login, _ttl_s(params), ends_password=ends_password), "notes": []}
 
 
 async def withdraw(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
@@ -198,7 +202,9 @@ async def _note_other_groups(core: AccessCore, name: str, groups: list[str]) -> 
     return [f"the identity {name} existed already, and stays in {', '.join(others)}"] if others else []
 
 
-async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, ttl_s: int) -> JSON:
+async def _issue(
+    core: AccessCore, by: CallerCredentials, login: PasswordLogin, ttl_s: int, *, ends_password: bool = False
+) -> JSON:
     # The time is taken before the check, so that the caller's revocation meanwhile covers the link.
     now_ns = core.clock.time_ns()
     who = await _permit(core, by, login)
@@ -210,6 +216,11 @@ async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, 
         raise errors.InvalidArgument(
             "a link by a batch token or a token's last use would not work: make it with another token"
         )
+    if ends_password:  # after all refusals, and before the link names the password's salt
+        entity = await core.opened().identities.by_alias(ENTITY, mount.accessor, login.user)
+        if entity and entity.is_disabled:
+            raise errors.InvalidArgument(f"{login.user} is suspended: enable them first")
+        await users.revoke_password(login.user)
     secret = SECRET_PREFIX + core.entropy.random_bytes(_SECRET_BYTES).hex()
     invitation = Invitation(
         accessor=mount.accessor,
@@ -223,6 +234,8 @@ async def _issue(core: AccessCore, by: CallerCredentials, login: PasswordLogin, 
         credential=credential,
     )
     act = Act(ADMIN, "identity.invite", {"name": str(login), "ttl": ttl_s})
+    if ends_password:
+        act = act._replace(params={**act.params, "end_password": True})
     with recorded(acting_subject(core, by, who), "cluster", act):
         entity_id = await core.opened().logins.invitations.store(invitation)
     # Browsers do not send a fragment, so the secret reaches no log of a proxy.

@@ -11,6 +11,9 @@ identity.revoke, identity.revoke-own
             cannot end, failed: what it has failed to end, notes}
 identity.preview, identity.preview-own
     the same, and nothing ends
+identity.sign-out, identity.preview-sign-out
+    params  name; accessor, for only that login
+    result  {name, ended, ended_with, stays, notes}: see `sign_out.py`
 
 Each form is a method of its own, since an older daemon would ignore a parameter and end everything.
 `METHODS` also has those of `invitations.py`.
@@ -32,6 +35,7 @@ from aspenfs.access.core.tokens.token_rows import OWN
 from aspenfs.access.service import inventory, invitations
 from aspenfs.access.service.acting import acting_subject
 from aspenfs.access.service.holders import Holder, Resolved, known_as, resolve, unknown_name
+from aspenfs.access.service.sign_out import sign_out
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.state_machine.levels import OWN_CREDENTIALS, REVOKED_HOLDERS
@@ -139,6 +143,39 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
     }
 
 
+async def _permit(core: AccessCore, by: CallerCredentials) -> Authorizer:
+    def allows(who: Authorizer) -> bool:
+        if not may_revoke(who):
+            raise errors.AccessDenied(
+                f"permission denied: no policy allows update and sudo on {_REVOKE_PATH}"
+            )
+        return True
+
+    return await core.permit(by, _UPDATE, _REVOKE_PATH, allows)
+
+
+def _check_may_disable(who: Authorizer, holder: Holder) -> None:
+    if not may_disable(who, holder.ids[0] if holder.ids else ""):
+        raise errors.AccessDenied(f"permission denied: no policy allows you to disable {holder}")
+
+
+async def _sign_out(
+    core: AccessCore, by: CallerCredentials, params: JSON, item: _Item, *, is_preview: bool
+) -> JSON:
+    who = await _permit(core, by)
+    if unknown := params.keys() - {"name", "accessor"}:
+        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are name and accessor")
+    only = fields.text(params, "accessor") if "accessor" in params else None
+    holder, notes, _ = await _resolved(core, params)
+    act = Act(
+        ADMIN, "identity.preview" if is_preview else "identity.sign-out", {**params, "name": holder.name}
+    )
+    with recorded(acting_subject(core, by, who), "cluster", act):
+        _check_may_disable(who, holder)
+        result = await sign_out(core, holder, only=only, own=who.identity.token, is_preview=is_preview)
+    return {"name": holder.name, **result, "notes": notes}
+
+
 async def _revoke(
     core: AccessCore,
     by: CallerCredentials,
@@ -150,14 +187,7 @@ async def _revoke(
     suspends: bool = False,
     is_for_page: bool = False,
 ) -> JSON:
-    def allows(who: Authorizer) -> bool:
-        if not may_revoke(who):
-            raise errors.AccessDenied(
-                f"permission denied: no policy allows update and sudo on {_REVOKE_PATH}"
-            )
-        return True
-
-    who = await core.permit(by, _UPDATE, _REVOKE_PATH, allows)
+    who = await _permit(core, by)
     if unknown := params.keys() - {"name"}:  # it may ask to end less
         raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name")
     holder, notes, _ = await _resolved(core, params)
@@ -166,8 +196,7 @@ async def _revoke(
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
     act = act._replace(params={**act.params, "spare_machines": True}) if spares else act
     with recorded(acting_subject(core, by, who), "cluster", act):
-        if not may_disable(who, holder.ids[0] if holder.ids else ""):
-            raise errors.AccessDenied(f"permission denied: no policy allows you to disable {holder}")
+        _check_may_disable(who, holder)
         if not is_preview and not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers]):
             raise errors.NotPermitted(
                 "nothing has ended, since your own login would end halfway: ask another administrator, or "
@@ -185,6 +214,8 @@ METHODS: Final[Mapping[str, Callable[[AccessCore, CallerCredentials, JSON, _Item
     "identity.revoke-own": partial(_revoke, spares=True, is_preview=False),
     "identity.preview": partial(_revoke, spares=False, is_preview=True),
     "identity.preview-own": partial(_revoke, spares=True, is_preview=True),
+    "identity.sign-out": partial(_sign_out, is_preview=False),
+    "identity.preview-sign-out": partial(_sign_out, is_preview=True),
     "identity.invite": lambda core, by, params, item: invitations.invite(core, by, params),
     "identity.invite-again": lambda core, by, params, item: invitations.invite_again(core, by, params),
     "identity.withdraw": lambda core, by, params, item: invitations.withdraw(core, by, params),

@@ -2,8 +2,11 @@
 
 import itertools
 import json
+import os
+import subprocess
 
 from aspenfs.client.connection import ControlClient
+from tests.support.mount.mounting import BIN
 from tests.support.mount.visitors import Visitor
 
 MARKUP = "\"'><i id=leak onclick=x>&amp;"
@@ -34,6 +37,12 @@ class Team:
     def call(self, method, **params):
         with ControlClient(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
             return client.call(method, **params).result
+
+    def sh(self, script):
+        """Runs commands as root on the member, and returns their output."""
+        variables = os.environ | self.mount.environment | {"PATH": f"{BIN}:{os.environ['PATH']}"}
+        variables["ASPEN_STATE_DIR"] = str(self.mount.state)
+        return subprocess.check_output(["sh", "-ec", script], env=variables, text=True)
 
     def write(self, path, /, **data):
         return self.call("secrets.request", operation="update", path=path, data=data)

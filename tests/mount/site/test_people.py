@@ -327,3 +327,53 @@ def test_a_group_may_have_its_at_sign_and_a_wrong_one_leaves_nobody_behind(team,
         assert team.mount.aspen(*words, wrong, check=False) == b""
         assert not team.write("identity/lookup/entity", name=f"by-{command}")["data"]
     assert b"added to people, crew." in team.mount.aspen(*words, "@crew")
+
+
+@pytest.mark.parametrize(("name", "reset"), [("quin", "invite --reset"), ("rae", "second-factor reset")])
+def test_a_reset_ends_logins_only_with_its_option_and_names_what_ends_and_stays(team, name, reset):
+    pki = f"pki-{name}"
+    team.write(f"sys/mounts/{pki}", type="pki")
+    team.write(f"{pki}/root/generate/internal", common_name="ca", key_type="ec")
+    team.write(f"{pki}/roles/r", allow_any_name=True, generate_lease=True, key_type="ec", ttl="1h")
+    team.write(f"sys/policy/{pki}", policy=rule("auth/token/create", "update") + rule(f"{pki}/*", "update"))
+    batch = add(team, name, token_policies=pki, token_type="batch")
+    team.write(f"auth/userpass/users/{name}", token_type="service")
+    phone = log_in(team, name)
+    child = phone.api("POST", "/v1/auth/token/create", {}).json()["auth"]
+    server = Person(team.url, name, child["client_token"])
+    serial = server.api("POST", f"/v1/{pki}/issue/r", {"common_name": "web"}).json()["data"]["serial_number"]
+    kept = phone.api("POST", "/api/v1/account/create-token", {"name": "git", "read": ["*"]}).json()["result"]
+
+    assert f"no login of {name} has ended" in team.sh(f"aspen account {reset} {name} 2>&1")
+    assert "would end" in team.sh(f"aspen identity sign-out -n {name}")
+    assert valid(batch, phone, server) == [True] * 3
+    said = team.sh(f"aspen account {reset} {name} --sign-out")
+    assert valid(batch, phone, server) == [False] * 3
+    assert team.read(f"{pki}/cert/{serial}")["revocation_time"]
+    assert re.findall(r"ended with a login: \w+ (\S+)", said) == [child["accessor"], serial]
+    assert re.findall(r"stays valid: (?:token|certificate) (\S+)", said) == [kept["accessor"]]
+    assert ("stays valid: the password" in said) == (reset == "second-factor reset")
+
+
+def test_the_page_ends_one_login_and_asks_whether_a_reset_ends_the_others(team, browser):
+    phone, laptop = add(team, "sam"), log_in(team, "sam")
+    own = phone.api("GET", "/v1/auth/token/lookup-self").json()["data"]
+    address = f"/people/{own['entity_id']}"
+    helpdesk = team.person({"identity/*": "read update", "auth/userpass/*": "update"})
+    form = {"action": "invite-again", "login": "userpass:sam", "sign_out": "yes"}
+    assert helpdesk.post(address, form).status == 403
+    tablet = log_in(team, "sam")
+    browser.sign_in(team.url, team.admin.token)
+    browser.open(team.url + address)
+    with browser.next_page():
+        browser.click(f"[aria-label='End the login {own['accessor']}']")
+    assert valid(phone) == [True]
+    for button in ("End this login", "Back", "Make a link", "Reset and keep"):
+        browser.follow(button)
+    assert "No login has ended" in browser.text()
+    assert valid(phone, laptop, tablet) == [False, True, True]
+    for button in ("Go to sam", "Make a link", "Reset and sign out"):
+        browser.follow(button)
+    assert valid(laptop, tablet) == [False, False]
+    secret = browser.text("#link").rpartition("/")[2]
+    team.write("auth/userpass/invitation/accept", username="sam", secret=secret, password=PASSWORD)

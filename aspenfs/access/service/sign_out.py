@@ -1,0 +1,76 @@
+"""Ends a person's logins, as after the loss of a device, and names what ends with them and what does not.
+
+`revocation.py` has the methods, and checks the caller's rights.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from aspenfs import errors
+from aspenfs.access.core.request import JSON
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.tokens.token_rows import BATCH_ONLY, StoredToken
+from aspenfs.access.service import inventory
+from aspenfs.access.service.holders import Holder, ScannedTokens, stored_tokens
+from aspenfs.access.service.inventory import Held
+from aspenfs.access.service.rights.credentials import token_label
+
+
+async def sign_out(core: AccessCore, holder: Holder, *, only: str | None, own: str, is_preview: bool) -> JSON:
+    """Ends the login with the accessor `only`, or else all but the caller's `own`. Raises NotFound.
+
+    Returns in words the logins as `ended`, their child tokens and leased certificates as `ended_with`, and
+    the holder's other credentials as `stays`.
+    """
+    rows = core.opened().tokens.rows
+    scanned = [one async for one in stored_tokens(core)]
+    held = await inventory.held_by(core, holder, scanned=scanned)
+    logins = _chosen_logins(held, only, own)
+    dependents = await _dependents(core, logins, scanned)
+    ended = [one.label for one in logins]
+    ends_batch_tokens = only is None and rows.may_have_batch_tokens  # they have no rows to choose from
+    if ends_batch_tokens:
+        ended.append("all their batch tokens")
+    if not is_preview:
+        for id_ in holder.ids if ends_batch_tokens else ():
+            await rows.void_unstored(f"{BATCH_ONLY}entity:{id_}")
+        await inventory.revoke_tokens(core, logins)
+        for one in logins:
+            await rows.revoke_successors(accessor=one.accessor)
+    gone = {one.accessor or one.serial for one in (*logins, *dependents)}
+    return {
+        "ended": ended,
+        "ended_with": [one.label for one in dependents],
+        "stays": [one.label for one in held if (one.accessor or one.serial) not in gone and _is_theirs(one)],
+    }
+
+
+def _chosen_logins(held: Sequence[Held], only: str | None, own: str) -> list[Held]:
+    logins = [one for one in held if one.kind == "session" and one.relation == "own"]
+    if only is None:
+        return [one for one in logins if one.accessor != own]
+    if chosen := [one for one in logins if one.accessor == only]:
+        return chosen
+    raise errors.NotFound("they have no login with this accessor: it may have ended already")
+
+
+def _is_theirs(held: Held) -> bool:
+    """Whether it is a credential, and not the inventory's remark on certificates without a known maker."""
+    return held.kind != "certificate" or bool(held.serial)
+
+
+async def _dependents(core: AccessCore, logins: Sequence[Held], scanned: ScannedTokens) -> list[Held]:
+    """Returns the tokens that descend from these logins, whoever holds them, and all leased certificates."""
+    children = defaultdict[str, list[StoredToken]](list)  # by the parent's ID
+    for stored, _ in scanned:
+        children[stored.token.parent].append(stored)
+    found = []
+    left = list(logins)
+    while left:
+        parent = left.pop()
+        assert parent.token is not None
+        made = [Held("token", token_label(one.token), token=one) for one in children[parent.token.id]]
+        found += await inventory.leased_to(core, parent)
+        found += made
+        left += made
+    return found

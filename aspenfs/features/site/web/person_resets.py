@@ -1,0 +1,49 @@
+"""The forms on a person's page that can end logins: the two resets, and the end of one login.
+
+Each is sent twice. With `sign_out=ask` it changes nothing, and shows what would end. The answer is `yes` or
+`no`. A reset skips the question if there is no login to end.
+"""
+
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.service import invitations, revocation
+from aspenfs.access.service.invitations import PasswordLogin
+from aspenfs.features.site.web.visit import Visit, WebPage
+
+ACTIONS: Final = ("invite-again", "reset-factor", "end-login")
+
+
+async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: JSON, origin: str) -> WebPage:
+    """Handles one of ACTIONS. `origin` is what a link begins with."""
+    action = visit.form["action"]
+    choice = visit.form.get("sign_out")
+    wanted = {"name": person["id"]}
+    if action == "end-login":
+        wanted["accessor"] = visit.form.get("accessor", "")
+    values = {"person": person, "action": action, "is_question": False, "outcome": None}
+    if choice in ("ask", "yes"):  # also for yes, so that a missing right refuses the reset too
+        preview, _ = await revocation.collected(core, by, "identity.preview-sign-out", wanted)
+        if choice == "ask" and preview["ended"]:
+            return WebPage("sign_out.html", values | {"is_question": True, "outcome": preview})
+
+    signs_out = choice == "yes"
+    if action == "invite-again":
+        reset = {"name": str(chosen_login(visit, person)), "end_password": signs_out}
+        made = await invitations.invite_again(core, by, reset)
+        values |= {**made, "link": visit.concealed.add(origin + made["link"])}
+    elif action == "reset-factor":
+        await core.request(
+            by, SecretsOperation.DELETE, f"{chosen_login(visit, person).path}/second-factor", {}
+        )
+    if signs_out:
+        values["outcome"], _ = await revocation.collected(core, by, "identity.sign-out", wanted)
+    return WebPage("invited.html" if action == "invite-again" else "sign_out.html", values)
+
+
+def chosen_login(visit: Visit, person: JSON) -> PasswordLogin:
+    if visit.form.get("login") not in person["logins"]:
+        raise errors.InvalidArgument("this person no longer has that login")
+    return PasswordLogin.parse(visit.form["login"])
