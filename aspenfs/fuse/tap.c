@@ -399,6 +399,7 @@ struct hooks {
     } *memory;
     uint64_t first_handle, looked_up_trees; /* bit n: `decide` may answer a LOOKUP in tree number n, modulo 64 */
     int loop_fd;
+    uint32_t trees_without_acls; /* bit n: no inode of tree number n can have an ACL */
 } tap_hooks;
 
 struct burst {
@@ -452,6 +453,18 @@ static int reply_for(const struct fuse_in_header *header, const struct quick_ope
     if (!(file->given & GAVE_VALUE))
         return !in->offset && in->size >= size ? GAVE_VALUE : 0;
     return !(file->given & GAVE_END) && in->offset == size ? GAVE_END : 0;
+}
+
+/* Whether a request asks for an ACL that cannot exist. The kernel forgets an inode's ACL at each LOOKUP and GETATTR,
+ * and then asks again for every caller but the owner. */
+static int asks_for_absent_acl(const struct fuse_in_header *header)
+{
+    uint64_t tree = header->nodeid >> 48;
+    int lacks_acls = tree < 8 * sizeof tap_hooks.trees_without_acls && tap_hooks.trees_without_acls >> tree & 1;
+    if (header->opcode != FUSE_GETXATTR || !lacks_acls)
+        return 0;
+    const char *name = (const char *)(header + 1) + sizeof(struct fuse_getxattr_in);
+    return !strcmp(name, "system.posix_acl_access") || !strcmp(name, "system.posix_acl_default");
 }
 
 /* The next four return whether they have answered the request. */
@@ -525,6 +538,10 @@ static int answer(struct burst *burst, const struct fuse_in_header *header)
 {
     if (may_be_echo(header))
         return 0;
+    if (asks_for_absent_acl(header)) {
+        tap_send(burst->fd, header->unique, -ENODATA, NULL, 0);
+        return 1;
+    }
     if (header->opcode == FUSE_LOOKUP)
         return look_up(burst, header);
     if (header->opcode == FUSE_OPEN) {

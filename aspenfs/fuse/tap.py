@@ -201,6 +201,7 @@ class _Hooks(ctypes.Structure):
         ("first_handle", _U64),
         ("looked_up_trees", _U64),
         ("loop_fd", ctypes.c_int),
+        ("trees_without_acls", _U32),
     )
 
 

@@ -20,7 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from typing import Final
 
-_GIDS: Final = 0xFFFF_FFF0, 0xFFFF  # as in fuse/tap.c; 65535 is -1 in 16 bits, so no account has it
+RESERVED_GID: Final = 0xFFFF_FFF0  # it lies above the ranges of accounts, and of containers' subordinate ids
+_GIDS: Final = RESERVED_GID, 0xFFFF  # as in fuse/tap.c; 65535 is -1 in 16 bits, so no account has it
 LENGTH_BYTES: Final = 4  # before each answer
 Route = tuple[Sequence[bytes], int, bytes]  # the names down to a directory, its inode, and a name in it
 
@@ -64,6 +65,7 @@ def _has_group(gid: int) -> bool:
 
 # It depends on the user namespace alone, so a daemon's successor recognises the requests that it repeats.
 GID: Final = next(filter(_has_group, _GIDS), _GIDS[0])
+HAS_RESERVED_GID: Final = _has_group(RESERVED_GID)
 
 
 def _checked(result: int) -> int:

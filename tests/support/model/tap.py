@@ -1,7 +1,7 @@
 """A twin of fuse/tap.c, libfuse and pyfuse3's loop: what stands between a model kernel and a daemon's Python.
 
 It writes the same slots, marks of the ledger and table of answers as tap.c, under the names that tap.c uses.
-A burst ends before any other task of its daemon runs.
+A burst ends before any other task of its daemon runs. The model has no ACLs, so nothing answers for those.
 """
 
 import ctypes

@@ -26,7 +26,16 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from tests.support.mount.forking import forked
-from tests.support.mount.mounting import BIN, Mount, alive, kill_with_keeper, read_pid, send
+from tests.support.mount.mounting import (
+    ADDED_OPTIONS,
+    BIN,
+    Mount,
+    alive,
+    joined_options,
+    kill_with_keeper,
+    read_pid,
+    send,
+)
 from tests.support.mount.networks import Network, usable_network
 from tests.support.waiting import DEADLINE_S, pause, wait_for
 
@@ -164,13 +173,17 @@ class Node(Mount):
         listen, advertise = self.network.listen(self.number), self.network.advertise(self.number)
         return ["--listen", listen, "--advertise", advertise, "--name", f"n{self.number}"]
 
+    def _first_options(self) -> list[str]:
+        options = joined_options(ADDED_OPTIONS, self.options)
+        return ["-o", options] if options else []
+
     def init(self, *more: str) -> None:
-        options = ["-o", self.options] if self.options else []
+        options = self._first_options()
         self.aspen("init", NAME, str(self.mountpoint), *self.addresses, *options, *more)
         self._started()
 
     def join(self, ticket: str, *more: str) -> None:
-        options = ["-o", self.options] if self.options else []
+        options = self._first_options()
         self.aspen("join", "-", str(self.mountpoint), *self.addresses, *options, *more, stdin=ticket.encode())
         self._started()
 

@@ -29,6 +29,12 @@ ROOT = Path(__file__).parents[3]
 BIN = Path(sys.executable).parent
 # `tools/stress kernel`. There /proc/PID has no `syscall`, and its `wchan` names arbitrary functions.
 IS_UML = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
+SETUP_OPTIONS = "acl,inotify"  # those of `aspen setup` that change how the mount is served
+ADDED_OPTIONS = os.environ.get("ASPEN_TEST_OPTIONS", "")  # every member gets them, before its test's own
+
+
+def joined_options(*options: str) -> str:
+    return ",".join(filter(None, options))
 
 
 class Mount:
@@ -55,9 +61,8 @@ class Mount:
 
     def start(self, options: str | None = None, spec: str = "demo") -> "Mount":
         """Mounts; returns when the mount answers."""
-        chosen = ",".join(
-            filter(None, ["create", f"state_dir={self.state}", self.options if options is None else options])
-        )
+        own = self.options if options is None else options
+        chosen = joined_options("create", f"state_dir={self.state}", ADDED_OPTIONS, own)
         command = [sys.executable, "-m", "aspenfs.cli.mount", spec, str(self.mountpoint), "-o", chosen]
         environment = {**os.environ, **self.environment}
         done = subprocess.run(

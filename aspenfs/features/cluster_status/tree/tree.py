@@ -198,6 +198,7 @@ class ClusterTree(Tree):
     """The tree of status files. Inode 1 is the root; the files follow in the order of FILES."""
 
     name = "cluster"
+    lacks_acls = True
     root = ROOT
     keeps_numbers = True
     entry_timeout_s = 3600.0  # names never change; contents are never cached, and neither is their size

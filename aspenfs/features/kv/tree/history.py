@@ -56,6 +56,7 @@ class HistoryTree(Tree):
     """Without `rights`, the past of directories is unknown."""
 
     name = ".kv-history"
+    lacks_acls = True
     keeps_numbers = True
 
     def __init__(self, space: KeySpace, rights: KeyRights | None, mount: Mount) -> None:

@@ -55,6 +55,7 @@ class _FiguresFile(FrozenFile):
 
 class TopicsTree(Tree):
     name = "topics"
+    lacks_acls = True
     root = ROOT_INO
     writable = keeps_numbers = True
     entry_timeout_s = attr_timeout_s = 0.0
