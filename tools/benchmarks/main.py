@@ -2,11 +2,14 @@
 
     tools/bench main --against 0.6.0
     tools/bench main --nodes 3 --only read_file,grep_files --peer gluster
-    tools/bench main --against . --options acl
+    tools/bench main --against . --against-options noacl
 
 It starts a node alone and a cluster of three, and works on the first and on a follower. The local disk and
 each peer get the same calls on ordinary files and a bare repository. All take turns at each job of each
 round, after one round that warms the caches. A row that is named after a program runs that program.
+
+The nodes have ACLs and inotify, as after `aspen setup`. Root writes, and the user nobody reads, since the
+kernel sends fewer requests for a file's owner.
 
 The figures are for one operation, or for one file of a command that handles many. CPU time is that of the
 caller and of all daemons with their children, less what these take at rest. It leaves a peer's servers out.
@@ -28,6 +31,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.mount.clusters import Node
+from tests.support.mount.mounting import SETUP_OPTIONS, joined_options
 from tools.harness.dispatch import ROOT
 from tools.harness.figures import cpu_s, in_turn, median_ratio, new_samples, print_table, save
 from tools.harness.fixtures import new_cluster, scratch, start_peer
@@ -39,6 +43,7 @@ ENVIRONMENT = os.environ | {"LC_ALL": "C", "GIT_CONFIG_GLOBAL": os.devnull, "GIT
 USER = "nobody"
 REST_S = 5.0
 ELAPSED, CPU, COMMITS, WAITS = "elapsed µs", "CPU µs", "commits", "waits for a commit"
+DAEMONS = "CPU µs of the daemons"
 Work = tuple[int, Callable[[], object]]  # a number of operations, and the function that makes them
 
 
@@ -73,6 +78,21 @@ def write(path: Path | str, value: bytes = VALUE) -> None:
 def expect(seen: object, wanted: object) -> None:
     if seen != wanted:
         raise SystemExit(f"a wrong result: {seen!r} instead of {wanted!r}")
+
+
+def as_user(work: Callable[[], object]) -> None:
+    """Calls a function with the ids of USER, which the programs that it starts get too."""
+    user = pwd.getpwnam(USER)
+    groups = os.getgroups()
+    try:
+        os.setgroups([])
+        os.setresgid(user.pw_gid, user.pw_gid, 0)
+        os.setresuid(user.pw_uid, user.pw_uid, 0)
+        work()
+    finally:
+        os.setresuid(0, 0, 0)
+        os.setresgid(0, 0, 0)
+        os.setgroups(groups)
 
 
 def filled(directory: Path, count: int) -> Path:
@@ -130,7 +150,8 @@ class Target:
         elapsed_s, own_s = time.monotonic() - before[2], own_cpu_s() - before[1]
         daemons_s = max(0.0, self.daemons_s() - before[0] - self.resting_cores * elapsed_s)
         commits = {COMMITS: (self.nodes[0].figure("revision") - revision) / count} if self.nodes else {}
-        return {ELAPSED: 1e6 * elapsed_s / count, CPU: 1e6 * (own_s + daemons_s) / count, **commits}
+        daemons = {DAEMONS: 1e6 * daemons_s / count} if self.pids else {}
+        return {ELAPSED: 1e6 * elapsed_s / count, CPU: 1e6 * (own_s + daemons_s) / count} | daemons | commits
 
     def count_waits(self, tree: str) -> float | None:
         """Returns the waits of each read beside a writer; None on a single node, and in older releases."""
@@ -175,23 +196,8 @@ def reading(tree: str, count: int, target: Target, pause_s: float = 0) -> Work:
     return target.repeated(count, lambda: (expect(read(path), VALUE), pause_s and time.sleep(pause_s)))
 
 
-def reading_as_user(tree: str, target: Target, count: int = 150, pause_s: float = 0) -> Work:
-    (count, work), user = reading(tree, count, target, pause_s), pwd.getpwnam(USER)
-
-    def as_user() -> None:
-        try:
-            os.setegid(user.pw_gid)
-            os.seteuid(user.pw_uid)
-            work()
-        finally:
-            os.seteuid(os.getuid())
-            os.setegid(os.getgid())
-
-    return count, as_user
-
-
-def reading_rarely(target: Target) -> Work:
-    return reading_as_user(SECRETS, target, 25, 0.02)
+def statting(target: Target) -> Work:
+    return target.repeated(500, partial(os.stat, target.file("files/read")))
 
 
 def missing(target: Target) -> Work:
@@ -259,8 +265,13 @@ def pushing(target: Target) -> Work:
 
 
 def cloning(target: Target) -> Work:
-    shutil.rmtree(clone := target.checkout().with_name("clone"), ignore_errors=True)
-    return 1, partial(git, "clone", "-q", "--no-hardlinks", target.bare, clone)
+    shutil.rmtree(home := target.checkout().with_name("home"), ignore_errors=True)
+    home.mkdir()
+    home.parent.chmod(0o755)
+    shutil.chown(home, USER)
+    (home / "config").write_text("[safe]\ndirectory = *\n")  # the repository on the local disk is root's
+    at_home = "env", "-C", home, f"HOME={home}", f"GIT_CONFIG_GLOBAL={home}/config"
+    return 1, partial(command, *at_home, "git", "clone", "-q", "--no-hardlinks", target.bare, "clone")
 
 
 def searching_branch(target: Target) -> Work:
@@ -279,18 +290,20 @@ JOBS: dict[str, tuple[str, Callable[[Target], Work | None]]] = {
     "cp_keys": ("`cp -r`, per key", copying),
     "rm_keys": ("`rm -r`, per key", removing),
     "tar_keys": ("`tar x`, per key", extracting),
-    "read_secret": ("read a secret", partial(reading_as_user, SECRETS)),
-    "rare_secret": ("read a secret once in 20 ms", reading_rarely),
+    "read_secret": ("read a secret", partial(reading, SECRETS, 150)),
+    "rare_secret": ("read a secret once in 20 ms", partial(reading, SECRETS, 25, pause_s=0.02)),
     "write_secret": ("write a secret", partial(writing, SECRETS)),
     "ls_secrets": ("`ls -l`, per secret", partial(visiting, "ls -l", SECRETS, 100)),
     "encrypt": ("encrypt by a file", encrypting),
     "read_file": ("read a file", partial(reading, "files", 500)),
+    "stat_file": ("stat a file", statting),
     "new_file": ("`echo >` a new file", echoing),
     "grep_files": ("`grep -r`, per file", partial(visiting, "grep -rl setting", "files", 300)),
     "push": ("`git push` of one commit", pushing),
     "clone": ("`git clone` of 100 files", cloning),
     "grep_branch": ("`grep -r` in a branch, per file", searching_branch),
 }
+READERS = "read_", "absent_", "rare_", "stat_", "ls_", "grep_", "clone"  # USER runs the jobs that begin so
 
 
 def start(nodes: int, source: Path, scale: float, options: str = "") -> Target:
@@ -319,14 +332,19 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
     time.sleep(REST_S)
     for target, spent_s, began_s in before:
         target.resting_cores = (target.daemons_s() - spent_s) / (time.monotonic() - began_s)
-    results = {ELAPSED: new_samples(), CPU: new_samples(), COMMITS: new_samples(), WAITS: new_samples()}
+    results = {figure: new_samples() for figure in (ELAPSED, CPU, DAEMONS, COMMITS, WAITS)}
     for label, target in targets.items():
         results[CPU]["a second at rest"][label].append(1e6 * target.resting_cores if target.pids else None)
     for number in range(-1, rounds):
         print(f"round {number + 1} of {rounds}" if number >= 0 else "warming up")
-        for row, job in map(JOBS.__getitem__, jobs):
+        for name in jobs:
+            row, job = JOBS[name]
             for label, target in in_turn(targets.items(), number):
-                if (work := job(target)) and (spent := target.measure(*work)) and number >= 0:
+                if (work := job(target)) is None:
+                    continue
+                count, call = work
+                spent = target.measure(count, partial(as_user, call) if name.startswith(READERS) else call)
+                if number >= 0:
                     for figure, value in spent.items():
                         results[figure][row][label].append(value)
     for name, tree in (("read_key", "kv"), ("read_secret", SECRETS)):
@@ -338,7 +356,8 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", type=release_or_checkout, help="also this release, or built checkout")
-    parser.add_argument("--options", default="", help="mount options, which the other release does not get")
+    parser.add_argument("--options", default="", help="further mount options, not for the other release")
+    parser.add_argument("--against-options", default=SETUP_OPTIONS, help="all options of the other release")
     parser.add_argument("--peer", action="append", default=[], help="also gluster, moosefs or bindfs")
     parser.add_argument("--nodes", type=int, choices=(1, 3), help="only the node alone, or the follower")
     parser.add_argument("--only", type=lambda text: text.split(","), default=list(JOBS), help=", ".join(JOBS))
@@ -358,14 +377,15 @@ def run(arguments: argparse.Namespace) -> None:
     targets = {label: Target(path, arguments.scale) for label, path in plain.items()}
     sizes = {label: n for label, n in (("one node", 1), ("follower", 3)) if arguments.nodes in (None, n)}
     for label, nodes in sizes.items():
-        targets[label] = start(nodes, ROOT, arguments.scale, arguments.options)
+        targets[label] = start(nodes, ROOT, arguments.scale, joined_options(SETUP_OPTIONS, arguments.options))
         if before:
-            targets[f"{label} before"] = start(nodes, before, arguments.scale)
+            targets[f"{label} before"] = start(nodes, before, arguments.scale, arguments.against_options)
     results = compare(targets, arguments.only, arguments.rounds)
-    if before:
-        results["CPU time, now / before"] = {
+    ratios = {CPU: "CPU time, now / before", DAEMONS: "CPU time of the daemons, now / before"}
+    for figure, title in ratios.items() if before else ():
+        results[title] = {
             row: {label: median_ratio(cells[label], cells[f"{label} before"]) for label in sizes}
-            for row, cells in results[CPU].items()
+            for row, cells in results[figure].items()
         }
     for title, rows in results.items():
         print_table(title, rows)
