@@ -63,6 +63,8 @@ def complete_since_ns(state: State) -> int | None:
     if not (oldest := history.compacted(state)):
         return 0
     for _, row in islice(state.items(keys.changed_key(oldest), history.CHANGED_END), _PAGE_ROWS):
+        if time_ns := last_change_ns(row):  # from feature level 9 on
+            return time_ns
         key = history.changes(row)[0].key
         if key.startswith(keys.KEYS) and (version := version_at(state, key, row.mod_revision)):
             return max(last_change_ns(version), changed_ns(version)) or None

@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from aspenfs.errors import AspenError
-from aspenfs.state_machine.types import NO_ATTRIBUTES, Event, Record, TxnResult
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, TxnResult
 
 Effect = tuple[bytes, Record | None]  # None deletes the key
 
@@ -78,9 +78,9 @@ class Outcome(NamedTuple):
     events: Sequence[Event]
 
 
-def internal(index: int, value: bytes) -> Record:
+def internal(index: int, value: bytes, attributes: Attributes = NO_ATTRIBUTES) -> Record:
     """Returns the record for an internal key that entry `index` writes."""
-    return tuple.__new__(Record, (value, index, index, 1, 0, 0, NO_ATTRIBUTES))
+    return tuple.__new__(Record, (value, index, index, 1, 0, 0, attributes))
 
 
 def first(state: State, start: bytes, end: bytes, *, reverse: bool = False) -> tuple[bytes, Record] | None:

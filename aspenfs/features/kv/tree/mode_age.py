@@ -1,7 +1,7 @@
 """Records in a directory's marker since which revision it has had its mode and owner.
 
-Markers have no history, and each new name in a directory changes its marker. Two attributes tell such a
-change from a chmod:
+Spared values outlive the history of markers, and each new name in a directory changes its marker. Two
+attributes tell such a change from a chmod:
 
     mode_id       gets a new value with each write that may change the mode or owner
     mode_since    "ID,MODE,UID,GID,CTIME:REVISION": the marker had those at that revision
