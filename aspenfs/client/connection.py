@@ -29,7 +29,7 @@ TIMEOUT_SECONDS = 30.0
 _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
                     "state.digest", "state.compare", "events.watch"})  # fmt: skip
 # A repetition of these methods would act again, or report their own change as a later one.
-_UNREPEATABLE = frozenset({"hook.replay", "kv.rollback", "kv.undo", "leader.transfer"})
+_UNREPEATABLE = frozenset({"hook.replay", "kv.rewind", "kv.rollback", "kv.undo", "leader.transfer"})
 _PAUSE_SECONDS_MIN = 0.05
 _PAUSE_SECONDS_MAX = 1.0
 _CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections

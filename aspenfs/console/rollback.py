@@ -62,7 +62,7 @@ def require_one_target(options: Mapping[str, object]) -> None:
         raise click.UsageError(f"give only one of {' and '.join(given)}")
 
 
-def _for_this_node(command: str) -> str:
+def for_this_node(command: str) -> str:
     """Adds the user's --state-dir to an `aspen` command."""
     root = click.get_current_context().find_root()
     if root.get_parameter_source("state_dir") is not ParameterSource.COMMANDLINE:
@@ -80,10 +80,19 @@ class RollbackReport:
         self._counts = Counter[str]()
         self._reopen: list[str] = []
         self._finish: list[str] = []
+        self._remove = ""
 
     @property
     def has_restored(self) -> bool:
         return self._counts["restored"] > 0 and not self._is_dry_run
+
+    @property
+    def has_written(self) -> bool:
+        return self._counts["restored"] + self._counts["deleted"] > 0 and not self._is_dry_run
+
+    @property
+    def has_failed(self) -> bool:
+        return self._counts["failed"] > 0
 
     def add(self, outcome: Mapping[str, Any]) -> None:
         action = outcome["action"]
@@ -92,9 +101,10 @@ class RollbackReport:
         self._counts[action] += 1
         # A daemon of release 0.6.0 sends neither field.
         reopen = list(outcome.get("reopen", ()))
-        finish = [_for_this_node(outcome["finish"])] if outcome.get("finish") else []
+        finish = [for_this_node(outcome["finish"])] if outcome.get("finish") else []
         self._reopen += reopen
         self._finish += finish
+        self._remove = outcome.get("remove") or self._remove
         if self._as_json:
             print_json(
                 json_bytes("name", outcome["name"])
@@ -134,6 +144,9 @@ class RollbackReport:
         if self._finish:
             lines.append(f"aspen: this restores only a part. For the other {len(self._finish)}, run:")
             lines += [f"  {command}" for command in dict.fromkeys(self._finish)]
+        if self._remove:
+            lines.append("aspen: newer keys stay. To delete them, and to restore folders and modes too, run:")
+            lines.append(f"  {for_this_node(self._remove)}")
         if self._reopen:
             lines.append("aspen: this may lock readers out. If they may read these values, run:")
             lines += [f"  {command}" for command in dict.fromkeys(self._reopen)]

@@ -24,7 +24,7 @@ class Outcome(NamedTuple):
     has taken, which dates from `source_ns`. `written` is the new one. Each is 0 if there is none.
 
     `reopen` has the commands that admit readers who may be locked out now. `finish` is the command that
-    restores a name which a folder's rollback has left out.
+    restores a name which a folder's rollback has left out, and `remove` the one that deletes newer keys.
     """
 
     name: bytes
@@ -35,6 +35,7 @@ class Outcome(NamedTuple):
     written: int = 0
     reopen: Sequence[str] = ()
     finish: str = ""
+    remove: str = ""
 
 
 class Span(NamedTuple):

@@ -63,7 +63,7 @@ def test_each_kind_of_change_of_a_key_is_undone_unless_a_later_one_followed(node
         name: undo_key(f"{top}/{name}".encode(), *changed(node, f"cd {top}; {script}"))
         for name, script in scripts.items()
     }
-    node.sh(f"echo 3 > kv/{top}/later; echo 2 > kv/{top}/later")
+    node.sh(f"echo 3 > kv/{top}/later")
     if is_compacted:
         node.sh("echo 1 > kv/newest")
         compact(node)
@@ -72,7 +72,7 @@ def test_each_kind_of_change_of_a_key_is_undone_unless_a_later_one_followed(node
     node.sh(" && ".join(commands.values()))
     assert node.sh(f"cd kv/{top}; grep '' *").split() == [
         "deleted:1",
-        "later:2",
+        "later:3",
         "replaced:1",
         "saved:1",
         "written:1",

@@ -3,13 +3,12 @@
 A caller sees the changes of the values that `aspen kv history` or the key's page would show it.
 """
 
-import stat
 from collections.abc import Callable
 from typing import Final
 
 import trio
 
-from aspenfs.features.kv.tree.attributes import file_ownership
+from aspenfs.features.kv.tree.attributes import file_ownership, rights_text
 from aspenfs.features.kv.tree.rights import UserAccess
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.host.local_user import LocalUser
@@ -18,11 +17,22 @@ from aspenfs.state_machine.endings import Ending, is_backup, written_ns
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue, past_values
 from aspenfs.state_machine.recent_keys import complete_since_ns, recent_keys
+from aspenfs.state_machine.spared import VALUES_MAX
 from aspenfs.state_machine.types import prefix_end
-from aspenfs.stored.changes import CHANGED, CREATED, DELETED, KEY, RENAMED, SAVE_NS, Change, Findings
+from aspenfs.stored.changes import (
+    CHANGED,
+    CREATED,
+    DELETED,
+    KEY,
+    PERMISSIONS,
+    RENAMED,
+    SAVE_NS,
+    SLOW_SAVE_NS,
+    Change,
+    Findings,
+)
 
 VERSIONS_MAX: Final = 4_000  # of one key, which are read in one step: an hour of one write a second
-_BACKUP_SAVE_NS: Final = 15 * 10**9  # from an editor's rename to its write, with a failover in between
 
 # Returns those of a key's values, the newest first, that the caller may read.
 Readable = Callable[[bytes, list[PastValue]], list[PastValue]]
@@ -60,7 +70,7 @@ class KeyHistories:
                 continue
             if found.is_enough(recent[key]):
                 break
-            found.add(self._changes(key[len(KEYS) :]))
+            found.add(self._changes(key[len(KEYS) :], query.since_ns))
             await trio.lowlevel.checkpoint()
         complete_ns = complete_since_ns(self._store.all_rows())
         if complete_ns is None or complete_ns > query.since_ns:
@@ -91,7 +101,7 @@ class KeyHistories:
                 values.append(PastValue(record, ending, written_ns(record), value.is_first, has_left))
         return values
 
-    def _changes(self, key: bytes) -> list[Change]:
+    def _changes(self, key: bytes, since_ns: int) -> list[Change]:
         """Returns a key's changes, the oldest first."""
         values = self._values(key)
         shown = {one.record.mod_revision for one in self._readable(key, values)}
@@ -101,9 +111,12 @@ class KeyHistories:
         for value in reversed(values):
             if value.record.mod_revision in shown:
                 write = _write(key, value, former)
-                if former is not None and changes and _is_save(changes[-1], write, former, value):
+                if former is not None and changes and _is_save(changes[-1], write, former):
                     _join_save(changes, write, is_same=former.record.value == value.record.value)
                 else:
+                    if self._was_removed_since(former, since_ns):
+                        # Its undo would delete the key, and that of the removal may be hidden or refused.
+                        write = write._replace(is_undo_withheld=True)
                     changes.append(write)
                     created_ns = write.time_ns if write.action == CREATED else created_ns
                 changes += self._permissions(write, value)
@@ -112,15 +125,23 @@ class KeyHistories:
             former = value
         return changes
 
+    def _was_removed_since(self, value: PastValue | None, since_ns: int) -> bool:
+        if value is None or value.ending is None or not value.ending.is_deletion:
+            return False
+        return self._deleted_ns(value.ending) >= since_ns
+
+    def _deleted_ns(self, ending: Ending) -> int:
+        return time_in(ending.by) or self._tree.deletion_times.time_ns(ending)
+
     def _permissions(self, write: Change, value: PastValue) -> list[Change]:
         """Returns the last chmod(2) or chown(2) of a value, unless that was a part of writing it."""
         if not (stamp := stamp_of(value.record, PERMISSIONS_BY)):
             return []
         if writer_in(stamp) == write.writer and time_in(stamp) - write.time_ns < SAVE_NS:
             return []
-        mode, uid, gid = file_ownership(value.record.attributes, self._tree.space.uid, self._tree.space.gid)
-        detail = f"mode {stat.S_IMODE(mode):04o}, owner {uid}:{gid}"
-        return [Change(KEY, write.name, "permissions", time_in(stamp), writer_in(stamp), detail=detail)]
+        rights = file_ownership(value.record.attributes, self._tree.space.uid, self._tree.space.gid)
+        detail = rights_text(rights)
+        return [Change(KEY, write.name, PERMISSIONS, time_in(stamp), writer_in(stamp), detail=detail)]
 
     def _deletion(self, write: Change, ending: Ending) -> Change:
         target = (ending.moved_to or KEYS)[len(KEYS) :]
@@ -128,12 +149,13 @@ class KeyHistories:
             target = b""
         return write._replace(
             action=RENAMED if ending.moved_to else DELETED,
-            time_ns=time_in(ending.by) or self._tree.deletion_times.time_ns(ending),
+            time_ns=self._deleted_ns(ending),
             writer=writer_in(ending.by),
             first=ending.revision,
             last=ending.revision,
             target=target,
             detail="",
+            is_undo_withheld=False,
         )
 
 
@@ -148,6 +170,11 @@ def _write(key: bytes, value: PastValue, former: PastValue | None) -> Change:
         return write._replace(first=former.ended)
     if former is not None or value.is_first:
         return write._replace(action=CREATED, first=record.create_revision)
+    was_removed = value.ending is not None and value.ending.is_deletion
+    if was_removed and record.version <= VALUES_MAX:
+        # Compaction forgets that a temporary file began empty, but would have spared a real earlier value.
+        # `aspen kv compact` spares none, so this is not certain enough for a command that deletes.
+        return write._replace(action=CREATED, first=record.create_revision, is_undo_withheld=True)
     return write._replace(detail="earlier changes are not listed")
 
 
@@ -155,8 +182,8 @@ def _is_to_backup(key: bytes, ending: Ending) -> bool:
     return is_backup(KEYS + key, ending.moved_to or b"")
 
 
-def _is_save(removal: Change, write: Change, former: PastValue, value: PastValue) -> bool:
-    """Whether a key was removed only to be written anew: by Vim to its backup, or by git or install(1)."""
+def _is_save(removal: Change, write: Change, former: PastValue) -> bool:
+    """Whether a key was removed only to be written anew: by Vim to its backup, or by git, tar or install."""
     ending = former.ending
     if ending is None or not ending.is_deletion or removal.last != ending.revision:
         return False
@@ -164,8 +191,8 @@ def _is_save(removal: Change, write: Change, former: PastValue, value: PastValue
         return False
     pause_ns = write.time_ns - removal.time_ns
     if _is_to_backup(write.name, ending):
-        return pause_ns < _BACKUP_SAVE_NS
-    return pause_ns < SAVE_NS and not ending.moved_to and former.record.value != value.record.value
+        return pause_ns < SLOW_SAVE_NS
+    return pause_ns < SAVE_NS
 
 
 def _join_save(changes: list[Change], write: Change, *, is_same: bool) -> None:

@@ -14,6 +14,7 @@ from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.features.secrets.core.kv.acts import ERASURES, SETTINGS, WRITES, Erasure, erasures_from
 from aspenfs.features.secrets.core.kv.engine import KvEngine
+from aspenfs.features.secrets.core.kv.rollback import was_absent_before
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretMetadata, VersionMetadata
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.state_machine.levels import writers_since_ns
@@ -63,6 +64,7 @@ class _MountHistories:
         self._has_versions = isinstance(engine, KvEngine)
         self._who = who
         self._found = found
+        self._erased_names: set[bytes] = set()  # within the listed time
 
     async def find(self, prefix: str, undated_ns: int) -> None:
         with self._who.record(SecretsOperation.LIST, self._policy_path(prefix)):
@@ -118,14 +120,28 @@ class _MountHistories:
         version = metadata.versions[number]
         act = version.created_by
         former = metadata.versions.get(number - 1)
-        was_absent = number == 1 or (former is not None and former.is_deleted(version.created_ns))
-        action = CREATED if was_absent else CHANGED
+        action = CREATED if was_absent_before(metadata, number) else CHANGED
         write = Change(SECRET, name, action, version.created_ns, act and act.writer, last=number)
         if act is not None and act.operation == "import":  # its version has the time of the source
             return write._replace(action="imported", time_ns=act.time_ns, detail=f"version {number}")
         if number > 1 and former is None:
             return write._replace(detail="earlier changes are not listed")
-        return write._replace(first=number) if self._has_versions else write
+        if not self._has_versions:
+            return write
+        if former is None or action == CREATED:
+            can_undo = self._may_delete(name, version, former)
+        else:
+            was_withdrawn = version.created_ns < former.deletion_ns <= self._versions.clock.time_ns()
+            can_undo = not former.destroyed and not was_withdrawn
+        return write._replace(first=number, is_undo_withheld=not can_undo)
+
+    def _may_delete(self, name: bytes, version: VersionMetadata, former: VersionMetadata | None) -> bool:
+        """Whether deleting a new secret loses nothing that was there at the start of the listed time."""
+        act = version.created_by
+        if act is None or not act.is_original:
+            return False
+        was_removed = former is not None and former.deletion_ns >= self._found.query.since_ns
+        return not was_removed and name not in self._erased_names
 
     def _endings(
         self, name: bytes, number: int, version: VersionMetadata, *, is_newest: bool
@@ -159,6 +175,7 @@ class _MountHistories:
             for entry in filter(None, await self._storage.get_many(step)):
                 erasure = Erasure.unpacked(entry.value)
                 if self._is_wanted(erasure.path) and not self._is_save(erasure):
+                    self._erased_names.add(self._name(erasure.path))
                     self._found.add([self._erased(erasure)])
             await trio.lowlevel.checkpoint()
 

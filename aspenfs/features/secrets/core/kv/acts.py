@@ -1,6 +1,7 @@
 """Records who has written, deleted or erased a secret, from feature level 8 on.
 
 An *act* is stored in the sealed metadata as [operation, time in ns, writer], and a rename adds the new path.
+A write that has made a secret other than by a rename adds "" and true, which release 0.7.0 ignores.
 A secret that is erased has no metadata any more, so it leaves a sealed `Erasure` for 30 days.
 """
 
@@ -26,15 +27,17 @@ class SecretAct(NamedTuple):
     time_ns: int
     writer: Writer
     target: str = ""  # the new path after a rename
+    is_original: bool = False  # it has created the secret, and certainly not by a rename
 
     @classmethod
     def of_fields(cls, fields: Sequence[Any]) -> Self:
-        return cls(fields[0], fields[1], Writer.of_fields(fields[2]), *fields[3:4])
+        return cls(fields[0], fields[1], Writer.of_fields(fields[2]), *fields[3:5])
 
     def as_json(self) -> str:
         if self.target:
             return json.dumps(self)
-        return f'["{self.operation}", {self.time_ns}, {_writer_json(self.writer)}]'
+        mark = ', "", true' if self.is_original else ""
+        return f'["{self.operation}", {self.time_ns}, {_writer_json(self.writer)}{mark}]'
 
 
 @lru_cache(_WRITERS_KEPT)

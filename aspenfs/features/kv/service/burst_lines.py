@@ -1,0 +1,164 @@
+"""Gives root's lines of `aspen changes` the commands that undo their bursts (`bursts.py`).
+
+A burst that has no line gets one, such as a chmod(2) of a folder. A line that spans several bursts, like a
+series of edits, keeps its own command. So does a heartbeat, which would otherwise divide its writer's bursts.
+"""
+
+from collections import defaultdict
+from itertools import groupby
+from typing import Final
+
+from aspenfs.features.kv.service.bursts import take_last_burst
+from aspenfs.features.kv.service.timeline import (
+    Step,
+    Timeline,
+    is_folder,
+    is_in,
+    is_same,
+    is_transient,
+    name_of,
+    oldest_revision,
+)
+from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership, rights_text
+from aspenfs.features.kv.tree.key_space import KeySpace
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.attribution import Writer
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import NO_ATTRIBUTES
+from aspenfs.stored.changes import CHANGED, CREATED, DELETED, KEY, PERMISSIONS, Burst, Change, Findings
+from aspenfs.stored.undo_commands import rewind_command
+
+# A series is a heartbeat if it is longer and faster than a person's attempts.
+_HEARTBEAT_CHANGES_MIN: Final = 10
+_HEARTBEAT_PERIOD_NS_MAX: Final = 90 * 10**9
+
+
+async def with_bursts(tree: KVTree, found: Findings, lines: list[Change]) -> list[Change]:
+    """Takes lines in order of time, and returns them with the added ones at the end.
+
+    Raises NotFound if the history is compacted meanwhile.
+    """
+    store = tree.space.store
+    if store.level < levels.FOLDER_HISTORY:
+        return lines
+    query = found.query
+    timeline = Timeline(store, query.name, oldest_revision(store))
+    await timeline.catch_up()
+    writers = defaultdict[Writer | None, _WritersBursts](lambda: _WritersBursts(tree.space, timeline))
+    for step in timeline.steps:
+        if query.since_ns <= step.time_ns <= query.until_ns and query.has_writer(step.writer):
+            writers[step.writer].steps.append(step)
+    wanted = [line for line in lines if query.has_writer(line.writer)]
+    for line in wanted:
+        if line.kind == KEY:
+            writers[line.writer].lines.append(line)
+    shown_since_ns = found.complete_after_ns
+    if len(wanted) > query.lines_max:
+        shown_since_ns = max(shown_since_ns, wanted[-query.lines_max].time_ns)
+    added: list[Change] = []
+    for bursts in writers.values():
+        added += await bursts.find(shown_since_ns)
+    return [line._replace(burst=writers[line.writer].burst_of(line)) for line in wanted] + added
+
+
+class _WritersBursts:
+    """Matches the `steps` and the `lines` of one writer. A line has the exact time of one of the steps."""
+
+    def __init__(self, space: KeySpace, timeline: Timeline) -> None:
+        self._space = space
+        self._timeline = timeline
+        self.steps: list[Step] = []
+        self.lines: list[Change] = []
+        self._bursts: dict[int, Burst] = {}  # by the time of each of their steps; `find` fills it
+
+    def burst_of(self, line: Change) -> Burst | None:
+        if line.kind != KEY or line.is_leased:
+            return None
+        burst = self._bursts.get(line.time_ns)
+        return burst if burst is self._bursts.get(line.began_ns or line.time_ns) else None
+
+    async def find(self, since_ns: int) -> list[Change]:
+        """Finds the bursts that end at this time or later. Returns a line for each that has none."""
+        steps = self._without_heartbeats()
+        in_series = {KEYS + line.name for line in self.lines if line.times > 1}
+        own_lines: list[Change] = []
+        while steps and steps[-1].time_ns >= since_ns:
+            taken = await take_last_burst(self._timeline, steps)
+            changed = await self._changed_rows(taken)
+            if not changed:
+                continue
+            name = self._common_name(list(changed))
+            burst = await self._burst(name, taken, changed)
+            self._bursts.update((step.time_ns, burst) for step in taken)
+            if not in_series.issuperset(changed):
+                own_lines.append(self._line(name, taken[-1], changed)._replace(burst=burst))
+        listed = {one.command for one in map(self.burst_of, self.lines) if one}
+        return [line for line in own_lines if line.burst and line.burst.command not in listed]
+
+    def _without_heartbeats(self) -> list[Step]:
+        """Returns the steps without those of heartbeats and of their temporary files."""
+        heartbeats = {KEYS + line.name for line in self.lines if _is_heartbeat(line)}
+        left_out = set(heartbeats)
+        for _, transaction in groupby(self.steps, lambda step: step.revision):
+            first, *others = sorted(transaction, key=lambda step: step.is_deletion)
+            is_beat_by_rename = first.row in heartbeats and not first.is_deletion and len(others) == 1
+            if is_beat_by_rename and others[0].is_deletion:
+                left_out.add(others[0].row)
+        return [step for step in self.steps if step.row not in left_out]
+
+    async def _changed_rows(self, steps: list[Step]) -> dict[bytes, list[Step]]:
+        """Returns the rows that a rollback of these steps would reset, each with its steps."""
+        by_row = defaultdict(list)
+        for step in steps:
+            by_row[step.row].append(step)
+        changed = {}
+        for row, own in by_row.items():
+            await self._timeline.pace()
+            _, before, after = self._timeline.difference(own)
+            if not is_same(before, after) and not is_transient(row, before, after):
+                changed[row] = own
+        return changed
+
+    def _common_name(self, rows: list[bytes]) -> bytes:
+        """Returns the narrowest key or folder that has these rows. It is never above the listed path."""
+        name = min(map(name_of, rows), key=len)
+        while not all(is_in(name, row) for row in rows):
+            name = name[: name.rfind(b"/", 0, -1) + 1]
+        return max(name, self._timeline.name, key=len)
+
+    async def _burst(self, name: bytes, steps: list[Step], changed: dict[bytes, list[Step]]) -> Burst:
+        revisions = [step.revision for step in steps if is_in(name, step.row)]
+        created = []
+        for row, own in sorted(changed.items()):
+            await self._timeline.pace()
+            if not self._timeline.existed(row, own[0].revision):
+                created.append(name_of(row))
+        command = rewind_command(name, revisions[0], revisions[-1])
+        return Burst(command, len(changed), tuple(created))
+
+    def _line(self, name: bytes, last: Step, changed: dict[bytes, list[Step]]) -> Change:
+        line = Change(KEY, name, CHANGED, last.time_ns, last.writer)
+        if len(changed) > 1:
+            kind = "folders" if all(map(is_folder, changed)) else "names"
+            return line._replace(detail=f"{len(changed)} {kind}")
+        ((row, steps),) = changed.items()
+        revision, before, after = self._timeline.difference(steps)
+        if after is None:
+            is_gone = not self._timeline.existed(row, steps[-1].revision + 1)
+            return line._replace(action=DELETED if is_gone else PERMISSIONS)
+        if not self._timeline.existed(row, revision):
+            return line._replace(action=CREATED)
+        if before is not None and before.value != after.value:
+            return line
+        ownership = directory_ownership if is_folder(row) else file_ownership
+        defaults = self._space.uid, self._space.gid
+        rights = ownership(after.attributes, *defaults)
+        if rights == ownership(before.attributes if before else NO_ATTRIBUTES, *defaults):
+            return line._replace(detail="attributes")
+        return line._replace(action=PERMISSIONS, detail=rights_text(rights))
+
+
+def _is_heartbeat(line: Change) -> bool:
+    is_fast = line.time_ns - line.began_ns < line.times * _HEARTBEAT_PERIOD_NS_MAX
+    return line.times >= _HEARTBEAT_CHANGES_MIN and is_fast

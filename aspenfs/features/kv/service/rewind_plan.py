@@ -1,0 +1,181 @@
+"""Decides what `aspen kv rollback --before` changes, what it leaves, and why it needs --force.
+
+It compares states of the timeline, and never asks which program has made them. `rewind.py` writes the plan.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from aspenfs.features.kv.service.timeline import (
+    Step,
+    Timeline,
+    is_folder,
+    is_in,
+    is_same,
+    is_transient,
+    name_of,
+)
+from aspenfs.features.kv.tree.attributes import DIRECTORY_MODE, MODE, file_ownership, int_attribute
+from aspenfs.features.kv.tree.key_space import KeySpace
+from aspenfs.features.kv.tree.rights import directories_of
+from aspenfs.state_machine.attribution import label_of
+from aspenfs.state_machine.endings import ELSEWHERE
+from aspenfs.state_machine.keys import FOLDERS, KEYS
+from aspenfs.state_machine.types import Record
+from aspenfs.vfs.values.paths import place_of
+
+_OPEN_TO_ALL: Final = 0o055
+
+
+class Reset(NamedTuple):
+    """Gives a row the state `then`, which it had just before `revision`. `now` lacks its value."""
+
+    row: bytes
+    revision: int
+    now: Record | None
+    then: Record | None
+    deletes_name: bool
+
+
+class RewindPlan:
+    """The way back to the start of a timeline. The *first writer* is that of the timeline's first step.
+
+    With `through`, it takes back only what the first writer has changed up to that revision.
+    """
+
+    def __init__(self, space: KeySpace, timeline: Timeline, through: int | None) -> None:
+        self._space = space
+        self._store = space.store
+        self._timeline = timeline
+        self._through = through
+        # `make` fills these three, by row.
+        self.resets: dict[bytes, Reset] = {}
+        self.staying: dict[bytes, str] = {}  # why a row that has changed stays as it is
+        self.objections: dict[bytes, str] = {}  # why the plan needs --force
+
+    async def make(self) -> None:
+        """Raises NotFound if the history does not reach back far enough."""
+        timeline = self._timeline
+        await timeline.catch_up()
+        for row in {step.row for step in timeline.steps}:
+            await timeline.pace()
+            self._plan_row(row)
+        for reset in list(self.resets.values()):
+            await timeline.pace()
+            if reset.then is not None:
+                self._plan_folders_of(reset)
+                if self._was_withdrawn(reset, reset.then):
+                    self.objections[reset.row] = "its value was moved to a place that may have fewer readers"
+        for row in list(self.staying):
+            await timeline.pace()
+            if self._store.get(row) is not None:
+                self._keep_folders_of(row)
+
+    def _plan_row(self, row: bytes) -> None:
+        timeline = self._timeline
+        steps = timeline.steps_of(row)
+        now = self._store.get(row)
+        undone = self._undone(steps)
+        change = timeline.difference(undone or steps)
+        if is_same(now, change.before):
+            return  # also after an interrupted rollback, which can therefore be repeated
+        if is_transient(row, now, change.before):
+            self.staying[row] = "it belongs to a lease or to an editor"
+            return
+        if not undone or is_same(change.before, change.after):
+            self.staying[row] = _changed_by(steps[-1])
+            return
+        self._reset(row, change.revision)
+        first_writer = timeline.steps[0].writer
+        between = (step for step in steps if change.revision <= step.revision <= undone[-1].revision)
+        by_others = [step for step in between if step.writer != first_writer]
+        if by_others:
+            self.objections[row] = _changed_by(by_others[-1])
+        elif not is_same(now, change.after):
+            self.objections[row] = _changed_by(steps[-1])
+
+    def _undone(self, steps: Sequence[Step]) -> Sequence[Step]:
+        """Returns the steps of a row that the caller has asked to take back."""
+        if self._through is None:
+            return steps
+        first_writer = self._timeline.steps[0].writer
+        return [step for step in steps if step.revision <= self._through and step.writer == first_writer]
+
+    def _reset(self, row: bytes, revision: int) -> None:
+        now = self._store.get(row)
+        if now is not None:
+            now = now._replace(value=b"")  # the plan holds all its rows in memory
+        then = self._timeline.before(row, revision)
+        deletes_name = then is None and not self._timeline.existed(row, revision)
+        self.resets[row] = Reset(row, revision, now, then, deletes_name)
+        self.staying.pop(row, None)
+
+    def _plan_folders_of(self, reset: Reset) -> None:
+        """Brings back the folders that a restored name needs, and objects if one would not protect it."""
+        for folder in _folders_above(reset.row):
+            namesake = KEYS + name_of(folder).removesuffix(b"/")
+            keeps_namesake = namesake not in self.resets and self._space.head(namesake) is not None
+            if keeps_namesake and not self._space.is_stored(name_of(folder)):
+                self.objections[namesake] = "it is a key now, which the restored folder would hide"
+            if folder in self.resets:
+                continue
+            now = self._store.get(folder)
+            then = self._timeline.before(folder, reset.revision)
+            if then is not None and now is None:
+                self._reset(folder, reset.revision)
+            elif is_closed(then) and not is_same(now, then):
+                self.objections[folder] = "it was closed at that time, and may have other readers now"
+
+    def _keep_folders_of(self, row: bytes) -> None:
+        """Keeps the folders of a name that stays, and objects if one would no longer protect it."""
+        for folder in _folders_above(row):
+            reset = self.resets.get(folder)
+            if reset is None:
+                continue
+            if reset.deletes_name:
+                del self.resets[folder]
+                self.objections.pop(folder, None)
+                self.staying[folder] = "a newer name stays in it"
+            elif is_closed(reset.now):
+                self.objections[folder] = "it is closed now, and a newer value stays in it"
+
+    def _was_withdrawn(self, reset: Reset, then: Record) -> bool:
+        """Whether renames that stay in force have taken a key's value out of its readers' reach."""
+        if is_folder(reset.row):
+            return False
+        departure = self._store.departure(reset.row, reset.revision - 1)
+        if departure is None or departure[1].revision > (self._through or self._store.revision):
+            return False  # a later rename counts as a later change
+        place = reset.row
+        while departure is not None and (target := departure[1].moved_to):
+            if target == ELSEWHERE:
+                return True
+            place = target
+            departure = self._store.departure(place, departure[1].revision)
+        was_deleted_inside = departure is not None and is_in(self._timeline.name, place)
+        last = departure[0] if departure else self._store.get(place)
+        if last is None or was_deleted_inside or place in self.resets:
+            return False
+        defaults = self._space.uid, self._space.gid
+        if file_ownership(then.attributes, *defaults) != file_ownership(last.attributes, *defaults):
+            return True
+        other_folders = _folders_above(place) - _folders_above(reset.row)
+        return any(is_closed(self._store.get(folder)) for folder in other_folders)
+
+
+def is_closed(marker: Record | None) -> bool:
+    """Whether a folder keeps some users from listing or entering it."""
+    if marker is None:
+        return False
+    return int_attribute(marker.attributes, MODE, DIRECTORY_MODE) & _OPEN_TO_ALL != _OPEN_TO_ALL
+
+
+def _changed_by(step: Step) -> str:
+    return f"{label_of(step.writer)} has changed it in revision {step.revision}"
+
+
+def _folders_above(row: bytes) -> set[bytes]:
+    """Returns the markers' rows on the way to a name. A key that is also a folder lies inside that folder."""
+    name = name_of(row)
+    prefixes = directories_of(name) if is_folder(row) else [*directories_of(place_of(name)[0]), name + b"/"]
+    return {FOLDERS + prefix for prefix in prefixes}

@@ -1,0 +1,172 @@
+"""Reads from the history which state each key and folder had before any revision.
+
+From feature level 9 on, a revision lists the keys and the folders' markers that it has replaced, with its
+writer and time. So a row's state before a revision is what its next change has replaced, or else its present
+state. Nothing here checks rights, so only root and the daemon's user may see the results.
+"""
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.state_machine import history, keys, levels
+from aspenfs.state_machine.attribution import Writer, stamp_of, writer_in
+from aspenfs.state_machine.keys import FOLDERS, KEYS
+from aspenfs.state_machine.recent_keys import last_change_ns
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.swap_files import is_swap_file
+from aspenfs.state_machine.types import Record, prefix_end
+
+_CHANGES_A_TURN: Final = 256  # that are read before other tasks run
+_ROWS_A_TURN: Final = 16  # that a caller examines before other tasks run; each may have a value of 1 MiB
+
+
+class Step(NamedTuple):
+    """One revision's change of one row. `replaced` is the row's revision before, or 0 if it was absent."""
+
+    revision: int
+    row: bytes
+    replaced: int
+    is_deletion: bool
+    time_ns: int
+    writer: Writer | None
+
+
+class Difference(NamedTuple):
+    """A row's states before and after some steps, the first of which has `revision`. None means absent."""
+
+    revision: int
+    before: Record | None
+    after: Record | None
+
+
+def oldest_revision(store: Store) -> int:
+    """Returns the first revision from which on the history has all changes. That needs feature level 9."""
+    state = store.all_rows()
+    return max(history.oldest_watchable(state), levels.folders_since(state)) + 1
+
+
+def name_of(row: bytes) -> bytes:
+    """Returns the name of a key, or that of a folder with its final slash."""
+    return row[len(KEYS) :]
+
+
+def is_folder(row: bytes) -> bool:
+    return row.startswith(FOLDERS)
+
+
+def is_in(name: bytes, row: bytes) -> bool:
+    """Whether a row is the key `name`, or lies at or below the folder `name`."""
+    folder = name.removesuffix(b"/") + b"/" if name else b""
+    return row == KEYS + name or row.startswith((KEYS + folder, FOLDERS + folder))
+
+
+def is_same(one: Record | None, other: Record | None) -> bool:
+    """Whether two states of a row differ at most in their times and writers."""
+    if one is None or other is None:
+        return one is other
+    has_same_value = one.value == other.value and one.lease == other.lease
+    return has_same_value and history.lasting(one) == history.lasting(other)
+
+
+def is_transient(row: bytes, *states: Record | None) -> bool:
+    """Whether a key belongs to a running program in one of these states, by a lease or as a swap file."""
+    return any(one.lease or is_swap_file(row, one.attributes) for one in states if one is not None)
+
+
+class Timeline:
+    """The changes of the key or folder `name`, and of the folders above it, from the revision `first` on.
+
+    Its answers are right only while it has caught up. So await nothing but `catch_up` and `pace` between
+    them.
+    """
+
+    def __init__(self, store: Store, name: bytes, first: int) -> None:
+        self.store = store
+        self.name = name
+        self.first = first
+        self.since_ns = 0  # the time of the first revision that was read, whichever rows it has changed
+        self.steps: list[Step] = []  # the oldest first, without those of the folders above
+        self._steps_by_row: dict[bytes, list[Step]] = {}  # with those of the folders above
+        self._position = keys.changed_key(first)
+        self._paced_count = 0
+
+    async def catch_up(self) -> None:
+        """Reads up to the present. Raises NotFound if the history does not reach back to `first`."""
+        while self._read_some():
+            await trio.lowlevel.checkpoint()
+
+    async def pace(self) -> None:
+        """Lets other tasks run now and then. A loop awaits it for each row. Raises like `catch_up`."""
+        self._paced_count += 1
+        if self._paced_count % _ROWS_A_TURN == 0:
+            await trio.lowlevel.checkpoint()
+            await self.catch_up()
+
+    def _read_some(self) -> bool:
+        """Returns whether more may be left."""
+        oldest = oldest_revision(self.store)
+        if self.first < oldest:
+            raise errors.NotFound(
+                f"the history is complete only from revision {oldest} on. To go further back, restore a "
+                "snapshot, or use --revision for the values that `aspen kv history` still lists"
+            )
+        count = 0
+        for position, revision_row in self.store.all_rows().items(self._position, history.CHANGED_END):
+            self._position = position + b"\0"
+            count += self._add(revision_row)
+            if count >= _CHANGES_A_TURN:
+                return True
+        return False
+
+    def _add(self, revision_row: Record) -> int:
+        """Returns how many changes the revision lists."""
+        time_ns = last_change_ns(revision_row)
+        writer = writer_in(stamp_of(revision_row))
+        self.since_ns = self.since_ns or time_ns
+        changes = history.changes(revision_row)
+        for row, replaced, is_deletion in changes:
+            is_inside = is_in(self.name, row)
+            is_above = (FOLDERS + self.name).startswith(row)
+            if is_inside or is_above:
+                step = Step(revision_row.mod_revision, row, replaced, is_deletion, time_ns, writer)
+                self._steps_by_row.setdefault(row, []).append(step)
+                if is_inside:
+                    self.steps.append(step)
+        return len(changes)
+
+    def steps_of(self, row: bytes) -> Sequence[Step]:
+        return self._steps_by_row.get(row, ())
+
+    def next_step(self, row: bytes, revision: int) -> Step | None:
+        """Returns a row's first step at or after a revision."""
+        steps = self.steps_of(row)
+        at = bisect_left(steps, revision, key=lambda step: step.revision)
+        return steps[at] if at < len(steps) else None
+
+    def before(self, row: bytes, revision: int) -> Record | None:
+        """Returns a row's state just before a revision."""
+        step = self.next_step(row, revision)
+        if step is None:
+            return self.store.get(row)
+        return history.replaced_version(self.store.all_rows(), row, step.replaced)
+
+    def difference(self, steps: Sequence[Step]) -> Difference:
+        """Returns the effect of some steps of one row, which are given with the oldest first."""
+        first = steps[0]
+        before = self.before(first.row, first.revision)
+        after = self.before(first.row, steps[-1].revision + 1)
+        return Difference(first.revision, before, after)
+
+    def existed(self, row: bytes, revision: int) -> bool:
+        """Whether a name existed just before a revision. A folder that has keys needs no marker for that."""
+        if self.before(row, revision) is not None or row == FOLDERS:
+            return True
+        if not is_folder(row):
+            return False
+        start = KEYS + name_of(row)
+        return any(islice(history.items_at(self.store.all_rows(), start, prefix_end(start), revision - 1), 1))
