@@ -99,13 +99,15 @@ def test_somebody_who_was_not_told_finds_three_changes_and_undoes_the_right_one(
         "bea on n2 changed secrets/secret/web",
         "cem on n2 created forge/web",
         "root on n2 created kv/web/heartbeat",
+        "root on n2 changed kv/web/heartbeat",
+        "root on n2 changed kv/web/heartbeat",
     ]
-    assert (found[3]["count"], notes) == (15, "")
+    assert (found[4]["count"], notes) == (13, "")
     assert "-password" not in json.dumps(found)
     *_, removed, added, undo = three.sh("cd kv; aspen changes web --by daemon --diff --undo").splitlines()
     assert (removed, added) == ("    | -port=80", "    | +port=8o")
     assert three.sh(f"{undo} >&2; cat kv/web/conf") == "port=80\n"
-    three.sh(f"! {undo}")
+    assert three.sh(undo) == "unchanged web/conf\n"
     three.sh(f"{found[1]['undo']}; grep -q second secrets/secret/web")
     assert "port=8o\\n             daemon as root on n1" in three.sh("aspen kv history web/conf")
     assert "bea on n2" in three.sh("aspen secrets history secret/web")
@@ -251,7 +253,12 @@ def test_the_list_says_what_it_cannot_know(cluster):
 
 
 def test_the_manuals_page(cluster):
-    type_in(cluster[1], [step for session in sessions("docs/changes.md") for step in session])
+    steps = [step for session in sessions("docs/changes.md") for step in session]
+    for at, (command, output) in enumerate(steps):
+        if command.startswith("aspen kv rollback"):  # the reader pastes it, with their own revisions
+            listing = steps[at - 1][0].strip()
+            steps[at] = f'eval "$({listing} | tail -n 1)"\n', output
+    type_in(cluster[1], steps)
 
 
 def test_an_upgraded_node_says_that_it_records_no_writers_until_it_is_told_to():

@@ -44,6 +44,7 @@ printf '[user]\\nname = {user}\\nemail = {user}@example.org\\n' > home/.gitconfi
 echo {base}/home > home/.directory
 chown -R {user}: home
 """
+SPAN = r"(--before \d+ --through \d+)"
 
 
 def as_user(user):
@@ -118,7 +119,7 @@ class Team:
             elif command.startswith("curl"):
                 self.await_answer(prompt, command, expected)
             elif command.startswith("sudo aspen kv rollback"):
-                self.expect(prompt, re.sub(r"\d+", self.last(r"--undo (\S+)"), command), expected)
+                self.expect(prompt, re.sub(SPAN, self.last(SPAN), command), expected)
             elif command.startswith("aspen secrets patch"):
                 # Without a terminal, the prompt warns first, and then reads standard input.
                 self.expect(prompt, f"setsid --wait {command}", f"…\n{expected}", f"{ROTATED_PASSWORD}\n")

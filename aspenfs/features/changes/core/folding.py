@@ -3,7 +3,8 @@
 1. A temporary file that was renamed into place is left out, and any other rename is one line.
 2. Editors' swap files and backups are left out.
 3. The leased keys of one folder and one writer are one line.
-4. A writer's repeated changes of one name, such as a heartbeat, are one line.
+4. A writer's repeated changes of one name, such as a heartbeat, are one line, apart from the newest and
+   the creation.
 5. A writer's deletions in one folder without a pause are one line.
 
 No line has two writers, so a heartbeat never hides another writer's change. Each step takes and returns
@@ -81,7 +82,7 @@ def _join_renames(changes: list[Change]) -> list[Change]:
                 if arrival.kind == SECRET and arrival.action == CHANGED:
                     continue  # only the arrival's line has a command that brings the replaced value back
                 dropped.update((rename, arrival))
-                joined.append(rename._replace(undo=_undo_rename(rename, arrival)))
+                joined.append(_with_undo(rename, arrival))
     return [one for one in changes if one not in dropped] + joined
 
 
@@ -115,10 +116,12 @@ def _arrival(rename: Change, at_target: list[Change]) -> Change | None:
     return min(near, key=lambda one: abs(one.time_ns - rename.time_ns), default=None)
 
 
-def _undo_rename(rename: Change, arrival: Change) -> str:
-    if rename.kind != KEY or rename.is_leased or not arrival.first:
-        return ""
-    return " && ".join(undo_key(one.name, one.first, one.last) for one in (rename, arrival))
+def _with_undo(rename: Change, arrival: Change) -> Change:
+    """Gives a key's rename the command that undoes it at both names. Otherwise only the old name returns."""
+    if rename.kind != KEY or rename.is_leased or not arrival.first or arrival.is_undo_withheld:
+        return rename
+    undo = " && ".join(undo_key(one.name, one.first, one.last) for one in (rename, arrival))
+    return rename._replace(undo=undo, undo_deletes=arrival.name if arrival.action == CREATED else b"")
 
 
 def _without_copies(changes: list[Change]) -> list[Change]:
@@ -188,10 +191,15 @@ def _join_repetitions(changes: list[Change]) -> list[Change]:
             if len(series) < REPETITIONS_MIN:
                 lines += series
                 continue
+            # The newest change is the likeliest mistake, and the undo of a creation deletes.
+            lines.append(series.pop())
+            if series[0].action == CREATED:
+                lines.append(series.pop(0))
             # Its undo command would also take back whatever else has happened in between.
             is_unbroken = own.index(series[-1]) - own.index(series[0]) + 1 == len(series)
             first = series[0].first if is_unbroken else 0
-            lines.append(_series(series)._replace(action=series[0].action, first=first, undo=""))
+            line = _series(series)._replace(action=series[0].action, first=first, undo="", undo_deletes=b"")
+            lines.append(line._replace(is_undo_withheld=series[0].is_undo_withheld))
     return lines
 
 

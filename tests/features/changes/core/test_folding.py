@@ -17,7 +17,11 @@ def lines(*acts):
 
 def test_a_heartbeat_does_not_swallow_another_writer():
     beats = ["app changed k"] * 3
-    assert lines(*beats, "ann changed k", *beats) == [("ann", "aspen kv rollback --undo 4 k"), ("app", None)]
+    assert lines(*beats, "ann changed k", *beats) == [
+        ("ann", "aspen kv rollback --undo 4 k"),
+        ("app", None),
+        ("app", "aspen kv rollback --undo 7 k"),
+    ]
 
 
 def test_a_folders_removal_ends_at_another_writers_deletion():
