@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.host import conditions, identity
+from aspenfs.host import conditions, identity, user_files
 from aspenfs.host.mount_table import read_mounts
+from aspenfs.limits import MIB
 
 FILE_NAME: Final = "backup-schedule.json"
 RECIPIENTS_FILE: Final = "backup-recipients"  # in the state directory
@@ -45,6 +46,23 @@ class BackupSchedule(NamedTuple):
         return is_late(self.every, abs(now_ns - self.last_ns))
 
 
+def parse_recipients(text: str) -> list[str]:
+    """Returns the public keys of a recipients file, sorted for comparing. Raises InvalidArgument."""
+    from aspenfs.crypto.age.keys import read_recipients  # imported late: many daemons never need it
+
+    return sorted(map(str, read_recipients(text)))
+
+
+def recipients_of(state: Path, plan: BackupSchedule | None) -> list[str]:
+    """Returns the sorted recipients that the schedule names, or else those in the host's file."""
+    if plan is not None and plan.recipients:
+        return sorted(plan.recipients.split())
+    try:
+        return parse_recipients(user_files.read_text(state / RECIPIENTS_FILE, MIB))
+    except (OSError, errors.AspenError):  # a backup that needs the file reports the cause
+        return []
+
+
 def prefix(node: identity.NodeIdentity) -> str:
     """Returns the start of a node's file names. A restored cluster has another id, and so never prunes the
     backup that it came from.
@@ -56,6 +74,12 @@ def files(start: str, plan: BackupSchedule, form: str = "{}") -> list[Path]:
     """Returns the backups with the prefix `start`, the oldest first. `form` is a pattern around the name."""
     pattern = form.format(re.escape(start) + r"\d{8}T\d{6}Z" + re.escape(SUFFIX))
     return sorted(file for file in Path(plan.directory).glob("*") if re.fullmatch(pattern, file.name))
+
+
+def foreign_files(start: str, plan: BackupSchedule) -> list[Path]:
+    """Returns the scheduled backups without the prefix `start`: those of other nodes and clusters."""
+    found = Path(plan.directory).glob(f"*-n*-*Z{SUFFIX}")
+    return [file for file in found if not file.name.startswith(start)]
 
 
 def taken_ns(file: Path) -> int:

@@ -7,6 +7,7 @@ the private key.
 
 import os
 import re
+import shlex
 import time
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -19,7 +20,7 @@ from aspenfs import errors
 from aspenfs.backup import encoding, verification
 from aspenfs.backup import schedule as schedule_file
 from aspenfs.backup.schedule import PERIODS_S, RECIPIENTS_FILE, STAMP, SUFFIX, BackupSchedule
-from aspenfs.cli import backup, backup_timer
+from aspenfs.cli import backup, backup_recipients, backup_timer
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
@@ -43,12 +44,14 @@ def _time_of_day(ctx: click.Context, param: click.Parameter, text: str | None) -
 Examples:
   aspen backup schedule /srv/backups
   aspen backup schedule --every hour --keep 48    the other settings stay
+  aspen backup schedule --encrypt-to age1…        replaces the key
   aspen backup schedule                           shows the schedule
 
 \b
-With --json: {{"schedule", "backups", "elsewhere"}}. "schedule" is this host's: null, or {{"directory",
-"every", "at", "keep", "timer", "moved_away", "failure"}}; "backups" are its files, the oldest first.
-"elsewhere" has {{"member", "directory", "every", "at", "keep", "removed"}} for each other host's schedule.
+With --json: {{"schedule", "backups", "elsewhere", "recipients"}}. "schedule" is this host's: null, or
+{{"directory", "every", "at", "keep", "recipients", "timer", "moved_away", "failure"}}; "backups" are its
+files, the oldest first. "elsewhere" has {{"member", "directory", "every", "at", "keep", "recipients",
+"removed"}} for each other host's schedule. The outer "recipients" are the cluster's.
 
 {EXIT_CODES_HELP}"""
 )
@@ -82,8 +85,10 @@ def schedule(
     """Write an encrypted backup into DIR now, and then every night by a systemd timer.
 
     Each backup is read back, decrypted with a one-time key, and verified. Only then are this node's oldest
-    scheduled backups deleted. The default recipients are those of `aspen setup`, in the file
-    backup-recipients of the state directory.
+    scheduled backups deleted.
+
+    A new schedule encrypts for the cluster's recipients, at first those of `aspen setup`. Recipients that you
+    name here become the cluster's. Schedules on other hosts keep theirs, and the command lists them.
     """
     changes = {name: value for name, value in given.items() if value is not None}
     if run + off + bool(changes or recipients or recipient_files) > 1:
@@ -104,7 +109,16 @@ def schedule(
                     _run(settings, reporter)
                 else:
                     _change(settings, changes, reporter)
-        _show(state, _elsewhere(settings, has_changed=off or bool(changes)), as_json)
+        elsewhere = _elsewhere(settings, has_changed=off or bool(changes))
+        _show(state, elsewhere, _cluster_recipients(settings), as_json)
+
+
+def _cluster_recipients(settings: GlobalOptions) -> list[str]:
+    """Returns the cluster's recipients for showing them, or none while the daemon is down."""
+    if settings.directory.control_socket.exists():
+        with suppress(errors.AspenError):
+            return backup_recipients.read(settings, stale=True)
+    return []
 
 
 def _elsewhere(settings: GlobalOptions, *, has_changed: bool) -> list[dict[str, Any]]:
@@ -132,6 +146,7 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
     state = settings.directory.path
     old = (schedule_file.read(state) or BackupSchedule()) if "directory" in changes else _required(state)
     new = old._replace(**changes)
+    _refuse_remote(new.directory, old)
     if new.has_timer:
         backup_timer.check()
     if "directory" in changes:
@@ -145,6 +160,13 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
             _require_mounted(old)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         new = new._replace(directory=str(directory), disk=_disk_of(directory))
+    if "recipients" in changes:
+        # This precedes the backup, or a cluster that is restored from it would return to the former key.
+        _share_recipients(settings, new, is_repetition=new.recipients == old.recipients)
+    elif not old.directory:
+        inherited = backup_recipients.read(settings)
+        if inherited != schedule_file.recipients_of(state, new):
+            new = new._replace(recipients=" ".join(inherited))
     is_proven = (new.directory, new.recipients) == (old.directory, old.recipients)
     is_gone = not new.is_moved_away and not _own_files(state, new)
     if not is_proven or is_gone or new.failure or new.is_overdue(time.time_ns()):
@@ -155,6 +177,30 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
         backup_timer.install(state, new)
     else:
         backup_timer.remove(state)
+
+
+def _refuse_remote(given: str, old: BackupSchedule) -> None:
+    """Raises Failure for a URL or HOST:PATH, which would become a local directory of that name."""
+    looks_remote = ":" in given.partition("/")[0]
+    if not looks_remote:
+        return
+    recipe = 'see "Copy backups to a bucket" in docs/backups.md'
+    local = os.path.realpath(given)
+    if not os.path.isdir(local) and local != old.directory:
+        advice = f"name a mounted share, or {recipe}; begin a local name that has a colon with ./"
+        raise Failure(
+            "DIR looks like a URL or HOST:PATH, but must be a directory of this host", advice=advice
+        )
+    click.echo(f"aspen: warning: the backups stay on this host, in {local}; {recipe}", err=True)
+
+
+def _share_recipients(settings: GlobalOptions, plan: BackupSchedule, *, is_repetition: bool) -> None:
+    try:
+        backup_recipients.replace(settings, schedule_file.recipients_of(settings.directory.path, plan))
+    except errors.AspenError as error:
+        if not is_repetition:  # a playbook repeats the command, also while the daemon or the quorum is away
+            raise
+        click.echo(f"aspen: warning: the cluster's key could not be checked: {error}", err=True)
 
 
 def _run(settings: GlobalOptions, reporter: ProgressReporter) -> None:
@@ -237,18 +283,20 @@ def _disk_of(directory: Path) -> str:
     return str(next(filter(os.path.ismount, (directory, *directory.parents))))
 
 
-def _show(state: Path, elsewhere: list[dict[str, Any]], as_json: bool) -> None:
+def _show(state: Path, elsewhere: list[dict[str, Any]], recipients: list[str], as_json: bool) -> None:
     plan = schedule_file.read(state)
+    own = schedule_file.recipients_of(state, plan)
     files = [str(file) for file in _own_files(state, plan)] if plan else []
     timer = f"{backup_timer.name(state)}.timer" if plan and plan.has_timer else None
     if as_json:
         names = "directory", "every", "at", "keep", "failure"
         shown = (
-            {name: getattr(plan, name) for name in names} | {"timer": timer, "moved_away": plan.is_moved_away}
+            {name: getattr(plan, name) for name in names}
+            | {"timer": timer, "moved_away": plan.is_moved_away, "recipients": own}
             if plan
             else None
         )
-        print_json({"schedule": shown, "backups": files, "elsewhere": elsewhere})
+        print_json({"schedule": shown, "backups": files, "elsewhere": elsewhere, "recipients": recipients})
         return
     for one in elsewhere:
         takes = "was removed, and took" if one["removed"] else "takes"
@@ -266,9 +314,32 @@ def _show(state: Path, elsewhere: list[dict[str, Any]], as_json: bool) -> None:
             click.echo("  test your private key where you keep it: aspen backup --verify --identity KEY FILE")
             if os.stat(plan.directory).st_dev == state.stat().st_dev:
                 click.echo("  they are on the same disk as the node: copy them to another place")
+        if foreign := schedule_file.foreign_files(_prefix(state), plan):
+            click.echo(
+                f"  it also has {len(foreign)} of other or former members, which this host never deletes"
+            )
         if plan.is_moved_away:
             click.echo("  another program moves them away, so the status does not look for them")
         if warning := schedule_file.container_warning(plan):
             click.echo(f"  warning: {'; '.join(warning)}")
         if plan.failure:
             click.echo(f"  the last run has failed: {plan.failure}")
+    used = {one["member"]: one.get("recipients") for one in elsewhere if not one["removed"]}
+    if plan is not None:
+        used["this host"] = own
+    if recipients:
+        _show_keys(recipients, used)
+
+
+def _show_keys(recipients: list[str], used: dict[str, list[str] | None]) -> None:
+    """Names each schedule that lacks the cluster's key. `used` maps hosts to their schedules' recipients."""
+    click.echo(f"the cluster's key for backups: {', '.join(recipients)}")
+    differing = {host: keys for host, keys in used.items() if keys is None or list(keys) != recipients}
+    for host, keys in differing.items():
+        if keys is None:
+            click.echo(f"  {host} may have another key, which its release does not report")
+        else:
+            click.echo(f"  {host} still has another key: {', '.join(keys) or 'none that it can read'}")
+    if differing:
+        options = shlex.join(word for one in recipients for word in ("--encrypt-to", one))
+        click.echo(f"  to give it the cluster's key, run there: aspen backup schedule {options}")

@@ -23,7 +23,6 @@ from aspenfs.console.output import (
 )
 from aspenfs.console.table import print_table
 from aspenfs.host.loopback import is_loopback
-from aspenfs.host.paths import StateDirectory
 
 _MS_PER_S = 1_000
 _NS_PER_S = 1_000_000_000
@@ -98,7 +97,7 @@ def create(
         raise click.UsageError("a ticket with --setup opens all secrets, so its --ttl is 1h at most")
     with failures(), settings.client() as client:
         if sets_up:
-            _share_setup(client, settings.directory)
+            _share_setup(client, settings)
         made = client.call("ticket.create", **wanted).result
         if sets_up:
             client.call("ticket.grant", id=made["id"], ticket=made["ticket"])
@@ -139,16 +138,16 @@ def create(
     flush()
 
 
-def _share_setup(client: ControlClient, directory: StateDirectory) -> None:
-    """Passes on this host's recipients of backups and its choice of unsealing. Raises Sealed or Failure."""
-    from aspenfs.cli.setup.steps import backup_recipients  # imported late: it loads most of the daemon
+def _share_setup(client: ControlClient, settings: GlobalOptions) -> None:
+    """Passes on the backups' recipients, and this host's choice of unsealing. Raises Sealed or Failure."""
+    from aspenfs.cli import backup_recipients
     from aspenfs.features.setup.service import choices
 
     if not client.call("setup.shared").result:
         raise Failure("this cluster has not been set up", advice="run `aspen setup` first")
-    if recipients := backup_recipients(directory):
+    if recipients := backup_recipients.read(settings):  # for a host that joins with release 0.7.0
         client.call("setup.shared", backup_recipients=recipients)
-    if (chosen := choices.read(directory.path)) and chosen.unseals is not None:
+    if (chosen := choices.read(settings.directory.path)) and chosen.unseals is not None:
         client.call("setup.shared", unseals=chosen.unseals)
 
 

@@ -151,7 +151,7 @@ def setup(
     )
     if result["keys_file"]:
         click.echo(f"\nMove {chosen.keys} to a safe place off this host.")
-        click.echo(keys_file.describe(Path(chosen.keys)))
+        click.echo(keys_file.describe(Path(chosen.keys), result["backup_recipients"]))
 
 
 def mount_existing(

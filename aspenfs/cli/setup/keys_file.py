@@ -4,13 +4,15 @@ All but that key are comments, so it is also an identity file for age(1) and `as
 """
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from aspenfs import errors
 from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.output import Failure
-from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, secret_text
+from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.cli.shares import shares_in
@@ -33,22 +35,40 @@ def check_new(file: Path, *closed: str | Path) -> None:
         raise Failure(f"{file.parent} is not a writable directory", advice=advice)
 
 
-def write(file: Path, cluster: str, made: Mapping[str, Any]) -> None:
-    """Creates the file whole or not at all, with a new backup key. `made` is the answer of `sys/init`."""
+def write(file: Path, cluster: str, made: Mapping[str, Any], *, with_key: bool = True) -> None:
+    """Creates the file whole or not at all. `made` is the answer of `sys/init`; the key is for backups."""
     lines = [f"The keys of the aspenfs cluster {cluster}. Keep them away from its hosts and its backups."]
     lines += [f"share {number}: {share}" for number, share in enumerate(made.get("keys_base64", ()), 1)]
     lines += [f"root token: {made['root_token']}"] if made else []
-    lines += ["The next line decrypts the backups: aspen restore BACKUP --identity THIS_FILE"]
-    identity.write_file(file, ("".join(f"# {line}\n" for line in lines) + new_key()).encode())
+    key = ""
+    if with_key:
+        key = new_key()
+        lines += ["Keep this file even after the shares are replaced: that does not change the backups' key."]
+        lines += ["The next line decrypts the backups: aspen restore BACKUP --identity THIS_FILE"]
+    identity.write_file(file, ("".join(f"# {line}\n" for line in lines) + key).encode())
 
 
 def shares(file: Path) -> list[str]:
     return shares_in(user_files.read_text(file, KEYS_BYTES_MAX)) if file.exists() else []
 
 
-def describe(file: Path) -> str:
-    """Returns a sentence on what the file holds. It may also come from `aspen secrets init` or `rekey`."""
-    if "AGE-SECRET-KEY-" not in user_files.read_text(file, KEYS_BYTES_MAX):
+def _public_keys(file: Path) -> set[str]:
+    private = re.findall(r"AGE-SECRET-KEY-[\w-]+", user_files.read_text(file, KEYS_BYTES_MAX))
+    try:
+        return {str(one.recipient) for one in read_identities("\n".join(private).encode())}
+    except errors.InvalidArgument:  # it has no key, or a damaged one
+        return set()
+
+
+def describe(file: Path, recipients: Sequence[str] = ()) -> str:
+    """Returns a sentence on what the file holds. It may also come from `aspen secrets init` or `rekey`.
+
+    `recipients` are those of new backups.
+    """
+    public_keys = _public_keys(file)
+    if public_keys and recipients and public_keys.isdisjoint(recipients):
+        return "It may have shares and the key of older backups. New backups need another key: keep both."
+    if not public_keys:
         return "It may have shares, but not the key of the backups: also keep the file with that key."
     has = "the shares and " if shares(file) else ""
     return f"It has {has}the key of the backups, and nothing can recreate it."

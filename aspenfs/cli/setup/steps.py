@@ -18,6 +18,7 @@ from aspenfs import errors
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.mounts import HTTPS_CA
 from aspenfs.backup.schedule import RECIPIENTS_FILE
+from aspenfs.cli import backup_recipients as cluster_recipients
 from aspenfs.cli import mount
 from aspenfs.cli.bootstrap import check_listen
 from aspenfs.cli.keeper_client import KeptMount
@@ -186,6 +187,7 @@ class HostSetup:
         self._choose(is_initializing=False, shares=None, threshold=None)
 
     def _hand_over(self, file: Path, **request: Any) -> None:
+        needs_key = not cluster_recipients.read(self._settings)
         try:
             made = self._ask("update", "sys/init", **request)
         except Failure as failure:
@@ -194,7 +196,7 @@ class HostSetup:
                 failure.advice = f"{file} is missing; if you have the shares, delete {record} and repeat this"
             raise
         try:
-            keys_file.write(file, self._running.name, made)
+            keys_file.write(file, self._running.name, made, with_key=needs_key)
         except OSError as error:
             self._ask("update", "sys/seal")  # so that nothing is stored under shares that nobody has
             advice = "nothing is lost: fix that or choose another --keys FILE, and repeat this command"
@@ -255,14 +257,15 @@ class HostSetup:
         return [f"unseal={file}"]
 
     def _arrange_backups(self, shared: dict[str, Any]) -> list[str]:
-        """Returns the recipients of backups. Only a cluster that has none gets a new key."""
-        if not (recipients := backup_recipients(self._directory)):
+        """Returns the cluster's recipients of backups. Only a cluster that has none gets a new key."""
+        if not (recipients := cluster_recipients.read(self._settings)):
             file = Path(self._chosen.keys)
             if not shared and not (file.exists() and self._chosen.written == str(file)):
                 keys_file.check_new(file, self._directory.path)
                 self._choose(written=str(file))
                 keys_file.write(file, self._running.name, {})
             recipients = [*shared.get("backup_recipients", ())] or [read_recipient(file)]
+        if not backup_recipients(self._directory):  # or else a schedule may use that file
             identity.write_file(self._directory.path / RECIPIENTS_FILE, "\n".join([*recipients, ""]).encode())
         return recipients
 
@@ -280,7 +283,11 @@ class HostSetup:
         port = new_port or chosen.https_port or shared.get("https_port") or HTTPS_PORT
         where = addresses.PeerAddress(addresses.parse(self._network.listen, listen=True).host, port)
         if served and running.http_cert == file:
-            where = served._replace(port=port) if new_port else served
+            moved = where._replace(port=new_port or served.port)
+            where = served._replace(port=moved.port)
+            if served.host not in ("", "0.0.0.0", "::", moved.host):  # the member's address has changed
+                move = shlex.join(["aspen", "restart", "-o", f"http={moved}"])
+                self.notes["warning"] = f"HTTPS listens only on {where}; to move it, run `{move}`"
         if not served or served.port != where.port:
             check_listen([str(where)], "`aspen setup --https-port PORT`")
         names = chosen.https_names if chosen.https_names is not None else [*(shared.get("https_names") or ())]

@@ -18,6 +18,8 @@ from aspenfs.daemon.status.backups import ClusterSchedules
 from aspenfs.host.setting import CLUSTER, DEFAULT, Setting, settings_of
 from aspenfs.text import decode_text
 
+_NEW_KEY = "aspen backup schedule --encrypt-to RECIPIENT"
+
 
 class MemberSettings:
     """`host` and `cluster` are sources for `config_commands`."""
@@ -31,7 +33,7 @@ class MemberSettings:
         self._schedules = schedules
         self._state = Path(options.state_dir)
         self.host = self._mount, self._backup, self._logins
-        self.cluster = self._members, self._chunks, parts.mutes.settings
+        self.cluster = self._members, self._recipients, self._chunks, parts.mutes.settings
 
     async def _mount(self) -> list[Setting]:
         """Returns the options. One that is not given has the value that holds in its place."""
@@ -62,7 +64,7 @@ class MemberSettings:
             found = settings_of("backup", values, command, source=str(self._state / schedule.FILE_NAME))
         with suppress(FileNotFoundError):
             public_keys = re.findall(r"(?m)^\s*(age1\w+)", decode_text(file.read_bytes()))
-            found.append(Setting("backup.default_recipients", public_keys, str(file), "edit that file"))
+            found.append(Setting("backup.default_recipients", public_keys, str(file), _NEW_KEY))
         return found
 
     async def _logins(self) -> list[Setting]:
@@ -92,6 +94,10 @@ class MemberSettings:
             command = f"on {plan.member}: aspen backup schedule DIR [OPTIONS]"
             found += settings_of(f"member.{plan.member}.backup", values, command)
         return found
+
+    async def _recipients(self) -> list[Setting]:
+        recipients = self._schedules.recipients.current()
+        return [Setting("backup.recipients", recipients, CLUSTER if recipients else DEFAULT, _NEW_KEY)]
 
     async def _chunks(self) -> list[Setting]:
         now = chunk_settings.read(self._store)

@@ -19,6 +19,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.backup import schedule
+from aspenfs.backup.recipients import ClusterRecipients
 from aspenfs.control.command import Call
 from aspenfs.host import conditions, identity, recurring
 from aspenfs.seams import Clock, PeerRequests
@@ -31,7 +32,7 @@ _ROWS: Final = b"c/backup/"
 _SOON_S = 3.0
 _ASK_S = 30.0
 _ANSWER_S = 2.0
-_SHOWN: Final = ("member", "directory", "every", "at", "keep")
+_SHOWN: Final = ("member", "directory", "every", "at", "keep", "recipients")
 _LIST_S: Final = 20.0  # a disk may have to spin up
 _ADVICE: Final = "run `aspen backup schedule DIR` on a member, or `aspen backup schedule --off` to do without"
 _AHEAD_NS: Final = 3600 * 10**9  # a later time comes from a wrong clock, and would hide all real backups
@@ -45,6 +46,7 @@ class SharedSchedule(NamedTuple):
     keep: int
     gone_ns: int | None = None  # when its last backup was finished, if that file is gone
     kept_ns: int | None = None  # its newest backup that still counts; only while some schedule has `gone_ns`
+    recipients: list[str] | None = None  # up to release 0.7.0 a member does not publish them
 
 
 class BackupFiles(NamedTuple):
@@ -68,6 +70,13 @@ def _find_files(state: Path, plan: schedule.BackupSchedule) -> BackupFiles:
         "`aspen backup schedule --moved-away`",
         subject=conditions.HOST,
     )
+    is_of_former_cluster = plan.last_file and Path(plan.directory, plan.last_file).exists()
+    if is_of_former_cluster:  # `aspen recover` has changed the prefix
+        missing = conditions.BACKUP_MISSING(
+            f"the backups in {plan.directory} are all from before this cluster was recovered",
+            "`aspen backup schedule --run` takes a new one; the former ones stay until you delete them",
+            subject=conditions.HOST,
+        )
     kept_ns = max((at_ns for at_ns in map(schedule.taken_ns, files) if at_ns <= plan.last_ns), default=0)
     return BackupFiles(plan, plan.last_ns, kept_ns, [missing, *warnings])
 
@@ -88,6 +97,7 @@ class ClusterSchedules:
         self._name = name
         self._is_member = is_member
         self._prefix = _ROWS + cluster_id
+        self.recipients = ClusterRecipients(state, store)
         self.files = BackupFiles()
         self._listing = trio.CapacityLimiter(1)  # a share that hangs keeps only one thread
 
@@ -145,12 +155,17 @@ class ClusterSchedules:
             return
         (active, orphaned), key = self._read(), self._key(self._store.node_id)
         own = plan and SharedSchedule(self._name(), plan.directory, plan.every, plan.at, plan.keep)
+        if own:
+            own = own._replace(recipients=schedule.recipients_of(self._state, plan))
         others = (one.gone_ns for at, one in active.items() if at != key)
         if own and self.files.plan == plan and (self.files.gone_ns or any(others)):
             own = own._replace(gone_ns=self.files.gone_ns, kept_ns=self.files.kept_ns)
         changes = [delete(one) for one in orphaned if forgets]
         if own != active.get(key) and self._is_member(self._store.node_id):
             changes.append(put(key, msgpack.packb(own._asdict())) if own else delete(key))
+        if self._is_member(self._store.node_id):
+            with suppress(errors.Corrupt, errors.Diverged):  # the status reports these
+                await self.recipients.offer(active[key].recipients if key in active else None)
         if changes:
             await self._store.committed((await self._store.txn([], changes)).revision)
 
@@ -177,7 +192,8 @@ class ClusterSchedules:
         if (ending := active.pop(self._key(node), None)) is None:
             return []
         rest = "other members still take some" if active else f"no other member does: {_ADVICE}"
-        return [f"{ending.member} took a backup every {ending.every} into {ending.directory}, and {rest}"]
+        took = f"{ending.member} took a backup every {ending.every} into {ending.directory}"
+        return [f"{took}, and {rest}. Its backups stay until you delete them"]
 
     def warnings(self, age_ns: int) -> list[conditions.Finding]:
         """Returns the warnings for a host without a schedule. `age_ns` is that of the last backup, or 0."""

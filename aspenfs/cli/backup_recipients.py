@@ -1,0 +1,35 @@
+"""Reads and replaces the cluster's recipients of backups (`backup/recipients.py`), for the commands."""
+
+from contextlib import suppress
+
+import click
+
+from aspenfs import errors
+from aspenfs.backup import schedule
+from aspenfs.console.options import GlobalOptions
+
+
+def read(settings: GlobalOptions, *, stale: bool = False) -> list[str]:
+    """Returns the recipients for a new schedule. Without `stale` it needs a quorum."""
+    with settings.client() as client:
+        try:
+            return list(client.call("backup.recipients", stale=stale).result)
+        except errors.NotSupported:  # the daemon still runs release 0.7.0 or older
+            return schedule.recipients_of(settings.directory.path, None)
+
+
+def replace(settings: GlobalOptions, recipients: list[str]) -> None:
+    """Makes these the cluster's recipients, and says so if it had others."""
+    former = read(settings)
+    with settings.client() as client:
+        try:
+            client.call("backup.recipients", recipients=",".join(recipients))
+        except errors.NotSupported:  # an older daemon; its successor offers the schedule's recipients
+            return
+        if former in ([], recipients):
+            return
+        click.echo("aspen: new schedules now use this key; keep the former one for older backups", err=True)
+        # Hosts that join with release 0.7.0 read the sealed copy. The next ticket updates it too.
+        with suppress(errors.AspenError):
+            if client.call("setup.shared").result:
+                client.call("setup.shared", backup_recipients=recipients)
