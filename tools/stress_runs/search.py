@@ -44,6 +44,7 @@ def stress_runs(seed: int) -> dict[str, str]:
         "simulate/features": f"--seeds {seed}-{seed + 199} --topics --locks --snapshots",
         "life": "--minutes 30",
         "durability": "--faults 20",
+        "redundancy": "--rounds 4",
         "forge": f"--first {seed} --seeds 5",
         "posix": f"--seed {seed} --nodes 3 --users --mode mixed --seconds 120",
         "pijul": f"--seed {seed}",
