@@ -167,6 +167,14 @@
     - name: Join this host
       when: inventory_hostname not in aspen_members and not ansible_check_mode
       block:
+        # An unhealthy cluster may need this very host, so only a healthy one is waited for.
+        - name: Wait until each voter has all files
+          ansible.builtin.shell: if aspen status; then aspen status --wait 1h; fi
+          delegate_to: "{{ aspen_members[0] }}"
+          register: waited
+          changed_when: false
+          failed_when: waited.rc not in [0, 2]  # releases up to 0.7.0 have no --wait, and exit with 2
+
         - name: Create a ticket
           ansible.builtin.command: aspen ticket create --setup --json
           delegate_to: "{{ aspen_members[0] }}"
@@ -265,3 +273,11 @@
       until: health.rc == 0
       retries: 6
       delay: 5
+
+    - name: Require that each voter has all files
+      ansible.builtin.command: aspen status --wait 1h
+      register: waited
+      changed_when: false
+      failed_when: waited.rc not in [0, 2]
+      check_mode: false
+      run_once: true

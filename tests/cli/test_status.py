@@ -74,6 +74,29 @@ def member(number: int, **differing: Any) -> dict[str, Any]:
     } | differing
 
 
+def test_waiting_outlasts_a_problem_and_a_voter_that_lacks_files(directory: Path, monkeypatch) -> None:
+    monkeypatch.setattr("aspenfs.cli.status_wait._POLL_S", 0)
+    lacking = [{"name": "db2", "cause": "db2 is fetching"}]
+    rounds = [(lacking, []), (lacking, []), ([], [{"cause": "no leader"}]), ([], [])]
+    told = {"conditions": []}
+
+    async def check(call):
+        incomplete, told["problems"] = rounds.pop(0)
+        return {"incomplete": incomplete}
+
+    with Daemon(directory / "ctl.sock", told.copy, {"member.check": check}):
+        once = status(directory, "--wait", "0", "--json", code=NOT_HEALTHY)
+        assert "db2 is fetching" in once.stderr
+        assert json.loads(once.stdout)["healthy"]
+        status(directory, "--wait", "1h", code=HEALTHY)
+        assert not rounds
+
+
+def test_waiting_is_refused_by_a_daemon_that_cannot_check_the_voters(directory: Path) -> None:
+    with Daemon(directory / "ctl.sock"):
+        assert "run it on a member" in status(directory, "--wait", "1h", code=NOT_HEALTHY).stderr
+
+
 def test_a_daemon_without_problems_is_healthy(directory: Path) -> None:
     with Daemon(
         directory / "ctl.sock",
