@@ -25,7 +25,7 @@ client does not time out.
         result  nil
     trash.list
         params  path, since_ms: both optional
-        items   {path, id, removed_ns, expires_ns, replaced, mode, uid, gid, size}
+        items   {path, id, removed_ns, expires_ns, replaced, older_expired, mode, uid, gid, size}
         result  {retention_ms}
     trash.restore
         params  path; optional: to, id, since_ms, dry_run, names
@@ -135,6 +135,7 @@ class _Request:
                             "mode": inode.mode,
                             "expires_ns": item.expires_ns,
                             "replaced": item.is_replaced,
+                            "older_expired": item.older_expired,
                             "uid": inode.uid,
                             "gid": inode.gid,
                             "size": 0 if item.directory_row else inode.size,

@@ -2,7 +2,8 @@
 
 A program that saves by rename, as Redis does, leaves a version in the trash each time. So while less than a
 fifth of the disk is free, such versions expire early: first those of the name that holds the most bytes, from
-the oldest on. Each name keeps its newest version, and deleted files always stay for their time.
+the oldest on. Each name keeps its newest version and KEPT_BYTES of older ones, since small documents do not
+fill a disk. Deleted files always stay for their time.
 
 Each member looks after its own disk, so none needs the figures of another. Members that act at once choose
 the same versions.
@@ -26,6 +27,7 @@ log = logging.getLogger(__name__)
 
 FREE_PARTS: Final = 5  # a fifth of the disk is to stay free
 SPARE_BYTES: Final = CHUNK_SEGMENT_BYTES  # expire beyond that, since space returns in whole segments
+KEPT_BYTES: Final = CHUNK_SEGMENT_BYTES  # expiring less may return no space at all
 RETURN_NS: Final = 30 * 10**9  # garbage collection normally frees expired bytes within this time
 _WARNING_SHARE: Final = 0.01  # of the disk; a smaller trash is not what fills it
 _REST_FACTOR: Final = 20  # a scan is followed by a pause so many times as long, since a disk may stay full
@@ -34,6 +36,13 @@ _REST_FACTOR: Final = 20  # a scan is followed by a pause so many times as long,
 class Version(NamedTuple):
     item: TrashItem
     size: int  # the bytes that only the trash keeps
+
+
+class _Expiry(NamedTuple):
+    """The versions of one name that expire in one transaction, and the one that follows them."""
+
+    versions: list[Version]
+    next_version: TrashItem
 
 
 class TrashSpace:
@@ -101,16 +110,15 @@ class TrashSpace:
                     versions.setdefault((item.parent, item.name), []).append(Version(item, size))
         return held, versions.values()
 
-    async def _expire(self, versions: Sequence[Version]) -> int:
+    async def _expire(self, steps: Sequence[_Expiry]) -> int:
         """Returns the bytes that it has expired."""
         count = 0
         expired = 0
-        for start in range(0, len(versions), ITEMS_A_STEP):
+        for versions, next_version in steps:
             if self._is_paused() or not trash_rows.expires_early(self._store):
                 break
-            step = versions[start : start + ITEMS_A_STEP]
-            count += await self._trash.delete_items([version.item for version in step])
-            expired += _bytes_of(step)
+            count += await self._trash.delete_items([version.item for version in versions], next_version)
+            expired += _bytes_of(versions)
             await self._volume.yield_to_loop()
         if count:
             log.info(
@@ -147,18 +155,22 @@ class TrashSpace:
         return "; ".join(steps)
 
 
-def _choose(names: Iterable[list[Version]], wanted_bytes: int) -> list[Version]:
+def _choose(names: Iterable[list[Version]], wanted_bytes: int) -> list[_Expiry]:
     """Returns the versions whose expiry frees so many bytes, or as many as possible."""
-    chosen: list[Version] = []
-    for versions in sorted(names, key=_bytes_of, reverse=True):
-        all_but_newest = sorted(versions, key=lambda version: version.item.removed_ns)[:-1]
-        for version in all_but_newest:
-            if wanted_bytes <= 0:
-                return chosen
-            if version.size:
-                chosen.append(version)
+    steps: list[_Expiry] = []
+    for unordered in sorted(names, key=_bytes_of, reverse=True):
+        versions = sorted(unordered, key=lambda version: version.item.removed_ns)
+        older_bytes = _bytes_of(versions[:-1])
+        chosen: list[int] = []  # indexes of `versions`
+        for at, version in enumerate(versions[:-1]):
+            if version.size and wanted_bytes > 0 and older_bytes > KEPT_BYTES:
+                chosen.append(at)
                 wanted_bytes -= version.size
-    return chosen
+                older_bytes -= version.size
+        for start in range(0, len(chosen), ITEMS_A_STEP):
+            some = chosen[start : start + ITEMS_A_STEP]
+            steps.append(_Expiry([versions[at] for at in some], versions[some[-1] + 1].item))
+    return steps
 
 
 def _bytes_of(versions: Iterable[Version]) -> int:

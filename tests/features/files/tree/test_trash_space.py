@@ -13,6 +13,7 @@ from tests.support.files.administration import HOUR_MS, Admin, alone_and_in_a_cl
 @pytest.fixture(autouse=True)
 def _no_spare_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trash_space, "SPARE_BYTES", 0)
+    monkeypatch.setattr(trash_space, "KEPT_BYTES", 500)
 
 
 class Disk:
@@ -48,7 +49,7 @@ async def _filled(a: Admin) -> Disk:
 
 
 @alone_and_in_a_cluster
-async def test_the_largest_name_loses_its_oldest_versions_and_each_keeps_its_newest(a: Admin) -> None:
+async def test_the_largest_name_loses_its_oldest_versions_and_a_small_one_none(a: Admin) -> None:
     disk = await _filled(a)
     await a.call("trash.expire_early", on=True)
     assert await disk.sizes_kept_at(20_000) == ALL
@@ -57,7 +58,8 @@ async def test_the_largest_name_loses_its_oldest_versions_and_each_keeps_its_new
         assert not disk.space.warnings()
     await trio.sleep(trash_space.RETURN_NS / 1e9)
     assert await disk.sizes_kept_at(19_500) == [10, 11, 1002, 5000, 5001]
-    assert await disk.sizes_kept_at(0) == [11, 1002, 5000, 5001]
+    assert await disk.sizes_kept_at(0) == [10, 11, 1002, 5000, 5001]
+    assert [item["size"] for item in a.items if item["older_expired"] and item["replaced"]] == [1002]
     (warning,) = disk.space.warnings()
     assert "11%" in warning.cause
     assert "expire-early" not in warning.advice
@@ -76,3 +78,15 @@ async def test_the_warning_names_what_keeps_versions_and_ends_with_it(a: Admin) 
     await a.store.txn([], [delete(PRUNING_PAUSED_KEY)])
     assert await disk.sizes_kept_at(19_500) != ALL
     assert not disk.space.warnings()
+
+
+@alone_and_in_a_cluster
+async def test_a_name_loses_versions_only_while_its_older_ones_hold_much(a: Admin) -> None:
+    await a.call("trash.keep", retention_ms=HOUR_MS)
+    await a.call("trash.expire_early", on=True)
+    for size in (*[100] * 40, 201, 202, 203, 9000, 1):  # more than one transaction takes
+        await trio.sleep(1)
+        await a.create(b"new", b"x" * size)
+        await a.rename(b"new", b"dump")
+    assert await Disk(a).sizes_kept_at(0) == [202, 203, 9000]
+    assert [item["size"] for item in a.items if item["older_expired"]] == [202]

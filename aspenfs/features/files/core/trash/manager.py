@@ -144,8 +144,11 @@ class Trash:
         rows = self._store.range(start, prefix_end(TRASH_PREFIX), limit=ITEMS_A_STEP)
         return [trash_rows.unpack(*row) for row in rows]
 
-    async def delete_items(self, items: Sequence[TrashItem]) -> int:
-        """Deletes these items from the trash. Returns how many of them were still restorable."""
+    async def delete_items(self, items: Sequence[TrashItem], next_version: TrashItem | None = None) -> int:
+        """Deletes these items from the trash. Returns how many of them were still restorable.
+
+        If they are versions of a file that expire early, that is recorded in its `next_version`.
+        """
         if len(items) > 1 and sum(map(_has_attribute_rows, items)) > 1:
             # Together they may have more attributes than one transaction can delete.
             return sum([await self.delete_items([item]) for item in items])
@@ -159,6 +162,10 @@ class Trash:
                 change.then.append(delete(item.key))
                 if _has_attribute_rows(item):
                     change.then.append(delete_range(xattr_key(item.ino, b""), xattr_key(item.ino + 1, b"")))
+            if next_version is not None and self._store.get(next_version.key):
+                # In the same transaction, since a full disk takes only those that delete.
+                change.require_unchanged(self._volume, next_version.key)
+                change.then.append(next_version._replace(older_expired=True).written())
             files = Counter(item.ino for item in items if not item.directory_row)
             orphaned = [ino for ino, ended in files.items() if self._release(change, ino, ended)]
             if not items or await change.apply(self._volume, is_maintenance=True):

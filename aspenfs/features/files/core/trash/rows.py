@@ -14,8 +14,10 @@ from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, Record, RowLookup, merge, patch, put
 
 _KEY: Final = struct.Struct(">3sQqQ")  # then the name
-_VALUE: Final = struct.Struct("<q?Q")  # then, of a directory, its row and its remover
+_VALUE: Final = struct.Struct("<qBQ")  # then, of a directory, its row and its remover
 _REMOVER: Final = struct.Struct("<Q")
+_REPLACED: Final = 1
+_OLDER_EXPIRED: Final = 2  # only with _REPLACED: releases up to 0.7.0 read any flags as that one
 
 
 class Remover(NamedTuple):
@@ -51,6 +53,7 @@ class TrashItem(NamedTuple):
     restored_as: int  # the new number of a restored directory, else 0
     directory_row: bytes
     remover: Remover
+    older_expired: bool = False  # earlier versions of its name have expired before their time
 
     @property
     def key(self) -> bytes:
@@ -62,16 +65,19 @@ class TrashItem(NamedTuple):
         return f"{self.removed_ns:x}"
 
     def written(self) -> Operation:
+        flags = self.is_replaced * _REPLACED | self.older_expired * _OLDER_EXPIRED
         # The remover lies in bytes that release 0.2.0 ignores, so its nodes read the item.
         if not self.directory_row:
-            return put(self.key, _VALUE.pack(self.expires_ns, self.is_replaced, self.remover.packed))
-        value = _VALUE.pack(self.expires_ns, self.is_replaced, self.restored_as)
+            return put(self.key, _VALUE.pack(self.expires_ns, flags, self.remover.packed))
+        value = _VALUE.pack(self.expires_ns, flags, self.restored_as)
         return put(self.key, value + self.directory_row + _REMOVER.pack(self.remover.packed))
 
 
 def unpack(key: bytes, row: Record) -> TrashItem:
     head = *_KEY.unpack_from(key)[1:], key[_KEY.size :]
-    expires_ns, is_replaced, number = _VALUE.unpack_from(row.value)
+    expires_ns, flags, number = _VALUE.unpack_from(row.value)
+    is_replaced = bool(flags & _REPLACED)
+    older_expired = bool(flags & _OLDER_EXPIRED)
     end = _VALUE.size + layout.INODE.size
     if directory_row := row.value[_VALUE.size : end]:
         restored_as = number
@@ -80,7 +86,7 @@ def unpack(key: bytes, row: Record) -> TrashItem:
         restored_as = 0
         remover = number
     return TrashItem._make(
-        (*head, expires_ns, is_replaced, restored_as, directory_row, Remover.unpack(remover))
+        (*head, expires_ns, is_replaced, restored_as, directory_row, Remover.unpack(remover), older_expired)
     )
 
 

@@ -51,6 +51,21 @@ async def test_trash_is_off_at_first(a: Admin) -> None:
 
 
 @alone_and_in_a_cluster
+async def test_a_miss_names_what_the_trash_has_from_that_directory(a: Admin) -> None:
+    await a.call("trash.keep", retention_ms=HOUR_MS)
+    await a.mkdir(b"a b")
+    await a.mkdir(b"a b/below")
+    for name in (b"notes~", b"1", b"2", b"3", b"4", b"\x1b", b"below/notes"):
+        await trio.sleep(1)
+        await a.create(b"a b/" + name)
+        await a.unlink(b"a b/" + name)
+    with pytest.raises(errors.NotFound) as caught:
+        await a.restore(b"a b/notes")
+    assert r"it has 'notes~', '\x1b', '4', '3', '2' and 1 more;" in str(caught.value)
+    assert "`aspen trash list 'files/a b'`" in str(caught.value)
+
+
+@alone_and_in_a_cluster
 async def test_tree_comes_back_with_owners_modes_links_and_attributes(a: Admin) -> None:
     await _project(a)
     before = await _described(a)
