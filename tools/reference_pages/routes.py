@@ -116,7 +116,7 @@ def _own_api() -> Iterator[str]:
         "access/check": "name action path",
         "changes/list": "path since_ns until_ns by count all diff",
         "audit/search": "name count since until",
-        "identity/invite": "name groups ttl",
+        "identity/invite": "name groups ttl until same_person",
         "identity/invite-again": "name ttl end_password",
         "identity/sign-out": "name accessor",
         "identity/preview-sign-out": "name accessor",

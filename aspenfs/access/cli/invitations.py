@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from aspenfs.access.cli import administrators, sign_out
+from aspenfs.access.cli.identity import shown_end_date, typed_end_date
 from aspenfs.access.cli.people import login_line
 from aspenfs.access.cli.requests import follow, login_in_use
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
@@ -19,6 +20,7 @@ from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_j
     epilog=f"""\b
 Examples:
   aspen account invite ann --group developers
+  aspen account invite max --until 2w     his access ends by itself
   aspen account invite ann --reset        she has forgotten her password, or her link has expired
   aspen account invite ann --reset --sign-out     she has lost a device
   aspen account invite ann --withdraw
@@ -32,6 +34,12 @@ With --json: {{"name", "link", "expires_ns"}}, or for --withdraw {{"name", "with
 @click.argument("name")
 @click.option("--group", "groups", multiple=True, metavar="NAME", help="A further group, created if missing.")
 @click.option("--admin", is_flag=True, help="Make them an administrator, as `aspen account admin` does.")
+@click.option(
+    "--until",
+    metavar="WHEN",
+    callback=typed_end_date,
+    help="End their access after a last day such as 2030-01-31, or a duration such as 2w.",
+)
 @click.option("--same-person", is_flag=True, help="Let them have the repository roles that NAME has already.")
 @click.option("--reset", is_flag=True, help="Make a link for an existing user, who may be METHOD:NAME.")
 @click.option(
@@ -61,6 +69,7 @@ def invite(
     ttl_s: int | None,
     url: str | None,
     as_json: bool,
+    until: str = "",
     signs_out: bool = False,
 ) -> None:
     """Add a person, and print a link at which they choose their password. For administrators.
@@ -72,6 +81,8 @@ def invite(
         raise click.UsageError("--same-person is only for a new person")
     if signs_out and not reset:
         raise click.UsageError("--sign-out needs --reset")
+    if until and (reset or withdraw):
+        raise click.UsageError("--until is only for a new person: use `aspen identity until`")
     if withdraw:
         if groups or admin or reset or ttl_s or url:
             raise click.UsageError("--withdraw takes no other option but --json")
@@ -90,9 +101,9 @@ def invite(
     if admin:
         administrators.create_group(settings)
         groups = (*groups, ADMINISTRATORS)
-    made = _send(
-        settings, "identity.invite", name=name, groups=list(groups), ttl=ttl_s, same_person=same_person
-    )
+    dated = {"until": until} if until else {}  # release 0.7.0 refuses the field
+    wanted = {"name": name, "groups": list(groups), "ttl": ttl_s, "same_person": same_person}
+    made = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
     _print_link(made, pages + made["link"], as_json)
     has_address = pages in login
     if has_address:
@@ -126,6 +137,10 @@ def _print_link(made: Mapping[str, Any], link: str, as_json: bool, **more: Any) 
         return
     if "groups" in made:
         click.echo(f"{name} is added to {', '.join(made['groups'])}.")
+    if "common_rights" in made:
+        click.echo(made["common_rights"])
+    if "until" in made:
+        click.echo(f"The access of {name} ends on {shown_end_date(made['until'])}.")
     click.echo(f"Send this link to {name} by a channel that you both trust:\n  {link}")
     click.echo(f"It is shown only now, and works once, until {local_time(made['expires_ns'], zone=True)}.")
 
@@ -151,6 +166,8 @@ def _send(settings: GlobalOptions, method: str, **params: Any) -> Mapping[str, A
             failure.advice = f"`aspen account invite {params['name']} --reset` makes that link"
         elif failure.message.endswith("the same person"):
             failure.advice = "--same-person confirms that"
+        elif failure.message.startswith("no field is called"):
+            failure.advice = "that member has an older release: upgrade it"
         raise
 
 

@@ -111,5 +111,5 @@ class LocalSubjects:
             values=frozenset((template, text) for _, values in holders for template, text in values),
             is_linked=is_linked,
             is_named=is_linked and name != generated_name(ENTITY, entity),
-            is_disabled=index.is_disabled(entity),
+            is_disabled=index.is_disabled(entity) or index.ends_by(entity, self._clock.time_ns()),
         )

@@ -1,11 +1,12 @@
 """The methods that issue and withdraw invitations (`core/logins/invitations.py`), for commands and pages.
 
 identity.invite
-    params  name; groups; ttl; same_person, which accepts the roles that the name has already
-    result  {name, id, groups, link, expires_ns, notes}. `link` follows the URL of any member's pages
+    params  name; groups; ttl; until; same_person, which accepts the roles that the name has already
+    result  {name, id, groups, common_rights, link, expires_ns, notes}. `link` follows the URL of any
+            member's pages
 identity.invite-again
     params  name, which is USER or METHOD:USER; ttl; end_password
-    result  the same without groups
+    result  the same without groups and common_rights
 identity.withdraw
     params  name, as for invite-again
     result  {name, withdrawn}
@@ -24,8 +25,8 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, recorded
 from aspenfs.access.core.decision import Act
-from aspenfs.access.core.identity import newcomer
-from aspenfs.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.access.core.identity import built_in, end_dates, newcomer
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, Invitation
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.account_names import AccountName
@@ -36,7 +37,7 @@ from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.service.acting import acting_subject
-from aspenfs.state_machine.levels import INVITATIONS
+from aspenfs.state_machine.levels import END_DATES, INVITATIONS
 
 PAGE: Final = "invitation"
 TTL_S: Final = 3 * 86_400  # outlasts a weekend
@@ -91,15 +92,16 @@ def read_link(link: str) -> tuple[PasswordLogin, str]:
 
 async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     """Adds a person without a password, and issues their link."""
-    _check_fields(params, "name", "groups", "ttl", "same_person")
+    _check_fields(params, "name", "groups", "ttl", "until", "same_person")
     name = fields.text(params, "name")
     if not newcomer.is_name(name):
         raise errors.InvalidArgument(newcomer.NAME_RULE)
     groups = newcomer.groups_to_join(fields.texts(params, "groups"))
     ttl_s = _ttl_s(params)
     login = PasswordLogin("userpass", name)
+    until = fields.show_time(end_dates.requested_s(params, core.clock.time_ns()) * 10**9)
     await _permit(core, by, login)
-    await core.store.require_level(INVITATIONS)
+    await core.store.require_level(END_DATES if until else INVITATIONS)
     if await _find(core, login):
         raise errors.AlreadyExists(
             f"there is a user {name} already: choose another name, "
@@ -110,11 +112,33 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     notes: list[str] = []
     if params.get("same_person") is not True:
         notes += await _check_no_namesake(core, name)
-    notes += await _add(core, by, name, groups)
+    notes += await _add(core, by, name, groups, until)
     notes += await _note_other_groups(core, name, groups)
     _, users = await _existing(core, login)
     await users.revoke_password(name)
-    return {**await _issue(core, by, login, ttl_s), "groups": groups, "notes": notes}
+    joined = {"groups": groups, "common_rights": await common_rights(core), "notes": notes}
+    return {**await _issue(core, by, login, ttl_s), **joined}
+
+
+async def common_rights(core: AccessCore) -> str:
+    """Returns a sentence on what a new person may read through the group that everybody joins."""
+    opened = core.opened()
+    rows = opened.identities
+    groups = (await rows.with_parents([rows.index.named(GROUP, EVERYBODY)])).values()
+    grants = {name for group in groups for name in group.grants}
+    policies = {name for group in groups for name in group.policies} - grants
+    text = await opened.policies.text(EVERYBODY)
+    if not groups:  # the first invitation creates it
+        policies = {EVERYBODY}
+        text = text or built_in.EVERYBODY_POLICY
+    parts = []
+    if EVERYBODY in policies and text in (built_in.EVERYBODY_POLICY, built_in.FORMER_EVERYBODY_POLICY):
+        policies.remove(EVERYBODY)
+        parts.append("each repository that does not name its readers")
+    if grants:
+        parts.append("the secrets that are shared with that group")
+    parts += [f"what the policy {name} allows" for name in sorted(policies)]
+    return f"Everybody in @{EVERYBODY} may read {', and '.join(parts) or 'nothing by that alone'}."
 
 
 async def invite_again(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
@@ -171,7 +195,9 @@ async def _check_no_namesake(core: AccessCore, name: str) -> list[str]:
     raise errors.AlreadyExists(f"{cause}: choose another name, or confirm that it is the same person")
 
 
-async def _add(core: AccessCore, by: CallerCredentials, name: str, groups: list[str]) -> list[str]:
+async def _add(
+    core: AccessCore, by: CallerCredentials, name: str, groups: list[str], until: str
+) -> list[str]:
     """Adds a person with a password that nobody knows, and returns the remarks on that.
 
     `Newcomer` blocks, as a command does. So it runs in a thread, which hands each request back to this task.
@@ -188,7 +214,7 @@ async def _add(core: AccessCore, by: CallerCredentials, name: str, groups: list[
     if obstacle := await trio.to_thread.run_sync(person.obstacle, is_folder_of_others):
         raise errors.AlreadyExists(f"{obstacle.cause}: choose another name, or {obstacle.advice}")
     await trio.to_thread.run_sync(person.check_groups, groups)
-    await trio.to_thread.run_sync(person.add, groups, core.entropy.random_bytes(_SECRET_BYTES).hex())
+    await trio.to_thread.run_sync(person.add, groups, core.entropy.random_bytes(_SECRET_BYTES).hex(), until)
     return notes
 
 

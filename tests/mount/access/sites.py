@@ -2,7 +2,9 @@
 
 import itertools
 import ssl
+import time
 
+from aspenfs.access.core.fields import show_time
 from aspenfs.features.client_mounts.core import credentials
 from tests.mount.access.entrances import (
     SSH_UID,
@@ -100,6 +102,10 @@ class Person:
         }
         self.events = set()
 
+    def end_in(self, seconds):
+        until = show_time(time.time_ns() + seconds * 10**9)
+        self.site.admin.write(f"identity/entity/id/{self.id}", until=until)
+
     def undergo(self, event):
         admin, entity = self.site.admin, f"identity/entity/id/{self.id}"
         self.events.add(event)
@@ -121,6 +127,9 @@ class Person:
                 admin.write(entity, policies="work,barred")
             case "disabled":
                 admin.write(entity, disabled=True)
+            case "ended":
+                self.end_in(3)
+                self.events.add("disabled")  # an end date closes the same entrances
             case "renamed":
                 admin.write(entity, name=f"{self.name}-anew")
             case "deleted":

@@ -31,7 +31,7 @@ from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True
-EVENTS = "revoked", "expired", "denied", "disabled", "renamed", "deleted"
+EVENTS = "revoked", "expired", "denied", "disabled", "renamed", "deleted", "ended"
 ENDED_BY = {
     "token": "revoked expired denied disabled deleted sealed",
     "any token": "revoked expired disabled deleted sealed",  # no policy is asked
@@ -160,6 +160,7 @@ def test_access_ends_at_every_entrance_and_only_where_it_should():
         for event, person in people.items():
             person.undergo(event)
         people["disabled"].undergo("renamed")
+        people["renamed"].end_in(86_400)  # which ends nothing yet
         heir = Person(site, "deleted", 5100)
         check(probes)
         assert request("/v1/secret/data/app")(heir)()

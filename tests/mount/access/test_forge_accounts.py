@@ -64,7 +64,9 @@ def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server
         login = "login", f"localhost:{server.port}", "--user", "ann", "--ca-cert", server.certificate, "--git"
         host.aspen(*login, stdin=b"secret")
         pages = cases(MANUAL, long=[(ROOT / "docs/reference/access.md").read_text()])
-        steps = "".join(re.search(r"```sh\n(aspen account .*?)```", page, re.DOTALL)[1] for page in pages)
+        steps = "".join(
+            re.search(r"```sh\n(aspen account (?!invite).*?)```", page, re.DOTALL)[1] for page in pages
+        )
         printed = ""
         for step in steps.replace("~", str(host.base)).replace("policy.toml", f"{host.base}/p").splitlines():
             command, _, file = step.partition(" > ")

@@ -10,6 +10,7 @@ import requests
 
 from aspenfs import errors
 from tests.mount.site.team import Person
+from tests.support.mount.sessions import read_page
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets import totp
 from tests.support.secrets.people import rule
@@ -377,3 +378,40 @@ def test_the_page_ends_one_login_and_asks_whether_a_reset_ends_the_others(team, 
     assert valid(laptop, tablet) == [False, False]
     secret = browser.text("#link").rpartition("/")[2]
     team.write("auth/userpass/invitation/accept", username="sam", secret=secret, password=PASSWORD)
+
+
+def test_the_guest_of_the_manual_sees_only_his_work_until_his_end_date(team):
+    for name in ("shop", "other"):
+        team.call("forge.create", name=f"team/{name}")
+        team.write(f"secret/data/{name}/db", data={"a": "b"})
+    recipe = re.search(r"(?s)```sh\n(aspen account invite max .*?)```", read_page("docs/logins.md"))[1]
+    said = team.sh(recipe.replace("max", "guy"))
+    assert "@people may read each repository that does not name its readers.\nThe access of guy ends" in said
+    team.write("auth/userpass/users/guy", password=PASSWORD)
+    guy = log_in(team, "guy")
+    for place in ("/forge/team/{}", "/secrets/secret/{}/db"):
+        assert [guy.request("GET", place.format(one)).status == 200 for one in ("shop", "other")] == [
+            True,
+            False,
+        ]
+
+    address = f"/people/{team.read('identity/entity/name/guy')['id']}"
+    page = team.admin.submit(team.admin.get(address), "set-end", until="2130-01-31")
+    team.admin.submit(page, "set-end", 400, until="")
+    team.mount.aspen("account", "admin", "guy")
+    row = team.admin.get("/people?q=guy").text()
+    assert "guy administrator no second factor until 2130-01-31 23:59:59 UTC" in row
+    team.mount.aspen("identity", "until", "guy", "3s")
+    assert wait_for(lambda: team.read("identity/entity/name/guy")["disabled"])
+    assert valid(guy) == [False]
+    team.admin.submit(team.admin.submit(page, "remove-end"), "enable")
+    assert valid(guy) == [True]
+
+
+def test_the_status_names_a_client_that_will_end_with_its_owner_until_the_date_is_moved(team):
+    add(team, "pat")
+    team.mount.aspen("client", "add", "e", "kiosk", "--owner", "pat")
+    team.mount.aspen("identity", "until", "pat", "3d")
+    assert wait_for(lambda: b"so does that of the client kiosk" in team.mount.aspen("status"))
+    team.mount.aspen("identity", "until", "pat", "never")
+    assert wait_for(lambda: b"end_date_near" not in team.mount.aspen("status"))

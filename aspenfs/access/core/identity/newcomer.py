@@ -85,10 +85,12 @@ class Newcomer:
                     "choose another group"
                 )
 
-    def add(self, groups: Sequence[str], password: str) -> None:
+    def add(self, groups: Sequence[str], password: str, until: str = "") -> None:
         """Creates the entity, its memberships and the user, and any of the groups that is missing."""
         self._create_everybody()
         entity = self.ask("update", "identity/entity/edit", {"name": self.name, "aliases": [self._alias()]})
+        if until:
+            self.ask("update", f"identity/entity/id/{entity['id']}", {"until": until})
         for group in groups:
             self.ask("update", "identity/group/edit", {"name": group, "add_ids": [entity["id"]]})
         self.ask("update", self._user, {"password": password})

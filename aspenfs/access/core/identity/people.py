@@ -70,9 +70,13 @@ class People:
         if token.identity or token.entity not in ("", "root"):
             key = token.identity, "" if token.identity else token.entity, None
             person = self.called(await self._cached(key, token.named_ns), token.entity)
-        if token.creator and (not (creator := await self._entity(token.creator)) or creator.is_disabled):
+        if token.creator and await self._is_gone(token.creator):
             return replace(person, is_disabled=True)
         return person
+
+    async def _is_gone(self, id_: str) -> bool:
+        entity = await self._entity(id_)
+        return entity is None or entity.is_disabled or entity.has_ended(self._rows.clock.time_ns())
 
     async def of_user(self, uid: int, gid: int) -> Person:
         return await self._cached(("", str(uid), gid)) if uid else NOBODY
@@ -135,6 +139,8 @@ class People:
             person = await (self._of_name(name, named_ns) if gid is None else self._of_user(int(name), gid))
             if person.id and not person.is_linked:
                 person = replace(person, limit=await self._cached((person.id, "", None)))
+        if self._index.ends_by(person.id, self._rows.clock.time_ns()):  # and no member has disabled it yet
+            person = replace(person, is_disabled=True)
         ends_ns = (now_ns // CACHE_NS + 1) * CACHE_NS  # with all that follows from it: `AccessCore.period`
         return self._known.keep((key, named_ns), (revision, ends_ns, person))[2]
 
