@@ -8,9 +8,10 @@ import click
 
 from aspenfs.access.cli import administrators, sign_out
 from aspenfs.access.cli.identity import shown_end_date, typed_end_date
-from aspenfs.access.cli.people import login_line
-from aspenfs.access.cli.requests import follow, login_in_use
+from aspenfs.access.cli.people import login_address
+from aspenfs.access.cli.requests import follow
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.access.core.logins.login_address import LoginAddress
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_json
@@ -92,22 +93,20 @@ def invite(
         raise click.UsageError(
             "--reset changes no groups: use `aspen identity group` or `aspen account admin`"
         )
-    pages = _pages_url(settings, url)
+    address = _address(settings, url)
     if reset:
-        _reset(settings, name, pages, ttl_s, signs_out=signs_out, as_json=as_json)
+        _reset(settings, name, address.url, ttl_s, signs_out=signs_out, as_json=as_json)
         return
-    # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
-    login = "" if url or as_json else login_line(settings, name)
     if admin:
         administrators.create_group(settings)
         groups = (*groups, ADMINISTRATORS)
     dated = {"until": until} if until else {}  # release 0.7.0 refuses the field
     wanted = {"name": name, "groups": list(groups), "ttl": ttl_s, "same_person": same_person}
     made = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
-    _print_link(made, pages + made["link"], as_json)
-    has_address = pages in login
-    if has_address:
-        click.echo(f"Send this command too, which logs in with the new password:\n  {login}")
+    _print_link(made, address.url + made["link"], as_json)
+    # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
+    if not url and not as_json:
+        click.echo(f"Send this command too, which logs in with the new password:\n  {address.command(name)}")
 
 
 def _reset(
@@ -171,17 +170,16 @@ def _send(settings: GlobalOptions, method: str, **params: Any) -> Mapping[str, A
         raise
 
 
-def _pages_url(settings: GlobalOptions, given: str | None) -> str:
-    """Returns the scheme, host and port for a link. Raises Failure if none is known."""
+def _address(settings: GlobalOptions, given: str | None) -> LoginAddress:
+    """Returns the address for a link. Raises Failure if none is known."""
     if given is not None:
         if not re.fullmatch(r"https?://[^\s/?#]+/?", given):
             raise click.UsageError("--url: give a scheme and a host, such as https://aspen.example.net:8200")
-        return given.rstrip("/")
-    login = login_in_use(settings)
-    url = login.address if login else follow(settings, "setup.url", None)
-    if not url.startswith(("http://", "https://")):
+        return LoginAddress(given.rstrip("/"))
+    address = login_address(settings)
+    if not address.url:
         raise Failure(
             "no address of the web pages is known here, so nobody could open the link",
             advice="name it with --url, or serve the pages by `aspen setup` or the mount option http=",
         )
-    return url.rstrip("/")
+    return address

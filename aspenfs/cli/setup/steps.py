@@ -276,6 +276,9 @@ class HostSetup:
         chosen = self._chosen
         file = str(self._files / "https.pem")
         if running.http and running.http_cert != file and not new_port:
+            if chosen.certificate and (url := self._call("setup.url")):
+                login = shlex.join(["aspen", "login", url, "--user", "NAME", "--git", "--system-ca"])
+                self.notes["laptops"] = f"`{login}` moves each from the former CA to its system's CAs"
             self._choose(certificate="")
             self.notes["HTTPS"] = f"your http={running.http} stays as it is; --https-port PORT replaces it"
             return []

@@ -1,6 +1,5 @@
 """People end their own sessions, and administrators end anybody's, on the pages and by command."""
 
-import hashlib
 import json
 import re
 import time
@@ -308,16 +307,10 @@ def test_an_invitation_gives_the_roles_of_a_namesake_only_after_a_confirmation(t
     assert "/invitation#userpass/backup/" in browser.evaluate("document.body.innerHTML")
 
 
-def test_an_invitation_comes_with_the_login_command_and_the_fingerprint_of_the_ca(team):
+def test_an_invitation_comes_with_the_login_command(team):
     text = team.admin.post("/people", {"name": "uma", "action": "invite"}).text()
     assert f"aspen login {team.url} --user uma --git" in text
     assert "--ca-fingerprint" not in text
-
-    team.write("sys/mounts/aspen-https", type="pki")
-    team.write("aspen-https/root/generate/internal", common_name="HTTPS", key_type="ec")
-    served = team.admin.api("GET", "/v1/aspen-https/ca").content
-    text = team.admin.post("/people", {"name": "vic", "action": "invite"}).text()
-    assert f"--user vic --git --ca-fingerprint {hashlib.sha256(served).hexdigest()}" in text
 
 
 @pytest.mark.parametrize("command", ["add", "invite"])

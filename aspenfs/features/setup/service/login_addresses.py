@@ -1,18 +1,28 @@
 """Collects the URLs at which the members serve HTTP, so that a login outlasts one of them.
 
+It also chooses the one address that links and printed logins name.
+
 setup.addresses   nil   ->   [URL, ...]
 """
 
+import hashlib
+import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
+from urllib.parse import urlsplit
 
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.logins.login_address import LoginAddress
+from aspenfs.access.core.mounts import HTTPS_CA
 from aspenfs.access.core.request import JSON
+from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster.peers.addresses import PeerAddress
-from aspenfs.features.resources import Resources
+from aspenfs.features.resources import Resources, ServedCertificate
+from aspenfs.features.setup.service import choices
+from aspenfs.features.setup.service.requests import as_root
 from aspenfs.host.loopback import is_loopback
 
 _KIND: Final = "setup.addresses"
@@ -61,3 +71,58 @@ class LoginAddresses:
                     and is_loopback(host) == is_loopback(bound)
                 )
         return list(dict.fromkeys(urls))[:_URLS_MAX]
+
+    async def to_pass_on(self, visited: str = "") -> LoginAddress:
+        """Returns the address for a link or a printed login. `visited` is the origin of a browser, if any.
+
+        That origin is kept, since it may be a proxy's, unless it is this member's own and its certificate
+        does not cover it.
+        """
+        served = self._resources.certificate()
+        urls = await self.own()
+        if served is None:
+            return LoginAddress(visited or next(iter(urls), ""))
+        chosen = choices.read(self._resources.directory) or choices.Choices()
+        own = None
+        if served.file == chosen.certificate:
+            with suppress(errors.NotFound, errors.InvalidArgument):  # the engine or its CA may be deleted
+                own = await self.of_setup(chosen)
+        own = own or self._covered_by(served, chosen, urls)
+        if not visited:
+            return own
+        origin = urlsplit(visited)
+        if origin.scheme == "https" and served.covers(origin.hostname or ""):
+            return LoginAddress(visited, own.ca_fingerprint)
+        is_direct = visited in urls or f"{visited}:443" in urls
+        return own if is_direct else LoginAddress(visited)
+
+    async def of_setup(self, chosen: choices.Choices) -> LoginAddress:
+        """Returns the address for the certificate that `aspen setup` issues, which need not be served yet."""
+        core = self._resources.part(AccessCore)
+        authority = (await as_root(core, "read", f"{HTTPS_CA}/cert/ca"))["certificate"]
+        host = (*(chosen.https_names or ()), *self._advertised(), chosen.host_name)[0]
+        return LoginAddress(
+            f"https://{PeerAddress(host, chosen.https_port or 0)}",
+            hashlib.sha256(ssl.PEM_cert_to_DER_cert(authority)).hexdigest(),
+        )
+
+    def _covered_by(
+        self, served: ServedCertificate, chosen: choices.Choices, urls: list[str]
+    ) -> LoginAddress:
+        """Returns an address that the operator's own certificate covers, or else a guess with a note."""
+        secure = [urlsplit(url) for url in urls if url.startswith("https:")]
+        if not secure:
+            return LoginAddress(next(iter(urls), ""))
+        others = (chosen.host_name, *self._resources.certificate_names())
+        hosts = [
+            *(chosen.https_names or ()),
+            *(url.hostname or "" for url in secure),
+            *(host for host in others if "*" not in host and not is_loopback(host)),
+        ]
+        if host := next(filter(served.covers, hosts), None):
+            return LoginAddress(f"https://{PeerAddress(host, secure[0].port or 0)}")
+        note = (
+            f"the certificate does not cover {secure[0].hostname}: put a name that it covers in its place. "
+            "`aspen setup --https-name NAME` remembers one"
+        )
+        return LoginAddress(secure[0].geturl(), note=note)

@@ -7,6 +7,7 @@ Each is sent twice. With `sign_out=ask` it changes nothing, and shows what would
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.logins.login_address import LoginAddress
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.service import invitations, revocation
@@ -16,8 +17,8 @@ from aspenfs.features.site.web.visit import Visit, WebPage
 ACTIONS: Final = ("invite-again", "reset-factor", "end-login")
 
 
-async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: JSON, origin: str) -> WebPage:
-    """Handles one of ACTIONS. `origin` is what a link begins with."""
+async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: JSON) -> WebPage:
+    """Handles one of ACTIONS."""
     action = visit.form["action"]
     choice = visit.form.get("sign_out")
     wanted = {"name": person["id"]}
@@ -32,8 +33,8 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
     signs_out = choice == "yes"
     if action == "invite-again":
         reset = {"name": str(chosen_login(visit, person)), "end_password": signs_out}
-        made = await invitations.invite_again(core, by, reset)
-        values |= {**made, "link": visit.concealed.add(origin + made["link"])}
+        address = await core.login_address(visit.origin)
+        values |= with_link(visit, await invitations.invite_again(core, by, reset), address)
     elif action == "reset-factor":
         await core.request(
             by, SecretsOperation.DELETE, f"{chosen_login(visit, person).path}/second-factor", {}
@@ -41,6 +42,12 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
     if signs_out:
         values["outcome"], _ = await revocation.collected(core, by, "identity.sign-out", wanted)
     return WebPage("invited.html" if action == "invite-again" else "sign_out.html", values)
+
+
+def with_link(visit: Visit, made: JSON, address: LoginAddress) -> JSON:
+    """Returns an invitation as the page shows it, with its whole link."""
+    notes = [*made["notes"], address.note] if address.note else made["notes"]
+    return {**made, "link": visit.concealed.add(address.url + made["link"]), "notes": notes}
 
 
 def chosen_login(visit: Visit, person: JSON) -> PasswordLogin:
