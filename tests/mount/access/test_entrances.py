@@ -179,7 +179,13 @@ def test_access_ends_at_every_entrance_and_only_where_it_should():
 
         site.node.restart()  # its successor has never had the keys, and inherits the open files
         kept = "git by path", "topics/", "an open publish"
-        check({(person, one): probe for (person, one), probe in probes.items() if one.name in kept})
+        probes = {(person, one): probe for (person, one), probe in probes.items() if one.name in kept}
+        check(probes)
+
+        site.cluster[3].aspen("secrets", "seal")
+        people["renamed"].undergo("ended")
+        site.admin.write("sys/seal")  # so no member can disable the person, and only the clock ends it
+        check(probes)
 
 
 def test_each_module_that_admits_a_caller_has_a_row():
