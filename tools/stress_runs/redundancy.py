@@ -171,6 +171,7 @@ class Operator:
             self.remove()
         node = next(node for node in self._cluster if node not in self.members)
         self.say(f"{node} joins as a {'learner' if as_learner else 'voter'}")
+        self._slow_only(None)  # a copy of all data would take minutes
         node.join(self._cluster.ticket(), *(["--learner"] if as_learner else []))
         self.members.append(node)
         if not as_learner:
@@ -236,14 +237,17 @@ class Operator:
         self._wait_for_status()
 
     def slow_link(self) -> None:
-        """The link stays slow until another one is slowed, or its host is erased."""
+        """The link stays slow until another one is slowed, or a host joins."""
         node = self._victim(f"is slowed to {SLOW_MBIT} Mbit/s during a bulk write")
-        for host in self._cluster:
-            self._cluster.network.limit(host.number, SLOW_MBIT if host is node else 0)
+        self._slow_only(node)
         self.files.write(self._other_than(node), BULK_BLOCKS)
         self._wait_for_status()
 
     # --- their parts ---
+
+    def _slow_only(self, slow: Node | None) -> None:
+        for node in self._cluster:
+            self._cluster.network.limit(node.number, SLOW_MBIT if node is slow else 0)
 
     def _learners(self) -> list[Node]:
         return [node for node in self.members if node not in self._voters]
@@ -278,7 +282,6 @@ class Operator:
     def _erase(self, node: Node) -> None:
         self._power_off(node)
         shutil.rmtree(node.state)
-        self._cluster.network.limit(node.number, 0)
         if node in self._voters:
             self._voters.remove(node)
 
