@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.state_machine.swap_files import has_swap_name
+from aspenfs.editor_names import VIM_PROBE, Use, pattern_for
 from aspenfs.stored.actions import SKIPPED
 
 # These two outcomes add to RESTORED, UNCHANGED and SKIPPED of `actions.py`.
@@ -16,6 +16,7 @@ CREATED_LATER: Final = "it did not exist at that time, and stays"
 CHANGED_MEANWHILE: Final = "it was changed meanwhile"
 CHANGED_LATER: Final = "it was changed again later, so nothing was undone"
 NO_SUCH_CHANGE: Final = "its history has no such change"
+_SCRATCH: Final = pattern_for(Use.SCRATCH)
 _PAUSE_NS_MAX: Final = 2 * 10**9  # between two deletions of one removal
 
 
@@ -74,9 +75,7 @@ def last_removal(deleted: Sequence[Deleted]) -> set[bytes]:
 
 def is_scratch(name: bytes) -> bool:
     """Whether a name is that of an editor's swap file or backup, which does not return with its folder."""
-    last = name.rpartition(b"/")[2]
-    is_backup = len(last) > 1 and last.endswith(b"~")
-    return is_backup or has_swap_name(last)
+    return _SCRATCH.fullmatch(name.rpartition(b"/")[2]) is not None
 
 
 def deleted_earlier(name: bytes, finish: str = "") -> Outcome | None:
@@ -87,7 +86,7 @@ def deleted_earlier(name: bytes, finish: str = "") -> Outcome | None:
 
 def is_probe(name: bytes) -> bool:
     """Whether a name is that of the file with which Vim tests a directory."""
-    return name.endswith(b"/4913")
+    return name.endswith(b"/" + VIM_PROBE)
 
 
 def not_removed(folder: str) -> errors.InvalidArgument:
