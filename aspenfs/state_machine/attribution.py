@@ -95,7 +95,8 @@ class Writer(NamedTuple):
         """Whether `name` is one of its names or uids."""
         uids = [str(uid) for uid in (self.uid, self.login_uid) if uid is not None]
         people = self.person, self.made_by, self.entity_id, self.account, self.login
-        return name in (*people, self.host, self.client, *uids)
+        generated = [f"entity_{self.entity_id[:8]}"] if self.entity_id else []  # `person` may be a login
+        return name in (*people, *generated, self.host, self.client, *uids)
 
     def as_json(self) -> dict[str, Any]:
         fields = {name: None if value == "" else value for name, value in self._asdict().items()}

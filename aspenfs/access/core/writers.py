@@ -6,7 +6,7 @@ A local user is named from the host's accounts and from clear rows, so a sealed 
 from collections.abc import Callable
 from typing import Final
 
-from aspenfs.access.core.identity.index import IdentityIndex, generated_name
+from aspenfs.access.core.identity.index import IdentityIndex, generated_name, is_generated
 from aspenfs.access.core.identity.people import CACHE_NS, PEOPLE_KEPT
 from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.request import CallerIdentity
@@ -25,7 +25,9 @@ def token_writer(identity: CallerIdentity, client: str = "") -> Writer:
     # A client that `aspen client add` has not made is called after its token, perhaps by the accessor.
     if client.startswith(("token:", "batch:token:")) or (is_inherited and client == "root"):
         client = _UNNAMED
-    if not name and client in ("", _UNNAMED):
+    # A login's token is called METHOD-USER. All those of AppRoles are called approle, which says less.
+    has_better_name = is_generated(name) and "-" in identity.display_name
+    if has_better_name or (not name and client in ("", _UNNAMED)):
         # The token's maker has chosen its display name, so the writer has both.
         named = Writer(person=identity.display_name, made_by=identity.made_by)
         return named._replace(entity_id=identity.person.id, client=client)
