@@ -1,4 +1,4 @@
-"""Parses the times of `@TIME` and of a rollback. They mean what they mean to date(1) with `-d`."""
+"""Parses the times of `@TIME`, of a rollback and of a period. A moment is read as by date(1) with `-d`."""
 
 import re
 from datetime import UTC, datetime, time, timedelta, tzinfo
@@ -33,6 +33,16 @@ def parse_time_ns(text: str, now_ns: int, zone: tzinfo | None = None) -> int | N
     except (ValueError, OverflowError, OSError):
         return None
     return None if seconds is None else (int(seconds) + 1) * _NS - 1
+
+
+def parse_start_ns(text: str, now_ns: int, zone: tzinfo | None = None) -> int | None:
+    """Returns the first nanosecond of a period that begins at `text`, or None if that names no time.
+
+    `today` and `yesterday` begin at midnight, as they do for `journalctl --since`.
+    """
+    is_day = text.strip().lower() in ("today", "yesterday")
+    end_ns = parse_time_ns(f"{text} 0:00" if is_day else text, now_ns, zone)
+    return None if end_ns is None else end_ns - end_ns % _NS
 
 
 def _seconds(words: str, now: datetime, now_s: int) -> float | None:

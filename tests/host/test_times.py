@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from aspenfs.host.times import parse_time_ns
+from aspenfs.host.times import parse_start_ns, parse_time_ns
 
 ZONE = ZoneInfo("Europe/Berlin")
 NOW = datetime(2026, 10, 26, 16, 45, 10, tzinfo=ZONE)  # the Monday after the end of summer time
@@ -80,3 +80,16 @@ def test_times_as_people_write_them(texts, meant):
 )
 def test_other_text_is_no_time(text):
     assert parsed(text) is None
+
+
+@pytest.mark.parametrize(
+    ("text", "start"),
+    [
+        ("today", "2026-10-26"),
+        (" Yesterday", "2026-10-25"),
+        ("yesterday 9:00", "2026-10-25 9:00"),
+        ("1h", "1h"),
+    ],
+)
+def test_a_day_as_the_start_of_a_period_is_its_midnight(text, start):
+    assert parse_start_ns(text, int(NOW.timestamp()) * 10**9, ZONE) == parsed(start) * 10**9
