@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from aspenfs.features.site.web.filters import text as text
-    from aspenfs.features.site.web.markup import CpuBudget as CpuBudget
     from aspenfs.features.site.web.markup import highlight as highlight
     from aspenfs.features.site.web.markup import revealed as revealed
     from aspenfs.features.site.web.route import SectionRoute as SectionRoute
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
     from aspenfs.features.site.web.visit import number as number
     from aspenfs.features.site.web.visit import redirect as redirect
     from aspenfs.features.site.web.visit import status_of as status_of
+    from aspenfs.host.cpu_budget import CpuBudget as CpuBudget
 else:
     _OFFERS = {
         "route": "SectionRoute",

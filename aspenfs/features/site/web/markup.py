@@ -7,14 +7,11 @@ process.
 """
 
 import re
-import signal
-import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from functools import cache, lru_cache, partial
 from html import escape, unescape
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import urljoin
 
 from markdown_it import MarkdownIt
@@ -24,8 +21,8 @@ from pygments import lexers, token
 from pygments.util import ClassNotFound
 
 from aspenfs.features.site.web.sanitizer import ANCHOR, is_absolute, sanitized, with_other_tags_as_text
+from aspenfs.host.cpu_budget import CpuBudget
 
-BUDGET_S: Final = 2.0
 _GROWTH_MAX: Final = 20  # of Markdown as HTML: each use of a reference repeats its whole address
 _CLASSES: Final = (
     (token.Comment.Preproc, "k"), (token.Comment, "c"), (token.Keyword, "k"), (token.Operator.Word, "k"),
@@ -47,49 +44,6 @@ _COMMIT: Final = (
     r"(?<![\w#/.:=@-])(?=[0-9]*[a-f])(?=[a-f]*[0-9])(?:[0-9a-f]{40}|[0-9a-f]{7,12})(?![\w/-]|\.\w)"
 )
 _BARE: Final = re.compile(rf"(\bhttps?://[^\s<>]*[\w/=]|(?<![\w&])#[0-9]{{1,9}}\b|{_COMMIT})")
-
-T = TypeVar("T")
-_too_slow: Final = deque[int](maxlen=256)  # hashes of texts that are not tried again
-
-
-class _Spent(BaseException):
-    """Raised when the CPU budget runs out. As a BaseException it passes a library's `except Exception`."""
-
-
-class CpuBudget:
-    """The CPU time that one page may spend on highlighting and Markdown."""
-
-    def __init__(self, seconds: float = BUDGET_S) -> None:
-        self._whole_s = self._left_s = seconds
-        self._is_running = False
-
-    def run(self, text: str, work: Callable[[], T]) -> T | None:
-        """Returns the result of `work`, which processes `text`; None if time or memory ran out, or a lexer
-        failed.
-        """
-        if self._left_s <= 0 or hash(text) in _too_slow:
-            return None
-        began_s = time.process_time()
-        result = None
-        had_enough = self._left_s > self._whole_s / 2
-        signal.signal(signal.SIGPROF, self._interrupt)
-        with suppress(_Spent, Exception):
-            try:
-                self._is_running = True
-                signal.setitimer(signal.ITIMER_PROF, self._left_s, 0.1)
-                result = work()
-            finally:
-                self._is_running = False
-        signal.setitimer(signal.ITIMER_PROF, 0)
-        self._left_s -= time.process_time() - began_s
-        if result is None and had_enough:
-            _too_slow.append(hash(text))
-        return result
-
-    def _interrupt(self, *_: object) -> None:
-        if self._is_running:
-            self._left_s = 0
-            raise _Spent
 
 
 # --- code ---

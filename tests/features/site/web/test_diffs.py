@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from aspenfs.features.forge.web.pages.filters import decoded, diff_files
-from aspenfs.features.site.web.markup import CpuBudget
 from aspenfs.features.site.web.process import environment
+from aspenfs.host.cpu_budget import CpuBudget
 from tests.support.forge.gits import commit, make, run
 
 

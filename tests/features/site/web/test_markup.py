@@ -5,7 +5,8 @@ from html import unescape
 
 import pytest
 
-from aspenfs.features.site.web.markup import CpuBudget, highlight, linked, markdown
+from aspenfs.features.site.web.markup import highlight, linked, markdown
+from aspenfs.host.cpu_budget import CpuBudget
 
 
 def rendered(text: str) -> str:
