@@ -151,7 +151,7 @@ async def _permit(core: AccessCore, by: CallerCredentials) -> Authorizer:
             )
         return True
 
-    return await core.permit(by, _UPDATE, _REVOKE_PATH, allows)
+    return await core.permit(by, _UPDATE, _REVOKE_PATH, allows, is_only_check=True)
 
 
 def _check_may_disable(who: Authorizer, holder: Holder) -> None:

@@ -199,6 +199,8 @@ def test_a_caller_sees_only_the_histories_that_it_may_read(cluster):
     node.sh(f"{SUDO}; aspen topic create seen")
     found = lines(cluster[1], "", since_ns=since_ns, by="daemon")
     assert brief(found) == ["daemon as root on n2 topic.create topics/seen"]
+    auditor = server.token("gus", rule("*", "read", "sudo"))
+    assert "created the topic seen" in browse(server, auditor, "/changes?since=yesterday")
 
 
 def test_secrets_keep_their_writers_through_edits_of_metadata_and_erasure(cluster):

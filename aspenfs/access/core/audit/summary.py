@@ -46,14 +46,15 @@ def summary(record: Mapping[str, Any], known_as: Mapping[str, str], account: str
 
 def details_text(details: Mapping[str, Any]) -> str:
     """Returns a record's details for people to read, such as `name=team/app writers=[ann, bob]`."""
-    return " ".join(f"{_value_text(name)}={_value_text(value)}" for name, value in details.items())
+    return " ".join(f"{value_text(name)}={value_text(value)}" for name, value in details.items())
 
 
-def _value_text(value: object) -> str:
+def value_text(value: object) -> str:
+    """Returns one value of a record's details, quoted unless it is a plain word."""
     if isinstance(value, dict):
         return f"({details_text(value)})"
     if isinstance(value, list):
-        return f"[{', '.join(map(_value_text, value))}]"
+        return f"[{', '.join(map(value_text, value))}]"
     if isinstance(value, str) and _PLAIN_WORD.fullmatch(value):
         return value
     return json.dumps(value, ensure_ascii=False)

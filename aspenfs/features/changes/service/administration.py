@@ -1,7 +1,6 @@
 """Finds the acts of administration in the audit trails of all members, for an auditor's `aspen changes`."""
 
 import json
-import re
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -9,27 +8,29 @@ from typing import Any, Final
 import trio
 
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import is_administration
 from aspenfs.access.core.audit.records import OK
 from aspenfs.access.core.audit.summary import details_text
+from aspenfs.features.changes.core.acts import ListedAct, acts_in, is_relevant
+from aspenfs.features.changes.core.sentences import NameOf, Record, shortened
 from aspenfs.state_machine.attribution import Writer, storable
 from aspenfs.stored.changes import ADMINISTRATION, Change, Findings
 
 # A member that hangs must not keep the other changes from the caller. Without a quorum, the search itself
 # waits five seconds before it begins.
 SEARCH_S: Final = 8
-_DETAIL_CHARS_MAX: Final = 200
-# The paths of Vault's API that set rights, logins, engines and the seal. Logins and tokens' own use do not.
-_SETTINGS: Final = re.compile(
-    r"sys/(auth|audit|mounts|remount|policy|policies|init|seal|unseal|rotate|rekey|(leases/)?revoke[^/]*)(/.*)?"
-    r"|identity/(?!lookup/).+"
-    r"|auth/(unix/.+|token/revoke(-accessor|-orphan)?)"
-    r"|auth/.+/(config|(roles?|users|certs|crls)/[^/]+(/policies|/password|/second-factor)?)"
-)
+_ACTS_A_STEP: Final = 200  # after which other tasks get a turn
 
 
-async def find_administration(search: Callable[[Any, Any], Awaitable[Any]], found: Findings) -> None:
+async def find_administration(
+    search: Callable[[Any, Any], Awaitable[Any]],
+    found: Findings,
+    name_of: NameOf = lambda _: "",
+    *,
+    is_unfolded: bool = False,
+) -> None:
     """Adds those acts. `search` runs `audit.search` as the caller, with parameters and a callback."""
+    records: list[Record] = []
+    known_as: Mapping[str, str] = {}
     hidden_count = 0
 
     async def take(page: list[str]) -> None:
@@ -38,8 +39,8 @@ async def find_administration(search: Callable[[Any, Any], Awaitable[Any]], foun
             if record["result"] != OK or record["operation"] in ("read", "list"):
                 continue
             hidden_count += record["path"].startswith("hmac-sha256:")
-            if _is_administration(record):
-                found.add([_change(record)])
+            if is_relevant(record):
+                records.append(record)
 
     times = {
         "since": _as_in_records(found.query.since_ns),
@@ -47,9 +48,14 @@ async def find_administration(search: Callable[[Any, Any], Awaitable[Any]], foun
     }
     with trio.move_on_after(SEARCH_S) as waiting:
         result = await search({**times, "only_changes": True}, take)
+        known_as = result["known_as"]
         for member, cause in result["missing"].items():
             found.notes.append(f"Administration on {member} is missing: {cause}.")
         found.notes += [f"Of administration: {note}." for note in result["notes"]]
+    for count, act in enumerate(acts_in(records, name_of, is_unfolded=is_unfolded)):
+        found.add([_change(act, known_as)])
+        if count % _ACTS_A_STEP == 0:
+            await trio.lowlevel.checkpoint()
     if waiting.cancelled_caught:
         found.notes.append(
             f"Administration may be missing, because a trail was not read within {SEARCH_S} seconds. "
@@ -65,26 +71,21 @@ def _as_in_records(time_ns: int) -> str:
     return datetime.fromtimestamp(time_ns // 10**9, UTC).strftime("%Y-%m-%dT%H:%M:%S")
 
 
-def _is_administration(record: Mapping[str, Any]) -> bool:
-    if act := record.get("act"):
-        return is_administration(act) or act.startswith("identity.revoke")
-    return _SETTINGS.fullmatch(record["path"]) is not None
-
-
-def _change(record: Mapping[str, Any]) -> Change:
-    detail = details_text(record.get("details", {}))
-    if len(detail) > _DETAIL_CHARS_MAX:
-        detail = detail[:_DETAIL_CHARS_MAX] + "..."
+def _change(act: ListedAct, known_as: Mapping[str, str]) -> Change:
+    record = act.record
+    detail = shortened(details_text(record.get("details", {})))
     action = record.get("act") or record["operation"]
     path = record["path"].encode(errors="backslashreplace")
-    return Change(
-        ADMINISTRATION, path, action, fields.time_ns(record, "time"), _writer(record), detail=detail
-    )
+    time_ns = fields.time_ns(record, "time")
+    writer = _writer(record, known_as)
+    return Change(ADMINISTRATION, path, action, time_ns, writer, detail=detail, summary=act.summary)
 
 
-def _writer(record: Mapping[str, Any]) -> Writer:
+def _writer(record: Record, known_as: Mapping[str, str]) -> Writer:
     uid = record["uid"]
     person = record.get("entity") or record.get("holder") or ""
+    if uid is None and person in known_as:
+        person = known_as[person].replace(":", "-", 1)  # as that login's token names it in values
     if not person and record["token"]:
         person = f"token {record['token']}"
     writer = Writer() if uid is None else Writer.of_process(uid, record.get("login_uid"))
