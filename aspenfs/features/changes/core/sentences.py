@@ -159,6 +159,6 @@ def _as_typed(paths: list[str]) -> list[str]:
     typed = {path: path for path in paths}
     for path in paths:
         mount, _, name = path.partition("/data/")
-        if name and typed.pop(f"{mount}/metadata/{name}", None):
+        if name and typed.pop(f"{mount}/metadata/{name}", ""):
             typed[path] = f"{mount}/{name}"
     return [path.removesuffix("*") if path.endswith("/*") else path for path in typed.values()]
