@@ -90,14 +90,15 @@
             msg: No host has the cluster. Restore a backup, or create an empty cluster with -e aspen_create=true.
           when: not aspen_create | default(false) | bool
 
-        - name: Take the first host
-          ansible.builtin.set_fact:
-            aspen_members: "{{ groups.aspen[:1] }}"
-
         # If this run is interrupted, the next one must still know that the playbook has created the cluster.
         - name: Mark the cluster as new
           ansible.builtin.command: touch {{ new_cluster_mark | quote }}
-          when: inventory_hostname in aspen_members
+          when: inventory_hostname == groups.aspen[0]
+
+        # This comes last, since it ends the block's condition.
+        - name: Take the first host
+          ansible.builtin.set_fact:
+            aspen_members: "{{ groups.aspen[:1] }}"
 
     # This also finishes an interrupted setup, and starts a member that is stopped.
     - name: Set the members up
