@@ -18,8 +18,6 @@ from aspenfs.daemon.status.backups import ClusterSchedules
 from aspenfs.host.setting import CLUSTER, DEFAULT, Setting, settings_of
 from aspenfs.text import decode_text
 
-_NEW_KEY = "aspen backup schedule --encrypt-to RECIPIENT"
-
 
 class MemberSettings:
     """`host` and `cluster` are sources for `config_commands`."""
@@ -64,7 +62,7 @@ class MemberSettings:
             found = settings_of("backup", values, command, source=str(self._state / schedule.FILE_NAME))
         with suppress(FileNotFoundError):
             public_keys = re.findall(r"(?m)^\s*(age1\w+)", decode_text(file.read_bytes()))
-            found.append(Setting("backup.default_recipients", public_keys, str(file), _NEW_KEY))
+            found.append(Setting("backup.default_recipients", public_keys, str(file), "edit that file"))
         return found
 
     async def _logins(self) -> list[Setting]:
@@ -97,7 +95,8 @@ class MemberSettings:
 
     async def _recipients(self) -> list[Setting]:
         recipients = self._schedules.recipients.current()
-        return [Setting("backup.recipients", recipients, CLUSTER if recipients else DEFAULT, _NEW_KEY)]
+        command = "aspen backup schedule --encrypt-to RECIPIENT"
+        return [Setting("backup.recipients", recipients, CLUSTER if recipients else DEFAULT, command)]
 
     async def _chunks(self) -> list[Setting]:
         now = chunk_settings.read(self._store)
