@@ -120,7 +120,18 @@ class BufferedFile(OpenFile):
         else:
             self.buffer.write(offset, data)
         self._is_changed = True
+        if self.appends:
+            try:
+                await self.check_appended()
+            except errors.AspenError as error:
+                self.buffer.refuse(error)
+                raise
         return len(data)
+
+    async def check_appended(self) -> None:
+        """Raises the error of `store` already after an append, if nothing that follows could prevent it. A
+        shell reports the error of write(2), but not that of close(2).
+        """
 
     def resize(self, size: int) -> None:
         self.buffer.resize(size)

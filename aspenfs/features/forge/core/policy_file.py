@@ -6,7 +6,15 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.policy import GIT, ROLES, SETTINGS_BYTES_MAX, RepositorySettings
+from aspenfs.features.forge.core.policy import (
+    GIT,
+    ROLES,
+    SETTINGS_BYTES_MAX,
+    RefRule,
+    RepositorySettings,
+    change_settings,
+)
+from aspenfs.unfinished_text import settled_toml
 
 FILE_NAME: Final = "policy.toml"  # in the copy of a repository from a backup
 FILE_BYTES_MAX: Final = 4 * SETTINGS_BYTES_MAX
@@ -55,12 +63,28 @@ def parse(text: str) -> dict[str, Any]:
     except RecursionError:
         raise errors.InvalidArgument("policy: lists are nested too deeply") from None
     if unknown := given.keys() - FIELDS:
-        raise errors.InvalidArgument(f"no field is called {min(unknown)!r}; there are {', '.join(FIELDS)}")
+        name = min(unknown)
+        advice = f"there are {', '.join(FIELDS)}"
+        if name in RefRule.__annotations__:
+            advice = "it belongs below [[rules]], so append a whole rule with one `>>`"
+        raise errors.InvalidArgument(f"no field is called {name!r}; {advice}")
     # So an empty file, or one with rules alone, neither opens the repository nor locks its admins out.
     for name in ("readers", "writers", "admins"):
         if name not in given:
             raise errors.InvalidArgument(f"{name}: is missing above the first rule; `{name} = []` is nobody")
     return dict.fromkeys(FIELDS, ()) | given
+
+
+def check_start(settings: RepositorySettings, text: str) -> None:
+    """Raises the error of a policy that is being appended to, if no further text could mend it."""
+    if (lines := settled_toml(text)) is None:
+        return
+    wanted = parse(lines)
+    match wanted["rules"]:
+        case [*_, dict() as last_rule]:  # the lines with these fields may still follow
+            last_rule.setdefault("refs", "refs/*")
+            last_rule.setdefault("approvals", 1)
+    change_settings(settings, wanted)
 
 
 def _value(value: object) -> str:

@@ -21,6 +21,7 @@ from aspenfs.limits import KIB
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 from aspenfs.state_machine import levels
 from aspenfs.stored.rollback import is_scratch
+from aspenfs.unfinished_text import is_above_tables, settled_toml
 
 FILE_BYTES_MAX: Final = 16 * KIB
 ATTEMPTS_MAX: Final = 1_000_000
@@ -143,11 +144,46 @@ def parse(text: str, *, editor_files: bool = False) -> HookDeclaration:
 
     `editor_files` applies if the file lacks that field.
     """
+    _check_size(text)
+    return _declaration(TomlTable.parse(text), editor_files=editor_files)
+
+
+def check_start(text: str) -> int:
+    """Raises the error of an unfinished file, if no further text could mend it. Returns the feature level
+    that it needs so far.
+    """
+    _check_size(text)
+    if (lines := settled_toml(text)) is None:
+        return levels.FIRST
+    table = TomlTable.parse(lines)
+    if is_above_tables(lines):
+        table.values.setdefault("events", ["kv.write"])
+    _complete_handler(table)
+    return _declaration(table, editor_files=False).level
+
+
+def _complete_handler(table: TomlTable) -> None:
+    """Adds valid values for the required fields of a handler, whose lines may still follow."""
+    kind = next((kind for kind in _HANDLERS if kind in table.values), "exec")
+    table.values.setdefault(kind, {})
+    fields = table.table(kind).values
+    if kind == "exec" and not (fields.get("command") or fields.get("shell")):
+        fields["shell"] = "true"
+    if kind == "webhook" and "url_secret" not in fields:
+        fields.setdefault("url", "https://any.invalid/")
+    if kind in ("webhook", "forward"):
+        fields.setdefault("secret", "secret/any")
+    if kind == "topic":
+        fields.setdefault("name", "any")
+
+
+def _check_size(text: str) -> None:
     if len(text.encode()) > FILE_BYTES_MAX:
         raise errors.TooLarge(f"the file of a hook has {FILE_BYTES_MAX} bytes at most")
-    table = TomlTable.parse(text).only(
-        "events", "prefix", "timeout", "where", "editor_files", "retry", *_HANDLERS
-    )
+
+
+def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
+    table.only("events", "prefix", "timeout", "where", "editor_files", "retry", *_HANDLERS)
     kinds = [kind for kind in _HANDLERS if kind in table.values]
     if len(kinds) != 1:
         raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")

@@ -5,6 +5,7 @@ obey rewrites the owner row, which stops the handler and fences its result (`del
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -88,8 +89,7 @@ class HookRegistry:
         await self.store.require_level(declaration.parse(text).level)
         await self.store.barrier()
         if self.store.get(key) is None:
-            if len(self.names()) >= rows.HOOKS_MAX:
-                raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
+            self._check_room()
             written = put(key, text.encode(), attributes={"mtime": now_ns, _SKIPS_EDITOR_FILES: 1})
             first = [written, put(rows.key(PROGRESS, name), HookProgress().encode())]
             if await self.stream.register(rows.follower(name), None, [absent(key)], first):
@@ -98,6 +98,38 @@ class HookRegistry:
             written = update(key, text.encode(), 0, {"mtime": now_ns})
             await self._change(name, lambda now: replace(now, failing=""), [written])
         return False
+
+    async def append(self, name: str, added: str, now_ns: int) -> None:
+        """Adds to a hook's newest declaration, which another writer may change. Raises like `declare`."""
+        await self.store.barrier()
+        retry = Retry(f"the hook {name} changes all the time: try again", error=errors.Busy)
+        while retry.attempt():
+            with suppress(errors.Stale):
+                return await self._append_once(name, added, now_ns)
+
+    async def _append_once(self, name: str, added: str, now_ns: int) -> None:
+        former = self.text(name)
+        text = former + added
+        await self.store.require_level(declaration.parse(text).level)
+
+        def change(progress: HookProgress) -> HookProgress:
+            # Each new declaration rewrites the progress too, so the transaction's condition covers this one.
+            if self.text(name) != former:
+                raise errors.Stale(f"the hook {name} has changed")
+            return replace(progress, failing="")
+
+        written = update(rows.key(DECLARATION, name), text.encode(), 0, {"mtime": now_ns})
+        await self._change(name, change, [written])
+
+    async def check_start(self, name: str, text: str) -> None:
+        """Raises the error of `declare` for an unfinished text, if nothing that follows could prevent it."""
+        await self.store.require_level(declaration.check_start(text))
+        if self.store.get(rows.key(DECLARATION, name)) is None:
+            self._check_room()
+
+    def _check_room(self) -> None:
+        if len(self.names()) >= rows.HOOKS_MAX:
+            raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
 
     async def restore(self, name: str) -> bool:
         """Rebuilds a hook's progress row or cursor if `aspen check --repair` has dropped it. Returns whether

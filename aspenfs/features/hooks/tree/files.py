@@ -9,8 +9,8 @@ import hashlib
 import itertools
 import os
 import stat
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
@@ -22,6 +22,7 @@ from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.text import decode_text
+from aspenfs.unfinished_text import decode_start
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.records import decode
@@ -45,6 +46,11 @@ def _hook_of(name: bytes) -> str:
     """Returns the name of the hook that a file name stands for, or "" if the file is a draft."""
     is_hook = name.endswith(_SUFFIX) and not name.startswith(b".")
     return name.removesuffix(_SUFFIX).decode(errors="replace") if is_hook else ""
+
+
+def _note_of(name: bytes) -> bytes:
+    """Returns the name of the draft that says why a hook's text was refused."""
+    return name.removesuffix(_SUFFIX)[:200] + b".error"
 
 
 def _digest(content: bytes) -> bytes:
@@ -240,22 +246,36 @@ class HookFiles:
         if (name := self._names.get(ino, b"")) in self._drafts:
             self._drafts[name] = replace(self._drafts[name], source=buffer)
 
-    async def save(self, ino: int, content: bytes, by: Sequence[int] = ()) -> None:
+    async def save(self, ino: int, content: bytes, by: Sequence[int] = (), appended_from: int = 0) -> None:
+        """Stores a text. With `appended_from`, a hook gets only the bytes from there on, after its newest."""
         if ino in self._names:  # else it was unlinked
-            await self._save(self._names[ino], content, by)
+            await self._save(self._names[ino], content, by, appended_from)
 
-    async def _save(self, name: bytes, content: bytes, by: Sequence[int]) -> None:
+    async def _save(self, name: bytes, content: bytes, by: Sequence[int], appended_from: int = 0) -> None:
         if not (hook := _hook_of(name)):
             self._draft(name, content)
             return
-        note = name.removesuffix(_SUFFIX)[:200] + b".error"
-        try:
-            with self._audited("hook.put", hook, by):
+        with self._noting_errors(name), self._audited("hook.put", hook, by):
+            if appended_from:
+                await self._registry.append(hook, decode_text(content[appended_from:]), self._time_ns())
+            else:
                 await self._registry.declare(hook, decode_text(content), self._time_ns())
+        self._drafts.pop(_note_of(name), None)
+
+    async def check_start(self, ino: int, content: bytes) -> None:
+        """Raises the error of `save` for an unfinished text, if nothing that follows could prevent it."""
+        name = self._names.get(ino, b"")
+        if hook := _hook_of(name):
+            with self._noting_errors(name):
+                await self._registry.check_start(hook, decode_start(content))
+
+    @contextmanager
+    def _noting_errors(self, name: bytes) -> Iterator[None]:
+        try:
+            yield
         except errors.AspenError as error:
-            self._draft(note, f"{error}\n".encode())
+            self._draft(_note_of(name), f"{error}\n".encode())
             raise
-        self._drafts.pop(note, None)
 
     def _draft(self, name: bytes, content: bytes) -> None:
         self._drafts[name] = _Text(content, self._time_ns())
@@ -290,6 +310,7 @@ class OpenHookFile(DraftFile):
         self.ino = ino
         self._by = by
         self._writes = flags & os.O_ACCMODE != os.O_RDONLY
+        self._stored = content if flags & os.O_APPEND else None  # an appender does not store this part again
         too_large = f"the file of a hook has {FILE_BYTES_MAX} bytes at most"
         buffer = Buffer(content or b"", _BYTES_MAX, too_large)
         super().__init__(buffer, is_changed=self._writes and content is None)
@@ -309,8 +330,13 @@ class OpenHookFile(DraftFile):
         flags = os.O_RDWR if self._writes else os.O_RDONLY
         return *HookTextRecord(self.buffer.whole(), flags, 0, self._is_changed), *self._by
 
+    async def check_appended(self) -> None:
+        await self._files.check_start(self.ino, self.buffer.whole())
+
     async def store(self, content: bytes) -> None:
-        await self._files.save(self.ino, content, self._by)
+        appended_from = len(self._stored) if self._stored and content.startswith(self._stored) else 0
+        await self._files.save(self.ino, content, self._by, appended_from)
+        self._stored = content if appended_from else None
 
     async def commit(self) -> None:
         await self.flush()

@@ -13,7 +13,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.router import Authorizer
-from aspenfs.features.secrets.core.kv.engine import METADATA_FIELDS, KvEngine
+from aspenfs.features.secrets.core.kv.engine import METADATA_FIELDS, KvEngine, check_metadata
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
@@ -24,6 +24,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     value_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
+from aspenfs.unfinished_text import decode_start, is_settled_json
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
@@ -143,7 +144,7 @@ class MetadataView(_HistoryView):
         if flags & os.O_ACCMODE == os.O_RDONLY:
             return FrozenFile(_text(await who.request(SecretsOperation.READ, policy_path)))
         await who.check(SecretsOperation.UPDATE, policy_path)
-        return SubmissionFile(partial(self._change_settings, who, path))
+        return SubmissionFile(partial(self._change_settings, who, path), _check_start)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         """Does nothing, so that a shell's `>`, which truncates first, works."""
@@ -153,12 +154,8 @@ class MetadataView(_HistoryView):
         await who.request(SecretsOperation.DELETE, f"{self.mount}/metadata/{path}")
 
     async def _change_settings(self, who: Authorizer, path: str, text: bytes) -> None:
-        """Applies the JSON written to a metadata file. Unknown fields are refused, since a write cannot
-        return a warning.
-        """
-        data = {name: value for name, value in _object(text).items() if name not in _SHOWN_ONLY}
-        if unknown := [name for name in data if name not in METADATA_FIELDS]:
-            raise errors.InvalidArgument(f"{unknown[0][:80]!r} is no setting of a secret")
+        """Applies the JSON written to a metadata file."""
+        data = _settings(text)
         policy_path = f"{self.mount}/metadata/{path}"
         is_refused = not who.may(SecretsOperation.UPDATE, policy_path, data)
         if is_refused and who.may(SecretsOperation.READ, policy_path):
@@ -170,6 +167,19 @@ class MetadataView(_HistoryView):
 
 def _text(shown: SecretsResponse) -> bytes:
     return json.dumps(shown.data, indent=2, ensure_ascii=False).encode() + b"\n"
+
+
+def _settings(text: bytes) -> dict[str, Any]:
+    """Parses a metadata file. Unknown fields are refused, since a write cannot return a warning."""
+    data = {name: value for name, value in _object(text).items() if name not in _SHOWN_ONLY}
+    if unknown := [name for name in data if name not in METADATA_FIELDS]:
+        raise errors.InvalidArgument(f"{unknown[0][:80]!r} is no setting of a secret")
+    return data
+
+
+def _check_start(text: bytes) -> None:
+    if is_settled_json(decode_start(text)):
+        check_metadata(_settings(text))
 
 
 def _object(text: bytes) -> Mapping[str, Any]:

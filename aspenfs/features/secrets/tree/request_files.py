@@ -31,18 +31,29 @@ class RequestFile(OpenFile):
 
 
 class SubmissionFile(DraftFile, RequestFile):
-    """An open file that passes the written bytes to `submit` at the last close(2), which gets any error."""
+    """An open file that passes the written bytes to `submit` at the last close(2), which gets any error.
+
+    `check_start` gets the bytes so far after each append, and may refuse them.
+    """
 
     is_request = True
 
-    def __init__(self, submit: Callable[[bytes], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        submit: Callable[[bytes], Awaitable[None]],
+        check_start: Callable[[bytes], None] = lambda _: None,
+    ) -> None:
         super().__init__(_new_request())
         self.execute = submit
+        self._check_start = check_start
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         return await super().write(len(self.buffer), data)
+
+    async def check_appended(self) -> None:
+        self._check_start(self.buffer.whole())
 
     async def store(self, content: bytes) -> None:
         self.buffer.resize(0)

@@ -44,6 +44,9 @@ class EditableField:
     def check(self, who: Principal) -> None:
         """Raises NotPermitted if `store` would refuse this user regardless of the text."""
 
+    def check_start(self, who: Principal, text: str) -> None:
+        """Raises the error of `store` for an unfinished text, if nothing that follows could prevent it."""
+
     @abstractmethod
     async def store(self, who: Principal, text: str, base: str) -> str:
         """Commits the text, and returns the base for the same writer's next save. Raises Stale if `base` is
@@ -59,6 +62,10 @@ class PolicyField(EditableField):
 
     def check(self, who: Principal) -> None:
         self.view.settings.check_admin(who, "change its policy")
+
+    def check_start(self, who: Principal, text: str) -> None:
+        self.check(who)
+        policy_file.check_start(self.view.settings, text)
 
     async def store(self, who: Principal, text: str, base: str) -> str:
         view = self.view

@@ -272,6 +272,11 @@ def _settings(data: JSON, former: KvSettings) -> KvSettings:
     return settings
 
 
+def check_metadata(data: JSON) -> None:
+    """Raises InvalidArgument for a value that an update of any secret's metadata would refuse."""
+    _change_metadata(SecretMetadata(0, 0), data, patches=False)
+
+
 def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> None:
     metadata.settings = _settings(data, metadata.settings)
     if "custom_metadata" not in data:

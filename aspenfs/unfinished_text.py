@@ -1,0 +1,65 @@
+"""Finds what is settled in a text whose writer may still add to it.
+
+A file of settings is stored at close(2), whose error a shell ignores. So each appending write(2) checks the
+text so far, and fails if nothing that follows could mend it. A write may end anywhere, even in a character.
+This module knows the syntax; each feature checks its own fields.
+"""
+
+import json
+import tomllib
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.text import decode_text
+
+# One of these completes any character that has begun.
+_RESTS: Final = b"", b"\x80", b"\x80\x80", b"\xa0\x80", b"\x80\x80\x80", b"\x90\x80\x80", b"\xdc\xdc"
+_OPEN_ENDS: Final = "0", '""', "''"  # they may be the start of 0.5, or of a string of several lines
+_PROBE: Final = "key-that-no-file-has"
+
+
+def decode_start(data: bytes) -> str:
+    """Decodes the start of a text, whose last character may be incomplete. Raises InvalidArgument."""
+    for rest in _RESTS:
+        with suppress(errors.InvalidArgument):
+            if "\0" not in (text := decode_text(data + rest)):
+                return text[:-1] if rest else text
+    raise errors.InvalidArgument("this is no text in UTF-8: convert it with iconv(1)")
+
+
+def settled_toml(text: str) -> str | None:
+    """Returns the finished lines, in which any error is final. Returns None inside a list or a string."""
+    last_line = text.rpartition("\n")[2]
+    is_statement = not _toml_error(last_line) or not _toml_error(text)
+    if is_statement and not last_line.endswith(_OPEN_ENDS):
+        lines = f"{text}\n"
+    else:
+        lines = text.removesuffix(last_line)
+    # Without the comment, tomllib would search to the end for the quote that the line `a = 'b` lacks.
+    is_inside_value = _toml_error(f"{lines}#'\n").endswith("(at end of document)")
+    return None if is_inside_value else lines
+
+
+def is_above_tables(lines: str) -> bool:
+    """Whether a key that follows these valid lines of TOML would be at the top level."""
+    return _PROBE in lines or _PROBE in tomllib.loads(f"{lines}{_PROBE} = 0")
+
+
+def _toml_error(text: str) -> str:
+    try:
+        tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        return str(error)
+    return ""
+
+
+def is_settled_json(text: str) -> bool:
+    """Whether a text is a whole value, or has an error in a finished line."""
+    try:
+        json.loads(text)
+    except json.JSONDecodeError as error:
+        return "\n" in text[error.pos :]  # no token spans lines
+    except (ValueError, RecursionError):  # too many digits or levels
+        return True
+    return True
