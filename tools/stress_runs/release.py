@@ -12,6 +12,7 @@ import subprocess
 from typing import Final
 
 from tests.support import history
+from tests.support.mount.mounting import SETUP_OPTIONS
 from tools.harness import steps
 from tools.harness.dispatch import ROOT
 
@@ -25,6 +26,7 @@ STEPS: Final = {
     "kernel": "tools/stress kernel tests/mount/kv/test_whole_values.py",
     "life": "tools/stress life --seed 1 --clients 2 --minutes 8",
     "upgrades": "tools/test --long -n0 tests/mount/upgrades",
+    "setup-options": f"env ASPEN_TEST_OPTIONS={SETUP_OPTIONS} tools/test tests/mount/kv tests/mount/secrets",
     "package": "tools/stress package",
     "containers": "tools/stress containers",
     "hard-clients": "tools/stress hard-clients --seed 1 --minutes 3",
