@@ -342,9 +342,9 @@ class _Revocation:
                 self.left.append(f"{text}, at members with release {release} or older")
         if not self._is_for_page:
             self.left.append(
-                "the secrets that they have read, passwords that they have set for others, and other "
-                "credentials that do not record their maker, such as orphan tokens: `aspen audit search` "
-                "shows these requests"
+                "the secrets that they have read, passwords that they have set for others, and orphan "
+                f"tokens: `aspen identity exposed {shlex.quote(holder.name)}` lists them, and `aspen audit "
+                "search` shows other credentials that do not record their maker"
             )
 
     async def _report(self, credential: str) -> None:

@@ -1,6 +1,7 @@
 """The Jinja filters that the templates of all web pages may use: counts, times, names and URLs."""
 
 import re
+import shlex
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -76,6 +77,7 @@ FILTERS: Final = {
     "markdown": markup.markdown,
     "person": person,
     "quote": quote,
+    "shell_word": shlex.quote,
     "text": text,
     "ticked": ticked,
 }

@@ -1,0 +1,95 @@
+"""Finds what a person may hold beside secrets: exported keys, orphan tokens and other people's passwords."""
+
+import re
+import shlex
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.cli.exposure.evidence import WRITES, Evidence, time_ns
+from aspenfs.access.cli.exposure.findings import Exposed, Findings
+from aspenfs.access.core.audit.repeats import Record
+from aspenfs.access.core.request import JSON
+from aspenfs.console.output import Failure
+
+_LOOKUP: Final = "auth/token/lookup-accessor"
+_EXPORT: Final = re.compile(r"(?:backup|(?:byok-)?export/(?!public-key/|certificate-chain/)[^/]+)/([^/]+).*")
+_USER: Final = re.compile(r"auth/(?P<method>.+?/)users/(?P<user>[^/]+)(?P<only_password>/password)?")
+_ORPHAN: Final = re.compile(r"revoke-accessor accessor=(\S+)` ends it$")  # in `service/inventory.py`
+
+
+def find_exported_keys(evidence: Evidence, findings: Findings) -> None:
+    """The trail lacks the exported version, so each that existed at the last export counts."""
+    exported = {}  # the time of the last export, by the key's path
+    for mount, record in evidence.records_in("transit"):
+        if found := _EXPORT.fullmatch(record["path"].removeprefix(mount)):
+            exported[f"{mount}keys/{found[1]}"] = record["time"]
+    for path, time in exported.items():
+        with findings.examining(path):
+            usable = evidence.read(path).get("keys", {})
+            if known := [f"v{number}" for number, one in usable.items() if _created_ns(one) <= time_ns(time)]:
+                why = f"exported at {time[:19]}Z: rotate, rewrap, and raise min_decryption_version"
+                findings.unknown.append(Exposed(path, why, known))
+    for _, record in evidence.records_in("pki"):
+        if record["path"].endswith("/exported"):
+            why = f"it gave them a CA's private key at {record['time'][:19]}Z"
+            findings.unknown.append(Exposed(record["path"], why))
+
+
+def _created_ns(version: int | JSON) -> int:
+    return version * 10**9 if isinstance(version, int) else time_ns(version["creation_time"])
+
+
+def find_orphans(evidence: Evidence, holder: JSON, findings: Findings) -> None:
+    """`holder` is the answer of `access.show`. The trail adds the tokens that do not record their maker."""
+    orphans = {found for one in holder.get("inventory", ()) for found in _ORPHAN.findall(one["credential"])}
+    creations = (one for one in evidence.records if one["path"].startswith("auth/token/create"))
+    for accessor in {one["details"]["accessor"] for one in creations if "details" in one} - orphans:
+        with findings.examining(_LOOKUP):
+            if _is_orphan(evidence, accessor):
+                orphans.add(accessor)
+    for accessor in orphans:
+        command = f"aspen secrets write auth/token/revoke-accessor accessor={shlex.quote(accessor)}"
+        findings.credentials.append(Exposed("auth/token", f"an orphan token: `{command}` ends it"))
+
+
+def _is_orphan(evidence: Evidence, accessor: str) -> bool:
+    try:
+        return bool(evidence.read(_LOOKUP, "update", accessor=accessor).get("orphan"))
+    except Failure as failure:
+        if failure.name != errors.InvalidArgument.__name__:
+            raise
+        return False  # it has expired, or was revoked
+
+
+def find_passwords(evidence: Evidence, holder: JSON, findings: Findings) -> None:
+    """Lists the users that the person has written, until they get another password.
+
+    The trail does not show whether a write of the user itself has had a password, or only settings.
+    """
+    writes: dict[tuple[str, str], Record] = {}  # the last one, by method and user
+    for record in evidence.records:
+        if record["operation"] in WRITES and (found := _USER.fullmatch(record["path"])):
+            writes[found["method"], found["user"].lower()] = record
+    for (method, user), record in writes.items():
+        path = f"auth/{method}users/{user}"
+        with findings.examining(path):
+            mount = evidence.read("sys/auth").get(method, {})
+            if mount.get("type") != "userpass" or not evidence.read(path):
+                continue
+            alias = {"alias_mount_accessor": mount["accessor"], "alias_name": user}
+            owner = evidence.read("identity/lookup/entity", "update", **alias).get("id", "")
+            later = (one for one in evidence.changes if one["time"] > record["time"])
+            if owner == holder.get("id") or any(_sets_password(one, method, user, owner) for one in later):
+                continue
+            what = "password" if record["path"] == f"{path}/password" else "password or settings"
+            command = f"aspen secrets write {shlex.quote(f'{path}/password')} password"
+            why = f"{what} set at {record['time'][:19]}Z: `{command}` replaces the password"
+            findings.credentials.append(Exposed(path, why))
+
+
+def _sets_password(record: Record, method: str, user: str, owner: str) -> bool:
+    if record["path"].lower() == f"auth/{method}users/{user}/password".lower():
+        return True
+    by_link = record["path"] == f"auth/{method}invitation/accept"
+    by_page = record.get("act") == "account.change-password"
+    return record.get("entity_id") == owner and (by_link or by_page)

@@ -1,0 +1,173 @@
+"""`aspen identity exposed` lists what a leaver still knows, and shrinks as that is rotated."""
+
+import json
+import re
+from contextlib import closing
+
+import pytest
+
+from aspenfs.access.core.audit.repeats import READS
+from tests.support.control.calling import REFUSED, Aspen
+from tests.support.mount.clients import ClientHost, open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.smart_http import Server
+from tests.support.secrets.people import rule
+from tools.harness.fixtures import Loopback
+
+SMALL_LOG = True
+PASSWORD = "a long password"
+
+
+class Team:
+    def __init__(self, cluster):
+        self.cluster, self.node = cluster, cluster[1]
+        self.server = Server(self.node)
+        self.node.options = self.server.options
+        open_secrets(cluster.start())
+        self.aspen = Aspen(self.node.state)
+
+    def read(self, path, token=""):
+        self.node.call("secrets.request", operation="read", path=path, token=token)
+
+    def write(self, path, token="", /, **data):
+        return self.node.call("secrets.request", operation="update", path=path, token=token, data=data)
+
+    def put(self, name, token="", /, **fields):
+        self.write(f"secret/data/{name}", token, data=fields)
+
+    def add(self, name, options="--admin"):
+        self.aspen(f"account add {name} {options} --password-file -", stdin=PASSWORD)
+        return self.write(f"auth/userpass/login/{name}", password=PASSWORD)["auth"]["client_token"]
+
+    def exposed(self, words, *lists):
+        found = json.loads(self.aspen(f"identity exposed {words} --json"))
+        return [{one["path"]: " ".join(one["fields"]) for one in found[name]} for name in lists]
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with Cluster(1, network=Loopback(1)) as cluster:
+        yield Team(cluster)
+
+
+@pytest.fixture
+def team(shared):
+    shared.cluster.extend()
+    return shared
+
+
+def test_a_password_is_listed_wherever_it_has_gone_until_it_is_rotated(team):
+    kim = team.add("kim")
+    for name in ("rotated", "patched", "back", "aged", "moved", "copied", "dir/a", "remade", "deleted"):
+        team.put(name, password=f"pw-{name}")
+        team.read(f"secret/data/{name}", kim)
+    team.put("written", kim, password="pw-written")
+    team.put("onto", password="pw-other")
+    team.aspen("identity disable kim")
+    team.put("rotated", password="new")
+    team.put("patched", password="pw-patched", host="h")
+    for password in ("new", "pw-back"):
+        team.put("back", password=password)
+    for number in range(11):
+        team.put("aged", password="pw-aged", host=f"h{number}")
+    team.aspen("secrets delete secret/metadata/remade")
+    team.put("remade", password="pw-remade")
+    team.node.sh("cd secrets/secret; cp copied copy; mv moved step; mv step onto; mv dir folder; rm deleted")
+
+    def passwords(names):
+        return {f"secret/{name}": "password" for name in names.split()}
+
+    current, unknown = passwords("patched back copied written"), passwords("aged onto folder/a remade")
+    assert team.exposed("kim", "current", "unknown", "could_read") == [current, unknown, {}]
+    said = team.aspen("identity exposed kim")
+    assert "pw-" not in said
+    assert re.findall(r"(\S+) was deleted", said) == ["secret/deleted"]
+    of_copy = map(json.loads, team.aspen("audit search secret/copy --json").splitlines())
+    assert not any(one["operation"] in READS for one in of_copy)
+    assert team.exposed("kim --copies", "current") == [current | passwords("copy")]
+    for path in (*current, *unknown, "secret/copy"):
+        team.put(path.removeprefix("secret/"), password="new")
+    assert "nothing to rotate" in team.aspen("identity exposed kim --copies")
+
+
+def test_an_edit_of_one_part_of_a_field_hides_no_other_part(team):
+    def fields(new):
+        return {
+            "env": f"HOST={new}\n\nPASSWORD=one\n",
+            "db": {"host": new, "password": "two"},
+            "url": f"postgres://app:three@{new}/db",
+            "key": f"-----BEGIN KEY-----\nsame\n{new}\n-----END KEY-----\n",
+        }
+
+    team.put("parts", team.add("lee"), **fields("a"))
+    team.put("parts", **fields("b"), alone="one")
+    assert team.exposed("lee", "current") == [{"secret/parts": "alone db.password env:3 url"}]
+
+
+def test_other_engines_are_listed_too(team):
+    max_ = team.add("max")
+    for mount in ("old", "gone"):
+        team.write(f"sys/mounts/{mount}", type="kv", options={"version": "1"})
+    team.write("transit/keys/k", exportable=True)
+    team.read("transit/export/encryption-key/k", max_)
+    for path in ("old/same", "old/changed", "gone/a", "keys/plain"):
+        team.write(path, value=path)
+        team.read(path, max_)
+    team.write("old/changed", value="new")
+    team.write("sys/remount", **{"from": "gone", "to": "elsewhere"})
+    unknown = {"old/changed": "value", "gone/a": "", "keys/plain": "", "transit/keys/k": "v1"}
+    assert team.exposed("max", "current", "unknown") == [{"old/same": "value"}, unknown]
+
+    def is_retired():  # versions have their times in whole seconds
+        newest = team.write("transit/keys/k/rotate")["data"]["latest_version"]
+        team.write("transit/keys/k/config", min_decryption_version=newest)
+        return "transit/keys/k" not in team.exposed("max", "unknown")[0]
+
+    team.cluster.wait_for(is_retired)
+
+
+def test_the_printed_commands_end_the_credentials_that_an_administrator_has_made(team):
+    ned = team.add("ned")
+    team.add("bob", "")
+    for user in ("bob/password", "ned/password", "extra"):
+        team.write(f"auth/userpass/users/{user}", ned, password="another long one")
+    team.write("auth/token/create", ned, policies=["default"])
+    team.write("auth/token/create-orphan", ned, policies=["default"])
+    team.aspen("identity revoke ned")
+    team.write("auth/userpass/users/bob", token_ttl="1h")
+    commands = re.findall("`aspen (.*?)`", team.aspen("identity exposed ned"))
+    assert len(commands) == 3
+    for command in commands:
+        team.aspen(re.sub(" password$", " password=-", command), stdin=PASSWORD)
+    assert team.exposed("ned", "credentials") == [{}]
+    for name in ("nedd", "secret/"):
+        team.aspen(f"identity exposed {name}", REFUSED)
+
+
+def test_a_laptop_learns_only_what_its_login_may_read(team):
+    pat = team.add("pat")
+    for name in ("open", "closed"):
+        team.put(name, pat, password=name)
+    team.add("auditor", "")
+    policy = rule("sys/*", "read", "list", "sudo") + rule("secret/data/open", "read")
+    team.write("sys/policy/auditor", policy=policy + rule("identity/lookup/entity", "update"))
+    team.write("identity/entity/name/auditor", policies="auditor")
+    with closing(ClientHost(1, team.cluster.network)) as laptop:
+        laptop.extra |= {"HOME": str(laptop.base), "XDG_CONFIG_HOME": str(laptop.base / ".config")}
+        login = f"login localhost:{team.server.port} --ca-cert {team.server.certificate} --user auditor"
+        laptop.aspen(*login.split(), stdin=PASSWORD.encode())
+        assert "secret/closed" in laptop.refused("identity", "exposed", "pat")
+        found = json.loads(laptop.aspen("identity", "exposed", "pat", "--json", check=False))
+    listed = [(one["path"], one["fields"]) for one in found["current"] + found["unknown"]]
+    assert listed == [("secret/open", ["password"]), ("secret/closed", [])]
+
+
+def test_a_gap_in_the_trail_adds_what_a_disabled_person_could_read():
+    with Cluster(1, network=Loopback(1)) as cluster:
+        team = Team(cluster)
+        team.add("ola", "")
+        team.aspen("secrets allow ola secret/app/")
+        team.aspen("identity disable ola")
+        team.aspen("identity revoke ola")
+        next(team.node.state.glob("audit/*.jsonl")).unlink()
+        cluster.wait_for(lambda: team.exposed("ola", "could_read") == [{"secret/data/app/*": ""}])
