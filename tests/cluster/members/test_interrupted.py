@@ -88,7 +88,7 @@ def test_a_leader_whose_voters_are_silent_is_not_removed(store: NodeStore) -> No
     while store.consensus.progress()[2].active:
         store.consensus.replica.tick()
     with pytest.raises(errors.Busy, match="no other voter"):
-        run(lambda: MemberManager(store, store.consensus).remove(1))
+        run(lambda: MemberManager(store, store.consensus, Mock(connected=lambda: {2})).remove(1))
 
 
 def test_a_failed_handover_is_logged_and_lets_the_node_stop(
