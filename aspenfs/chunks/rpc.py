@@ -23,6 +23,7 @@ without the client. No answer contains a key or a credential.
 """
 
 import logging
+import shlex
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
@@ -206,7 +207,7 @@ class ChunksControl:
             place = await self._claimed(_address(call.params), _login(call.params))
             if failing := await self.failing_members(place.id):
                 raise errors.BucketRefused(
-                    f"nothing is moved yet: run `aspen chunks login {place.address.url}` on "
+                    f"nothing is moved yet: run `aspen chunks login {shlex.quote(place.address.url)}` on "
                     f"{', '.join(name for name, _ in failing)}, then repeat this command\n"
                     + "\n".join(f"  {name}: {cause}" for name, cause in failing)
                 )

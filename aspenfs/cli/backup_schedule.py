@@ -231,7 +231,8 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
     _require_mounted(plan)
     if _disk_of(directory) != plan.disk:
         advice = (
-            f"another disk covers it; unmount that, or accept it with `aspen backup schedule {directory}`"
+            f"another disk covers it; unmount that, or accept it with "
+            f"`aspen backup schedule {shlex.quote(str(directory))}`"
         )
         raise Failure(f"{directory} is no longer on the disk that was mounted at {plan.disk}", advice=advice)
     files = [] if plan.recipients else [str(state / RECIPIENTS_FILE)]

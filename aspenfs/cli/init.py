@@ -1,6 +1,7 @@
 """`aspen init`: creates and mounts a new single-node cluster, which other hosts can join."""
 
 import os
+import shlex
 
 import click
 
@@ -113,5 +114,8 @@ def _use_store(wanted: NodePlan, url: str, timeout_s: float) -> None:
             client.call("chunks.set", **{name: value for name, value in chosen.items() if value})
             client.call("chunks.move", **bucket_login.access(url))
     except errors.AspenError as error:
-        advice = f"the cluster is mounted, with chunks on this disk; `aspen chunks move {url}` tries again"
+        advice = (
+            f"the cluster is mounted, with chunks on this disk; "
+            f"`aspen chunks move {shlex.quote(url)}` tries again"
+        )
         raise Failure(str(error), advice=advice, name=type(error).__name__) from error

@@ -10,6 +10,7 @@ import argparse
 import enum
 import json
 import os
+import shlex
 import shutil
 import stat
 import subprocess
@@ -465,7 +466,7 @@ def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
             os.makedirs(resolved)
         is_directory = stat.S_ISDIR(os.stat(resolved).st_mode)
     except FileNotFoundError:
-        text = f"{path}: the mountpoint does not exist; `mkdir -p {path}` makes it"
+        text = f"{path}: the mountpoint does not exist; `mkdir -p {shlex.quote(path)}` makes it"
         if is_unit:
             text += "; if you meant a path with a hyphen, name the unit by `systemd-escape --path MOUNTPOINT`"
         raise Refused(ExitCode.MOUNT_FAILED, text) from None
@@ -533,7 +534,8 @@ def _clear_stale_mount(path: str) -> None:
         case mounts.MountState.HUNG:
             raise Refused(
                 ExitCode.MOUNT_FAILED,
-                f"{path}: mounted, but its daemon does not answer; kill that daemon, or `umount -l {path}`",
+                f"{path}: mounted, but its daemon does not answer; kill that daemon, or "
+                f"`umount -l {shlex.quote(path)}`",
                 is_transient=True,
             )
         case mounts.MountState.SERVED if (
@@ -634,7 +636,9 @@ def _prepare_client(options: MountOptions, file: Path, directory: StateDirectory
     if cluster != options.name:
         raise Refused(ExitCode.MOUNT_FAILED, f"{file}: is for the cluster {cluster!r}, not {options.name!r}")
     if file.stat().st_mode & stat.S_IROTH:
-        readiness.print_warnings(f"every user of this host can read the token in {file}: chmod 600 {file}")
+        readiness.print_warnings(
+            f"every user of this host can read the token in {file}: chmod 600 {shlex.quote(str(file))}"
+        )
     shared = runtime_path(os.geteuid())
     for path in (shared, directory.path) if directory.path.parent == shared else (directory.path,):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,5 +1,6 @@
 """`aspen account admin` and `update-policy`: the commands for the groups of `core/identity/built_in.py`."""
 
+import shlex
 from collections.abc import Mapping
 from typing import Any
 
@@ -100,7 +101,7 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
         if ADMINISTRATORS in holder["policies"] or holder["id"] in subgroups:
             raise Failure(
                 f"{name} is still an administrator, since {holder['name']} has the policy {ADMINISTRATORS}",
-                advice=f"`aspen access show {name}` lists their groups and policies",
+                advice=f"`aspen access show {shlex.quote(name)}` lists their groups and policies",
             )
 
 

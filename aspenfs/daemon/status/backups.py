@@ -9,6 +9,7 @@ A schedule is a file on its host, whose daemon copies it into a row. That outlas
     c/backup/ cluster id(16) node(8)    msgpack map, see `SharedSchedule`
 """
 
+import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -297,7 +298,10 @@ class BackupStatus:
                 )
             ]
         if plan is not None and plan.is_overdue(now_ns):
-            advice = f"check its timer or cron job; `aspen backup schedule {plan.directory}` sets it up again"
+            advice = (
+                f"check its timer or cron job; "
+                f"`aspen backup schedule {shlex.quote(plan.directory)}` sets it up again"
+            )
             return [
                 conditions.BACKUP_OVERDUE("the scheduled backup is overdue", advice, subject=conditions.HOST)
             ]

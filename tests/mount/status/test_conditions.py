@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import string
 import subprocess
@@ -153,8 +154,8 @@ def sealed(site, volume):
 
 
 def quota_is_full(site, volume):
-    site.there.sh(f"mkdir files/{PRIVATE}-limited; aspen quota set files/{PRIVATE}-limited --bytes 1000")
-    site.there.sh(f"head -c 950 /dev/zero > files/{PRIVATE}-limited/data")
+    site.there.sh(f"mkdir files/{PRIVATE}-'$(a b)'; aspen quota set files/{PRIVATE}-'$(a b)' --bytes 1000")
+    site.there.sh(f"head -c 950 /dev/zero > files/{PRIVATE}-'$(a b)'/data")
     assert wait_for(lambda: PRIVATE in str(listed(site.here, "quota_full")), DEADLINE_S)
     commands = yield
     site.there.aspen(*commands[0][:-1], "2000")
@@ -362,6 +363,6 @@ def test_another_member_reports_a_condition_until_its_remedy(
             assert detail in page(site.web, "/cluster", site.reader)
             assert detail not in files + for_stranger
 
-        steps.send([command.split() for command in re.findall("`aspen (.*?)`", found["advice"])])
+        steps.send([shlex.split(command) for command in re.findall("`aspen (.*?)`", found["advice"])])
         assert wait_for(lambda: not listed(here, name), DEADLINE_S)
         next(steps, None)

@@ -193,7 +193,9 @@ class HookHandlers:
         except (errors.NotFound, errors.InvalidArgument, errors.NotSupported, errors.AccessDenied):
             value = None
         if not isinstance(value, str) or not (value := value.removeprefix("\ufeff").strip()):
-            raise errors.NotPermitted(f"the secret has no value: `aspen secrets put {path} value=-`")
+            raise errors.NotPermitted(
+                f"the secret has no value: `aspen secrets put {shlex.quote(path)} value=-`"
+            )
         return value
 
     async def _beside(self, threads: trio.CapacityLimiter, what: str, work: Callable[[], T]) -> T:

@@ -37,6 +37,7 @@ from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.host import user_files
 from aspenfs.limits import CONTROL_DELETE_KEYS, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.state_machine.types import prefix_end
+from aspenfs.stored.undo_commands import shell_word
 from aspenfs.text import json_bytes
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -152,7 +153,7 @@ def _advice_for_missing(client: ControlClient, key: bytes) -> str:
             if other and other != key and client.get(other) is not None:
                 return f"there is the key {escape_bytes(other)}"
         if list(client.range(directory, prefix_end(directory), limit=1, keys_only=True)):
-            return f"`aspen kv ls {escape_bytes(directory)}` lists the keys below it"
+            return f"`aspen kv ls {shell_word(directory)}` lists the keys below it"
     return "`aspen kv ls PREFIX` lists keys"
 
 

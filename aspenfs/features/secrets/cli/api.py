@@ -4,6 +4,7 @@ names.
 
 import os
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -211,5 +212,5 @@ def delete(settings: GlobalOptions, path: str) -> None:
         ask(settings, "delete", path)
     except Failure as failure:
         if _NAMES_A_SECRET in failure.message:
-            failure.advice = f"`aspen secrets rm {path}` deletes the newest version of a secret"
+            failure.advice = f"`aspen secrets rm {shlex.quote(path)}` deletes the newest version of a secret"
         raise

@@ -6,6 +6,7 @@ writer has changed, nor replace a nested value. The rules are in `core/kv/field_
 
 import os
 import resource
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -115,7 +116,7 @@ class _Target:
         click.echo(f"aspen: {self.path}: {text}", err=True)
 
     def _conflict(self, cause: str) -> Failure:
-        advice = f"nothing was written; `aspen secrets get {self.path}` shows the newest version"
+        advice = f"nothing was written; `aspen secrets get {shlex.quote(self.path)}` shows the newest version"
         return Failure(f"{self.path}: {cause}", advice=advice, exit_code=EXIT_COMPARE_FAILED, name="Conflict")
 
 

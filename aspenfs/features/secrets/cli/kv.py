@@ -1,5 +1,6 @@
 """`aspen secrets get|put|ls|rm|undelete|destroy|history`: KV secrets, of version 1 or 2."""
 
+import shlex
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -51,7 +52,7 @@ class Secret(NamedTuple):
         if found["type"] != "kv":
             raise Failure(
                 f"{mount} has no secrets with versions, it is {found['type']}",
-                advice=f"`aspen secrets read {path}` asks any path",
+                advice=f"`aspen secrets read {shlex.quote(path)}` asks any path",
             )
         return cls(mount, path[len(mount) + 1 :], found["options"]["version"] != "1")
 
@@ -97,7 +98,7 @@ def get(
         deleted = "destroyed" if data["metadata"]["destroyed"] else "deleted"
         raise Failure(
             f"{path}: version {data['metadata']['version']} is {deleted}",
-            advice=f"`aspen secrets history {path}` lists what there is",
+            advice=f"`aspen secrets history {shlex.quote(path)}` lists what there is",
         )
     if as_json and field is None:
         print_json(data)
@@ -310,7 +311,7 @@ def _change(settings: GlobalOptions, kind: str, path: str, versions: Sequence[in
     """
     metadata = _metadata(settings, path)
     versions = versions or [metadata["current_version"]]
-    advice = f"nothing was changed; `aspen secrets history {path}` lists the versions"
+    advice = f"nothing was changed; `aspen secrets history {shlex.quote(path)}` lists the versions"
     for number in versions:
         version = metadata["versions"].get(str(number))
         if version is None:

@@ -4,6 +4,7 @@ The kernel reports only the primary group of a process, so an ordinary grant mis
 through the identity group that has the alias unix:GROUP, whose members each host finds in its own accounts.
 """
 
+import shlex
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -45,7 +46,8 @@ def _allow_members(settings: GlobalOptions, group: str, data: JSON) -> JSON:
         if _lookup(settings, name=name):
             raise Failure(
                 f"only the primary members have got it, because there is another group {name} already",
-                advice=f"run `aspen identity group NAME --alias unix:{group}` with a free name, and repeat",
+                advice=f"run `aspen identity group NAME --alias unix:{shlex.quote(group)}` "
+                f"with a free name, and repeat",
             )
         ask(settings, "update", "identity/group/edit", {"name": name, "alias": f"{UNIX}:{group}"})
     return _grants(settings, name, data)

@@ -5,6 +5,7 @@ The records are sealed rows of the cluster, below sys/imports/, so the next impo
 
 import hashlib
 import json
+import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
@@ -123,7 +124,7 @@ class Copies:
     def _obstacle(self, copy: Copy, state: str) -> str:
         """Returns why a copy stays, or ""."""
         here = copy.origin.here
-        by_hand = f"so only `aspen secrets delete {here}` removes it"
+        by_hand = f"so only `aspen secrets delete {shlex.quote(here)}` removes it"
         if state != copy.digest:
             return f"it {'was' if copy.digest else 'may have been made or'} changed here, {by_hand}"
         if copy.kind == "identities" and self._has_local_ties(here):
