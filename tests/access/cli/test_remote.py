@@ -1,6 +1,7 @@
 """Which requests of a login go on to another member."""
 
 import json
+import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from unittest.mock import Mock
@@ -9,11 +10,12 @@ import pytest
 
 from aspenfs.access.cli import remote, requests, saved_logins
 from aspenfs.console.output import Failure
+from tests.support.web.self_signed import make
 
 
 @pytest.fixture
 def member(request):
-    def start(cluster_id):
+    def start(cluster_id, tls=None):
         """Returns a server's URL, and the methods that came with a token. Without an id it hangs up."""
         seen = []
 
@@ -30,10 +32,12 @@ def member(request):
             do_POST = do_GET
 
         server = HTTPServer(("127.0.0.1", 0), Handler)
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
         request.addfinalizer(server.server_close)
         request.addfinalizer(server.shutdown)
-        return f"http://127.0.0.1:{server.server_port}", seen
+        return f"{'https' if tls else 'http'}://127.0.0.1:{server.server_port}", seen
 
     return start
 
@@ -62,3 +66,18 @@ def test_a_member_that_lacks_a_command_is_suspected_of_an_older_release(member):
     with pytest.raises(Failure) as refused:
         requests.post(Mock(timeout_s=60), login, 60, "identity.resolve", {})
     assert "older release" in refused.value.advice
+
+
+def test_going_around_an_untrusted_certificate_is_not_silent(member, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    for name in ("pinned", "stranger"):
+        make(tmp_path / name, f"{name}.example")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "stranger.crt", tmp_path / "stranger.key")
+    urls = member("ours", tls)[0], member("ours")[0]
+    login = saved_logins.SavedLogin(
+        urls[0], f"{tmp_path}/pinned.crt", cluster_id="ours", members={one: [one] for one in urls}
+    )
+    remote.send(login, 60, "read", "secret/data/a")
+    said = capsys.readouterr().err
+    assert ("--system-ca" in said, "stranger" in said) == (True, False)
