@@ -88,6 +88,9 @@ class Replicas(Protocol):
         candidate for collection again.
         """
 
+    async def wait_until_sent(self, digest: bytes) -> None:
+        """Waits while a new chunk is on its way to a majority, to pace a stream. Raises NoQuorum."""
+
     async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
         """Fetches a chunk that cannot be read locally from another node, and stores it if there is room.
 
@@ -111,6 +114,9 @@ class NoReplicas:
 
     def is_pinned(self, digest: bytes) -> bool:
         return False
+
+    async def wait_until_sent(self, digest: bytes) -> None:
+        """Returns at once."""
 
     async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
         advice = "`aspen check` names the files; restore them from a backup"

@@ -186,6 +186,13 @@ class ChunkPusher:
                 self._nursery.start_soon(self._spread)
             self._to_spread.append(chunk)
 
+    def is_sending(self, digest: bytes) -> bool:
+        """Whether a chunk is queued or in flight, and too few other nodes have it for a majority."""
+        chunk = self._chunks.get(digest)
+        if chunk is None or not chunk.queued:
+            return False
+        return not has_majority(self._configuration(), {self._node, *chunk.holders})
+
     def forget(self, digest: bytes) -> None:
         """Discards the confirmations of a chunk, whose holders may have evicted it since."""
         if (chunk := self._chunks.pop(digest, None)) is not None:

@@ -1,11 +1,14 @@
 """A slow link makes the wait for a majority long, and one that has stopped ends it."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 
 from aspenfs import errors
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.push import ENSURE_TIMEOUT_S
+from aspenfs.features.forge.core.lfs.objects import LfsUpload
 from aspenfs.limits import CHUNK_PIN_S, KIB, MIB
 from tests.support.cluster.chunk_cluster import chunk, cluster, run
 
@@ -63,5 +66,18 @@ def test_bytes_that_a_peer_receives_and_never_stores_are_no_progress():
             nodes.network.refusals = [(2, wire.PUT, errors.StorageError("EIO"))] * 100
             with pytest.raises(errors.NoQuorum), trio.fail_after(ENSURE_TIMEOUT_S + 1):
                 await nodes[1].replicator.pusher.ensure(put(nodes[1], [1]))
+
+    run(main)
+
+
+def test_an_lfs_upload_is_read_at_the_pace_of_the_link():
+    async def main():
+        async with cluster(2) as nodes:
+            nodes.network.bytes_per_s[2] = MIB
+            objects = SimpleNamespace(chunks=nodes[1].volume.chunks, upload_key=bytes)
+            upload = LfsUpload(objects, b"upload", alive=None)
+            for number in range(12):
+                await upload.add(chunk(number, MIB), 0)
+            assert 4 * MIB < nodes.network.delivered[2] < 12 * MIB
 
     run(main)

@@ -30,6 +30,7 @@ from aspenfs.state_machine.types import (
 )
 
 PART_CHUNKS: Final = 32  # in each part but the last; part of the stored format
+_UNSENT_CHUNKS_MAX: Final = 8  # of one upload
 UPLOAD_ID_BYTES: Final = 8
 _AHEAD_CHUNKS: Final = 8  # fetched in the background when a reader needs a chunk that this node lacks
 _PAGE_ROWS: Final = 200
@@ -183,13 +184,16 @@ class LfsUpload:
         self._parts = 0
 
     async def add(self, data: bytes, now_ns: int) -> None:
-        """Adds a chunk, which is full unless it is the last. Raises NoSpace or Stale."""
+        """Adds a chunk, which is full unless it is the last. Raises NoSpace, NoQuorum or Stale."""
         if len(self._digests) == PART_CHUNKS:
             time = now_ns.to_bytes(rows.TIME_BYTES, "big")
             if not await self._commit([], [put(self._key, time)]):
                 raise _interrupted()
             self._own = compare_value(self._key, EQUAL, time)
         self._digests.append(self._objects.chunks.put(data))
+        if len(self._digests) >= _UNSENT_CHUNKS_MAX:
+            # git-lfs gives up after a pause of 30 s, and a whole part takes longer on a slow link.
+            await self._objects.chunks.replicas.wait_until_sent(self._digests[-_UNSENT_CHUNKS_MAX])
 
     async def publish(self, pointer: Pointer, now_ns: int) -> None:
         """Makes the object visible, unless another upload was faster. Raises like `add`."""
