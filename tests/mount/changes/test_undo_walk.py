@@ -72,7 +72,7 @@ class Walk:
     def _change_leader(self):
         former = self.cluster.wait_leader()
         successor = next(node for node in self.cluster if node is not former)
-        former.insist("leader", "transfer", successor.name)
+        former.insist("leader", "transfer", f"n{successor.number}")
         self.cluster.wait_leader(but=former)
 
     def _act(self, folder, name, script):
