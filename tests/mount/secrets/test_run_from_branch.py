@@ -18,7 +18,7 @@ from aspenfs.features.secrets.cli.run.inputs import Inputs
 from aspenfs.features.secrets.cli.run.variables import Secret
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.mounting import BIN
+from tests.support.mount.mounting import BIN, SETUP_OPTIONS
 from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 SMALL_LOG = True
@@ -43,7 +43,7 @@ server.serve_forever()
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(3, options="acl,inotify") as cluster:
+    with Cluster(3, options=SETUP_OPTIONS) as cluster:
         open_secrets(cluster.start())
         cluster[1].aspen("secrets", "allow", "www-data", "secret/db")
         yield cluster
