@@ -92,7 +92,9 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
 
 def test_a_colleague_is_invited_joins_a_group_and_is_offboarded_in_the_browser(team, browser):
     def assert_plain_words():
-        assert not re.findall(r"`|--\w+|grant-|release \d|aspen \w+", browser.text("main"))
+        assert not re.findall(
+            r"`|--\w+|grant-|release \d|aspen (?!identity exposed)\w+", browser.text("main")
+        )
 
     team.write("identity/group", name="ops")
     team.write("identity/grants", name="@ops", allow=["secret/data/ops/*", "secret/metadata/ops/*"])
@@ -134,6 +136,7 @@ def test_a_colleague_is_invited_joins_a_group_and_is_offboarded_in_the_browser(t
     for button in ("Offboard", "Suspend and revoke"):
         browser.follow(button)
         assert_plain_words()
+    assert "aspen identity exposed kim" in browser.text("main")
     assert valid(kim) == [False]
     assert team.read("identity/entity/name/kim")["disabled"]
     trails = b"".join(one.read_bytes() for one in (team.mount.state / "audit").rglob("*") if one.is_file())
