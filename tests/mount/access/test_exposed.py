@@ -144,6 +144,22 @@ def test_the_printed_commands_end_the_credentials_that_an_administrator_has_made
         team.aspen(f"identity exposed {name}", REFUSED)
 
 
+def test_a_deleted_person_is_not_hidden_by_the_login_that_they_have_left(team):
+    team.put("early", team.add("una"), password="x")
+    team.aspen("secrets delete identity/entity/name/una")
+    [command] = re.findall("`aspen (.*?)`", team.aspen("identity exposed una"))
+    assert "secret/early" in team.aspen(command)
+
+
+def test_a_password_is_no_longer_listed_once_its_owner_has_used_a_link(team):
+    team.add("eve", "")
+    team.write("auth/userpass/users/eve/password", team.add("val"), password=PASSWORD)
+    [secret] = re.findall(r"aspeninvite1-[\w-]+", team.aspen("account invite eve --reset"))
+    assert team.exposed("val", "credentials") == [{"auth/userpass/users/eve": ""}]
+    team.write("auth/userpass/invitation/accept", username="eve", secret=secret, password="her own choice")
+    assert team.exposed("val", "credentials") == [{}]
+
+
 def test_a_laptop_learns_only_what_its_login_may_read(team):
     pat = team.add("pat")
     for name in ("open", "closed"):

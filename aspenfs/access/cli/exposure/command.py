@@ -76,7 +76,6 @@ def _holder(settings: GlobalOptions, findings: Findings) -> JSON:
         is_path = "/" in findings.name.partition(":")[0]  # which a search accepts too
         if failure.name != errors.NotFound.__name__ or is_path:
             raise
-        findings.notes.append(f"{findings.name} no longer exists, so their former rights are unknown")
     return {}
 
 

@@ -1,11 +1,14 @@
 """Finds out whether the trail may lack a person's records, and then lists what they could have read."""
 
 import re
+from typing import Final
 
 from aspenfs.access.cli.exposure.evidence import Evidence, time_ns
 from aspenfs.access.cli.exposure.findings import Exposed, Findings
 from aspenfs.access.cli.exposure.secrets import KEYS, has_versions
 from aspenfs.access.core.request import JSON
+
+_DELETED_NAMESAKE: Final = re.compile(r"the deleted entity .*?\(([0-9a-f-]{36})\)")  # in `service/holders.py`
 
 
 def find_gaps(evidence: Evidence, holder: JSON, findings: Findings) -> None:
@@ -14,6 +17,10 @@ def find_gaps(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     findings.gaps += result.get("gaps", ["this member has an older release, which does not list the gaps"])
     findings.gaps += (f"{member} does not answer" for member in result["missing"])
     findings.notes += (one for one in result["notes"] if one not in findings.gaps)
+    # A login that outlasts its entity takes over the name, and has none of the person's records.
+    for id_ in _DELETED_NAMESAKE.findall("\n".join(result["notes"])):
+        why = f"a deleted identity had this name: `aspen identity exposed {id_}` has its lists"
+        findings.unknown.append(Exposed(f"identity/entity/id/{id_}", why))
     if holder.get("id") and (begins := result.get("looks_back_to")):
         with findings.examining("identity/lookup/entity"):
             created = evidence.read("identity/lookup/entity", "update", id=holder["id"])["creation_time"]
@@ -22,7 +29,9 @@ def find_gaps(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     if any(one["path"].startswith("hmac-sha256:") for one in evidence.records):
         findings.gaps.append("some of their records have paths that you may not see")
         findings.failed.append("you need list on sys/audit-records to see all paths")
-    if findings.gaps:
+    if findings.gaps and not holder:
+        findings.unknown.append(Exposed("*", "the trail has gaps, and their rights are unknown"))
+    elif findings.gaps:
         findings.could_read += _readable(evidence, holder)
 
 
