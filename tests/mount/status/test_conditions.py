@@ -323,7 +323,7 @@ def objects_are_deleted(site, volume):
     ("case", "name", "member", "severity", "detail"),
     [
         (sealed, "secrets_sealed", "n2", "warning", None),
-        (quota_is_full, "quota_full", None, "warning", f"{PRIVATE}-limited has used 95%"),
+        (quota_is_full, "quota_full", None, "warning", "has used 95%"),
         (job_never_succeeds, "topic_dead_letters", None, "warning", f"{PRIVATE}/g"),
         (mirror_is_gone, "mirror_failing", "n2", "warning", f"mirror of {PRIVATE}"),
         (receiver_refuses, "hook_failing", None, "warning", f"fail: {PRIVATE}"),

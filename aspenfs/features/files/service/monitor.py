@@ -56,8 +56,7 @@ class FilesMonitor:
         if len(full) > 1:
             cause += f", and {len(full) - 1:,} more at least {_FULL_PERCENT}%"
         advice = (
-            f"writes beyond it get EDQUOT: remove files there, or run "
-            f"`aspen quota set {shlex.quote(path or 'DIR')} "
+            f"writes beyond it get EDQUOT: remove files there, or run `aspen quota set {path or 'DIR'} "
             f"--{unit} N`; `aspen quota list` shows all"
         )
         return [conditions.QUOTA_FULL(cause, advice, subject=conditions.HOST)]
