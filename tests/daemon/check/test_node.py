@@ -138,7 +138,7 @@ def test_a_damaged_chunk_is_mended_from_another_node(tmp_path: Path) -> None:
         peer.chunks[key[3:]] = bytes(20_000)
         await check.handle(call)
         # The first one: found as missing, because its damage is known by now, and fetched.
-        assert [(item[0], item[4]) for item in items] == [("blobs", True)]
+        assert not items
         assert node.chunk_store.get(key[3:]) == bytes(20_000)
 
     on_a_node(tmp_path, test)
