@@ -40,11 +40,12 @@ from aspenfs import errors
 from aspenfs.cluster.raft.messages import HEADER, INCARNATION_SHIFT, RESEND_TICKS, Message, MessageType, Send
 from aspenfs.cluster.raft.node import Raft
 from aspenfs.cluster.raft.types import Completions, Done, Entry, EntryKind
-from aspenfs.limits import PROPOSALS_BYTES_MAX, RAFT_APPEND_ENTRIES_MAX
+from aspenfs.limits import KIB, MIB, PROPOSALS_BYTES_MAX, RAFT_APPEND_ENTRIES_MAX, TICK_MS
 
 _PROPOSAL: Final = int(EntryKind.PROPOSAL)
 _COUNT_MASK: Final = (1 << INCARNATION_SHIFT) - 1
 _WITHHELD_MAX: Final = 256  # proposals that wait for the leader to acknowledge earlier ones
+_SLOW_BYTES_A_TICK: Final = 256 * KIB * TICK_MS // 1000  # a link of 2 Mbit/s
 _REPLACED: Final = "this node took over a newer state meanwhile"
 
 
@@ -294,12 +295,14 @@ class ProposalTracker:
             self._resend_after(number)
 
     def tick(self) -> None:
-        """Resends the unacknowledged proposals if one of them is RESEND_TICKS old."""
+        """Resends the unacknowledged proposals if one of them is RESEND_TICKS old, or more if large."""
         self._ticks += 1
         raft = self._raft
         if not self._sent or raft.leader in (0, raft.node_id):
             return
-        oldest = self._ticks - RESEND_TICKS
+        # On a slow link they are still on their way, and copies would come faster than it carries them.
+        travel_ticks = min(self.size_bytes, MIB) // _SLOW_BYTES_A_TICK
+        oldest = self._ticks - RESEND_TICKS - travel_ticks
         if any(
             term == raft.term and number > self._acknowledged and proposal.sent_tick <= oldest
             for (term, number), proposal in self._sent.items()

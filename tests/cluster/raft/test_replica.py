@@ -139,6 +139,15 @@ def test_a_gap_is_resent_at_once_in_order_and_in_bounded_messages(cluster: Repli
     assert leader.applied == [large, *small]
 
 
+def test_a_large_proposal_gets_time_for_a_slow_link_before_it_is_resent(cluster: Replicas) -> None:
+    results = cluster[2].propose(bytes(RAFT_APPEND_BYTES_MAX))
+    cluster.sent.clear()
+    cluster.tick(10 * RESEND_TICKS)
+    assert not results
+    cluster.tick(15 * RESEND_TICKS)
+    assert kinds(results) == [int]
+
+
 def test_a_proposal_in_the_name_of_another_node_is_dropped(cluster: Replicas) -> None:
     term, number = cluster[1].raft.term, 1 << INCARNATION_SHIFT | 1
     entry = Entry(term, number, EntryKind.PROPOSAL, HEADER.pack(1, number) + b"a")

@@ -336,3 +336,20 @@ async def test_the_work_before_a_refused_chunk_is_committed(store: HostStore, ot
     write(store, b"b")
     await store.ahead.drain()
     assert (value(other), store.ahead.lost_count) == (b"a" * 200, 2)
+
+
+@with_a_life
+async def test_small_writes_go_at_the_pace_of_a_slow_log(store: HostStore, other: HostStore) -> None:
+    line, propose = trio.Lock(), store.link.propose
+
+    async def carry(command, encoded, done):
+        with trio.fail_after(limits.PROPOSAL_TIMEOUT_MS / 1000):
+            async with line:
+                await trio.sleep(2)
+        propose(command, encoded, done)
+
+    store.link.propose = lambda *proposal: store.hosts.nursery.start_soon(carry, *proposal)
+    for number in range(400):
+        store.ahead.accept([], [put(KEY + b"%d" % number, bytes(12_000))])
+    await store.ahead.wait()
+    assert value(other, KEY + b"399")

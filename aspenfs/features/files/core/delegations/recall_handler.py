@@ -131,7 +131,7 @@ class RecallHandler:
         return DONE
 
     async def answer_sending(self, sender: int, body: Any) -> int:
-        """Replies BUSY while the chunks of accepted changes are on their way, which postpones force."""
+        """Replies BUSY while accepted changes are on their way, which postpones force."""
         return BUSY if self._store.ahead.is_sending else DONE
 
     def _has(self, number: int) -> bool:

@@ -5,7 +5,7 @@ A node tries three things in turn:
 1. A request to the holder: to release the inodes or, for a read, to commit its changes to them.
 2. A flag in the grant. It reaches a holder that still follows the log, which then ends the grant.
 3. Force: it revokes the lease of the holder's writer row. That is safe at any moment, but loses the holder's
-   uncommitted changes. So it waits while the holder sends their chunks over a slow link.
+   uncommitted changes. So it waits while the holder sends them over a slow link.
 
 A lock delegation is recalled by the first two steps, and never by force (`file_locks/manager.py`).
 
@@ -30,7 +30,7 @@ from aspenfs.state_machine.types import exists
 RECALL: Final = "delegation.recall"
 COMMIT: Final = "delegation.commit"
 LEAVE: Final = "delegation.leave"
-SENDING: Final = "delegation.sending"  # the answer is BUSY while chunks are on their way
+SENDING: Final = "delegation.sending"  # the answer is BUSY while changes are on their way
 
 _POLL_MS: Final = 20
 _LEAVE_S: Final = 3.0
