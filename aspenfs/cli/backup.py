@@ -117,8 +117,8 @@ Examples:
   aspen backup schedule /srv/backups       every night; see aspen backup schedule --help
 
 \b
-It is one moment of the whole cluster: everything that was written before the command was started, and
-nothing that came later than its revision. Keys, files, members; but no private keys of nodes and no CA.
+A backup is a consistent copy of the whole cluster, with everything that was written before the command
+started. It has neither the nodes' private keys nor their CA.
 `aspen restore` makes a new cluster of it, or takes one path out of it.
 With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "blobs", "bytes", "lost"}};
 "lost" are the chunks that could not be read: {{"chunk", "cause"}}. With --keep-objects also
@@ -127,18 +127,18 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 {EXIT_CODES_HELP}""",
 )
 @click.argument("file", cls=_FileArgument, metavar="FILE", type=BACKUP_FILE)
-@click.option("--verify", is_flag=True, help="Read FILE, which is there, from its first byte to its last.")
+@click.option("--verify", is_flag=True, help="Verify the existing backup in FILE, and write nothing.")
 @identity_option
 @click.option("--compress", is_flag=True, help="Compress it with zstd.")
 @recipient_option
 @recipient_files_option
-@click.option("--force", is_flag=True, help="Replace FILE if it is there.")
+@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @click.option(
     "--stale",
     is_flag=True,
-    help="What this node has, without asking the others: for when there is no quorum.",
+    help="Back up this node's own copy, even without a quorum.",
 )
-@click.option("--skip-damaged", is_flag=True, help="Continue when a chunk of a file can be read nowhere.")
+@click.option("--skip-damaged", is_flag=True, help="Continue if no member can read a chunk of a file.")
 @click.option(
     "--keep-objects",
     "keep_ms",

@@ -56,7 +56,7 @@ files, the oldest first. "elsewhere" has {{"member", "directory", "every", "at",
 {EXIT_CODES_HELP}"""
 )
 @click.argument("directory", metavar="[DIR]", required=False, type=click.Path(file_okay=False))
-@click.option("--every", type=click.Choice(list(PERIODS_S)), help="Default: day. A week's is on Sunday.")
+@click.option("--every", type=click.Choice(list(PERIODS_S)), help="Default: day. Weekly means Sunday.")
 @click.option("--at", metavar="HH:MM", callback=_time_of_day, help="In local time. Default: 03:00.")
 @click.option("--keep", metavar="COUNT", type=click.IntRange(min=1), help="Backups to keep. Default: 14.")
 @backup.recipient_option

@@ -61,17 +61,17 @@ class NodeOptions(NamedTuple):
 
 _OPTIONS = (
     click.option("--listen", metavar="HOST:PORT", envvar="ASPEN_LISTEN",
-                 help="Where other nodes connect to, with iroh: before it over Iroh; also $ASPEN_LISTEN.  "
+                 help="The address to listen on for other nodes, or iroh:HOST:PORT; also $ASPEN_LISTEN.  "
                       f"[default: {peer_settings.LISTEN}: every interface]"),
     click.option("--advertise", metavar="HOST:PORT", multiple=True, envvar="ASPEN_ADVERTISE",
-                 help="Where they find this node, if that is not where it listens; the best one first; also "
+                 help="The address that other nodes use, if it differs; the preferred one first; also "
                       "$ASPEN_ADVERTISE."),
     click.option("--name", "node_name", metavar="NAME",
-                 help="What the node is called.  [default: the host's name]"),
+                 help="The node's name.  [default: the host's name]"),
     click.option("--state-dir", "own_state_dir", metavar="DIR",
                  help="Where the node keeps its state, as aspen --state-dir."),
     click.option("-o", "mount_options", metavar="OPTIONS", multiple=True,
-                 help="Options of the mount, a list with commas: see mount.aspen(8)."),
+                 help="Mount options, separated by commas: see mount.aspen(8)."),
 )  # fmt: skip
 
 

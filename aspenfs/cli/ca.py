@@ -15,7 +15,7 @@ _PATIENCE_S = 86_400.0  # it waits for members that are down; Ctrl-C and calling
 def ca() -> None:
     """The cluster's own certificate authority, by which its nodes know each other.
 
-    Certificates of nodes are good for a year, and renewed by themselves long before that.
+    The nodes' certificates are valid for a year, and are renewed automatically.
     """
 
 
@@ -23,7 +23,7 @@ def ca() -> None:
     epilog=f"""\b
 Do so when a voter's disk may have been read by others, or its key is old. Run it on a voter. It may be
 interrupted at any point and run again: it resumes where it stopped.
-Tickets that were made before are of no use afterwards. Connected clients learn the new CA. The others
+Earlier tickets become invalid. Connected clients learn the new CA. The others
 need a new line, unless they connect within --overlap; give none after a theft.
 
 {EXIT_CODES_HELP}"""
@@ -39,8 +39,8 @@ need a new line, unless they connect within --overlap; give none after a theft.
 def rotate(settings: GlobalOptions, overlap_s: int | None, as_json: bool) -> None:
     """Replace the CA's key and all certificates, without downtime.
 
-    Waits until every member trusts the new CA, then until every one has a certificate of it: a member that
-    is down holds it up. `aspen member remove` those that will not come back.
+    It waits until every member trusts the new CA and has a new certificate. A member that is down blocks it,
+    so remove a lost one with `aspen member remove`.
     """
     with failures(), settings.client() as client:
         client.timeout_s = max(client.timeout_s, _PATIENCE_S)

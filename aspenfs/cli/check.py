@@ -33,7 +33,7 @@ Examples:
 \b
 With --json: {{"clean", "findings": [{{"part", "where", "text", "mendable", "mended"}}], "totals"}}.
 Repairing never deletes bytes that a name leads to: inodes without a name go to files/lost+found,
-damaged blobs to blobs/quarantine. On a node alone, damaged rows of its state are given up, and named:
+damaged blobs to blobs/quarantine. On a single node, damaged rows are deleted and listed:
 keys are gone, lost bytes of a file stay EIO, a lost inode is root's, with mode 0600.
 
 \b
@@ -49,7 +49,7 @@ The same holds where the secrets are unsealed: both open every sealed row with t
 They also list deleted secrets that seem to be copies left by a save ("leftovers"), which are no failure.
 
 {EXIT_CODES_HELP}
-Here 1 means: something is wrong, and is still so.
+The exit code is 1 if damage remains.
 """
 )
 @click.option("--offline", is_flag=True, help="Open the state directory itself; no daemon may run on it.")
@@ -61,7 +61,7 @@ Here 1 means: something is wrong, and is still so.
 def check(
     settings: GlobalOptions, offline: bool, cluster: bool, repair: bool, quick: bool, as_json: bool
 ) -> None:
-    """Verify everything: log, state, blobs, and that names, inodes and bytes agree."""
+    """Verify the log, the state and the chunks, and that names, inodes and contents agree."""
     if cluster and (offline or repair):
         raise click.UsageError("--cluster asks the members that run: without --offline and --repair")
     if cluster:

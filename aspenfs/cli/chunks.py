@@ -47,7 +47,7 @@ def chunks() -> None:
 
 @chunks.command(
     epilog=f"\b\nExamples:\n  aspen chunks status\n\n{_JSON}\n\n{EXIT_CODES_HELP}\n"
-    "Here 1 also means: the cluster has a problem."
+    "The exit code is also 1 if the cluster has a problem."
 )
 @json_option
 @click.pass_obj

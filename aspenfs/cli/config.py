@@ -28,7 +28,7 @@ Examples:
 With --json, for each setting: {{"name", "value", "source", "command"}}.
 
 {EXIT_CODES_HELP}
-Here 1 also means that some settings are missing, as on a sealed member or without a quorum.
+The exit code is also 1 if some settings are missing, as on a sealed member or without a quorum.
 """
 )
 @click.argument("prefix", default="")

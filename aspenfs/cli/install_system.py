@@ -110,10 +110,10 @@ The Debian package brings all this itself. Where it is installed, this command o
 earlier run has left in /usr/local, which would hide the package's files.
 
 {EXIT_CODES_HELP}
-Here 1 also means: a file that is not its own stands in the way.
+The exit code is also 1 if another program's file is in the way.
 """,
 )
-@click.option("--remove", is_flag=True, help="Take away what this command has made.")
+@click.option("--remove", is_flag=True, help="Remove what this command has installed.")
 @click.option(
     "--root",
     metavar="DIR",
@@ -123,7 +123,7 @@ Here 1 also means: a file that is not its own stands in the way.
     help="In place of /; also $DESTDIR.",
 )
 def install_system(remove: bool, root: Path) -> None:
-    """Put mount helper, manual page, systemd unit and shell completion in place. For root."""
+    """Install the mount helper, manual pages, systemd unit and shell completion. For root."""
     with failures():
         try:
             if (root / PACKAGED).exists():

@@ -9,7 +9,7 @@ from aspenfs.console.output import EXIT_CODES_HELP, failures
 
 @click.group()
 def leader() -> None:
-    """Who leads. The voters elect another one by themselves when the leader is gone."""
+    """The Raft leader. If it fails, the voters elect another one automatically."""
 
 
 @leader.command(

@@ -65,19 +65,19 @@ def member() -> None:
 @member.command(
     "list",
     epilog=f"""\b
-ROLE   leader, voter, learner; none: its row is there, the cluster does not count on it (yet)
+ROLE   leader, voter, learner; none: it is known, but takes no part yet
 STATE  here: the node that answers; connected and unreachable as that node sees it; in trouble: its disk is
        full, or another thing that `aspen status` names
-LAG    entries of the log that it lacks of what the leader has
-TOPOLOGY  its version of where it is found: the start of it, counted, since which it is found at ADDRESS
-RELEASE   of aspenfs, that it runs; - while it is not connected
+LAG    how many entries of the log it is behind the leader
+TOPOLOGY  the number of the node's start since which it has had this ADDRESS
+RELEASE   the version of aspenfs that it runs; - while it is not connected
 
 \b
 With --json: [{{"name", "id", "role", "state", "lag", "addresses", "topology", "since", "cause", "release"}}].
 
 {EXIT_CODES_HELP}""",
 )
-@click.option("--removed", is_flag=True, help="Those too that were removed.")
+@click.option("--removed", is_flag=True, help="Include removed members.")
 @json_option
 @click.pass_obj
 def list_(settings: GlobalOptions, removed: bool, as_json: bool) -> None:
@@ -130,7 +130,7 @@ does none of them know where another one is: then this, on one host, is enough. 
 With --json: {{"found": names, "missing": names}}.
 
 {EXIT_CODES_HELP}
-Here 1 means: some members are still missing.
+The exit code is 1 if some members are still missing.
 """
 )
 @click.argument("addresses", metavar="HOST[:PORT]...", nargs=-1, required=True)
@@ -159,7 +159,7 @@ _WHICH = click.argument("which", metavar="ID|NAME", type=MemberName())
 @json_option
 @click.pass_obj
 def promote(settings: GlobalOptions, which: str, as_json: bool) -> None:
-    """Make a learner that has caught up a voter."""
+    """Promote a learner to a voter, once it has caught up."""
     _change(settings, "promote", which, as_json)
 
 
@@ -169,7 +169,7 @@ def promote(settings: GlobalOptions, which: str, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def demote(settings: GlobalOptions, which: str, force: bool, as_json: bool) -> None:
-    """Make a voter a learner, or keep a learner one: it gets everything, but nobody waits for it.
+    """Make a member a permanent learner, which keeps a full copy but does not vote.
 
     It is refused while another voter is known to lack files. For an unreachable member that is a warning.
     """

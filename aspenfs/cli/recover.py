@@ -46,7 +46,7 @@ Then:  aspen recover --force-new-cluster --yes{state_dir}
 @click.command(
     epilog=f"""\b
 Examples:
-  aspen recover --force-new-cluster            look: what this node has, and what it would mean
+  aspen recover --force-new-cluster            show this node's data, and the effect
   aspen recover --force-new-cluster --yes      do it
 
 \b
@@ -54,12 +54,14 @@ With --json: {{"cluster", "node", "applied", "last_index", "last_term", "others"
 {{"cluster", "cluster_id", "node", "revision", "missing_chunks"}}.
 
 {EXIT_CODES_HELP}
-Here 1 also means: nothing was done, for want of --yes.
+Without --yes it changes nothing, and exits with 1.
 """
 )
-@click.option("--force-new-cluster", is_flag=True, help="Make a new cluster of what this node has.")
-@click.option("--yes", is_flag=True, help="I have read what that means.")
-@click.option("--state-dir", "own_state_dir", metavar="DIR", help="Of the node, as aspen --state-dir.")
+@click.option("--force-new-cluster", is_flag=True, help="Make a new cluster from this node's data.")
+@click.option("--yes", is_flag=True, help="Confirm it; without this, only show the effect.")
+@click.option(
+    "--state-dir", "own_state_dir", metavar="DIR", help="The node's state directory, as aspen --state-dir."
+)
 @json_option
 @click.pass_obj
 def recover(

@@ -38,7 +38,7 @@ Try:
 """
 )
 def ticket() -> None:
-    """What lets one new node into the cluster, once and for a short time.
+    """A ticket lets one new node join the cluster, once and for a short time.
 
     Whoever has a ticket can join, so hand it on as you would a password. The cluster keeps only a hash.
     """
@@ -65,9 +65,9 @@ With --json: {{"ticket", "id", "expires", "command", "learner", "setup", "began"
     type=Duration("ttl", allows_zero=False),
     default="15m",
     show_default=True,
-    help="How long it is good: 90s, 15m, 2h, 7d.",
+    help="How long it is valid: 90s, 15m, 2h, 7d.",
 )
-@click.option("--learner", is_flag=True, help="The node shall not vote: it gets all, and counts for nothing.")
+@click.option("--learner", is_flag=True, help="The node keeps a full copy of the data, but does not vote.")
 @click.option(
     "--setup",
     "sets_up",
@@ -75,8 +75,12 @@ With --json: {{"ticket", "id", "expires", "command", "learner", "setup", "began"
     help="Give the new host all that `aspen setup` gave this one. The ticket then opens all secrets, and is "
     "valid for an hour at most.",
 )
-@click.option("--listen", metavar="HOST:PORT", help="Of a node without a network: where others connect to.")
-@click.option("--advertise", metavar="HOST:PORT", multiple=True, help="So too: where they find it.")
+@click.option(
+    "--listen", metavar="HOST:PORT", help="If this node has no network yet: the address to listen on."
+)
+@click.option(
+    "--advertise", metavar="HOST:PORT", multiple=True, help="In that case: the address that other nodes use."
+)
 @click.option("-q", "--quiet", is_flag=True, help="Print the ticket alone.")
 @json_option
 @click.pass_obj
@@ -186,7 +190,7 @@ def _loopback_of(host: str) -> str:
 @json_option
 @click.pass_obj
 def list_(settings: GlobalOptions, as_json: bool) -> None:
-    """List the tickets that are open, and those used or expired of late."""
+    """List the valid tickets, and those that were recently used or have expired."""
     with failures(), settings.client() as client:
         found = client.call("ticket.list").items
     if as_json:

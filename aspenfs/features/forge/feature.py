@@ -181,7 +181,7 @@ FEATURE: Final = Feature(
             "issue",
             "Issues of a repository: create, list, comment.",
         ),
-        "patch": ("aspenfs.features.forge.cli.patch", "patch", "Proposed commits: list, diff, merge."),
+        "patch": ("aspenfs.features.forge.cli.patch", "patch", "Pull requests: create, list, diff, merge."),
         "review": (
             "aspenfs.features.forge.cli.patch",
             "review",

@@ -29,7 +29,9 @@ Examples:
 {EXIT_CODES_HELP}""",
 )
 @click.argument("directory", type=click.Path(readable=False))
-@click.option("--bytes", "size_bytes", type=SIZE, help="Of all files, without holes; 0 for no limit.")
+@click.option(
+    "--bytes", "size_bytes", type=SIZE, help="The total size of the files, without holes; 0 for no limit."
+)
 @click.option(
     "--inodes", type=click.IntRange(min=0), metavar="N", help="Files and directories; 0 for no limit."
 )
@@ -73,7 +75,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def remove(settings: GlobalOptions, directory: str, as_json: bool) -> None:
-    """Take the quota from a directory. Its files stay."""
+    """Remove a directory's quota. Its files stay."""
     path = translate(settings, "quota.remove", directory)
     request(settings, "quota.remove", path=path)
     if as_json:

@@ -59,7 +59,7 @@ Examples:
 @click.option(
     "--token-file",
     metavar="FILE",
-    help="With --gitea: has the token; - is stdin.  [default: $GITEA_TOKEN, or git's credential helper]",
+    help="With --gitea: read the token; - is stdin.  [default: $GITEA_TOKEN, or git's credential helper]",
 )
 @click.option(
     "--user",
@@ -91,7 +91,7 @@ def import_(
     policy: IO[bytes] | None = None,
     **given: Any,
 ) -> None:
-    """Bring the branches, tags and notes of a repository or bundle in, as NAME or under its own name.
+    """Import the branches, tags and notes of a repository or bundle, as NAME or under its own name.
 
     git fetches them as you, with your keys. If that fails, no repository is left, except with --gitea.
     git-lfs copies the content of Git LFS files. The command names what it leaves behind, such as other refs.

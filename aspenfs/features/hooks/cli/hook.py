@@ -85,7 +85,7 @@ Examples:
 @click.argument("command", nargs=-1)
 @click.option("--file", "-f", type=click.File("rb"), help="The whole declaration in TOML; - for stdin.")
 @click.option("--on", multiple=True, metavar="PATTERN", help="Types of events, such as 'kv.*'. Repeatable.")
-@click.option("--prefix", metavar="PATH", help="Only subjects that begin so, such as kv/app/.")
+@click.option("--prefix", metavar="PATH", help="Only subjects with this prefix, such as kv/app/.")
 @click.option("--where", multiple=True, metavar="FIELD=PATTERN", help="Only events with such a field.")
 @click.option(
     "--editor-files/--no-editor-files",
@@ -102,7 +102,9 @@ Examples:
     help="The path of the secret with the webhook's key. Repeat it during a rotation.",
 )
 @click.option("--text", metavar="LINE", help="Post this to Slack or Mattermost, with fields like {subject}.")
-@click.option("--header", multiple=True, metavar="NAME=VALUE", help="Of the webhook, stored in clear.")
+@click.option(
+    "--header", multiple=True, metavar="NAME=VALUE", help="A header for the webhook, stored unencrypted."
+)
 @click.option(
     "--secret-header",
     multiple=True,
@@ -121,18 +123,23 @@ Examples:
 @click.option("--pause-on", metavar="STATUS,...", callback=_statuses, help="Pause the hook; usually 410.")
 @click.option("--topic", metavar="TOPIC", help="Publish each event to this topic.")
 @click.option("--forward", metavar="SECRET", help="The path of the secret with another cluster's ticket.")
-@click.option("--timeout", metavar="TIME", callback=plain_duration, help="Of one attempt.  [default: 30s]")
-@click.option("--attempts", type=int, help="Then an event is a dead letter.  [default: 10]")
+@click.option(
+    "--timeout",
+    metavar="TIME",
+    callback=plain_duration,
+    help="The time limit of one attempt.  [default: 30s]",
+)
+@click.option("--attempts", type=int, help="Failures after which an event is a dead letter.  [default: 10]")
 @click.option(
     "--delay",
     metavar="TIME",
     callback=plain_duration,
-    help="After the first failure; it doubles.  [default: 1s]",
+    help="The delay before the first retry; it doubles.  [default: 1s]",
 )
 @click.option(
     "--max-delay", metavar="TIME", callback=plain_duration, help="The longest delay.  [default: 5m]"
 )
-@click.option("--jitter", is_flag=True, default=None, help="Shorten each delay by chance, by up to half.")
+@click.option("--jitter", is_flag=True, default=None, help="Shorten each delay randomly, by up to half.")
 @click.pass_obj
 def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options: Any) -> None:
     """Declare the hook NAME, or replace its declaration.
@@ -258,7 +265,14 @@ def resume(settings: GlobalOptions, name: str) -> None:
 
 @hook.command()
 @click.argument("name")
-@click.option("--from-revision", "revision", type=_POSITIVE, required=True, metavar="REV", help="Inclusive.")
+@click.option(
+    "--from-revision",
+    "revision",
+    type=_POSITIVE,
+    required=True,
+    metavar="REV",
+    help="The first revision to deliver.",
+)
 @click.pass_obj
 def replay(settings: GlobalOptions, name: str, revision: int) -> None:
     """Deliver events again from a revision, or skip ahead to it."""
@@ -269,7 +283,7 @@ def replay(settings: GlobalOptions, name: str, revision: int) -> None:
 @click.argument("name", required=False)
 @click.option("--file", "-f", type=click.File("rb"), help="A declaration in place of the hook NAME.")
 @click.option("--from-revision", "revision", type=_POSITIVE, metavar="REV", help="Default: the oldest kept.")
-@click.option("--limit", type=_POSITIVE, default=100, show_default=True, help="Of events.")
+@click.option("--limit", type=_POSITIVE, default=100, show_default=True, help="The most events to show.")
 @json_option
 @click.pass_obj
 def dry_run(
@@ -298,7 +312,7 @@ def dry_run(
     click.echo(f"This host cannot run it: {_line(refusal)}" if refusal else "This host can run it.")
 
 
-_output_option = click.option("--output", "-o", is_flag=True, help="With what the handler printed.")
+_output_option = click.option("--output", "-o", is_flag=True, help="Include the handler's output.")
 
 
 @hook.command()

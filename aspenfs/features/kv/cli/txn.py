@@ -60,10 +60,10 @@ Exit code 0: "then" was done; 3: a compare failed and "else" was done.
 @json_option
 @click.pass_obj
 def txn(settings: GlobalOptions, file: str | None, as_json: bool) -> None:
-    """Several compares and changes as one: all or nothing, nobody sees half of it.
+    """Run several compares and changes as one atomic transaction.
 
-    Reads a transaction from stdin. If all compares hold, what "then" says is done, else what "else"
-    says. At most 128 clauses of each kind, and 1 MiB in all.
+    Reads a transaction from stdin. If all compares hold, the "then" clauses run, and otherwise the "else"
+    clauses. At most 128 clauses of each kind, and 1 MiB in all.
     """
     with failures():
         source = _read(file)

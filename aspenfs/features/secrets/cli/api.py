@@ -136,7 +136,7 @@ def read(
     as_json: bool,
     raw: bool = False,
 ) -> None:
-    """Read PATH, such as pki/cert/ca or sys/mounts."""
+    """Read PATH of Vault's API, such as pki/cert/ca or sys/mounts."""
     show(ask(settings, "read", path, read_fields(fields)), field, as_json, raw)
 
 
@@ -157,7 +157,7 @@ def write(
     raw: bool = False,
     output: Path | None = None,
 ) -> None:
-    """Write fields to PATH.
+    """Write fields to PATH of Vault's API. To store a secret, use `aspen secrets put`.
 
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
     showing what you type. @FILE or - alone reads fields from a JSON object.
@@ -187,7 +187,7 @@ def write(
 @json_option
 @click.pass_obj
 def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
-    """List what lies below PATH."""
+    """List PATH of Vault's API. To list secrets, use `aspen secrets ls`."""
     try:
         keys = (ask(settings, "list", path)["data"] or {}).get("keys", [])
     except Failure as failure:
@@ -207,7 +207,7 @@ def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
 @click.argument("path")
 @click.pass_obj
 def delete(settings: GlobalOptions, path: str) -> None:
-    """Delete PATH."""
+    """Delete PATH of Vault's API. To delete a secret, use `aspen secrets rm`."""
     try:
         ask(settings, "delete", path)
     except Failure as failure:

@@ -71,7 +71,7 @@ class Secret(NamedTuple):
 
 
 _versions = click.option(
-    "--versions", "-v", multiple=True, type=int, metavar="NUMBER", help="Which; several times."
+    "--versions", "-v", multiple=True, type=int, metavar="NUMBER", help="A version's number; may be repeated."
 )
 
 
@@ -137,7 +137,7 @@ def put(
     """Write a new version of the secret at PATH; with KV version 1, replace its value.
 
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
-    showing what you type, so that nothing secret stands on the command line. @FILE or - alone reads fields
+    showing what you type, so that no secret appears on the command line. @FILE or - alone reads fields
     from a JSON object. Fields that you do not give are dropped; `patch` keeps them.
     """
     if not (fields or files):
@@ -215,7 +215,7 @@ def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any])
 @json_option
 @click.pass_obj
 def ls(settings: GlobalOptions, path: str, as_json: bool, everything: bool = False) -> None:
-    """List the secrets below PATH. Without the right to list it, you see the way to your own."""
+    """List the secrets below PATH. If you may not list it, you see only the paths to your own."""
     missing = f"there are no secrets below {path}"
     folder = Secret.at(settings, path)
     listing = folder.api_path("metadata")
@@ -292,7 +292,7 @@ def undelete(settings: GlobalOptions, path: str, versions: Sequence[int]) -> Non
 @_versions
 @click.pass_obj
 def destroy(settings: GlobalOptions, path: str, versions: Sequence[int]) -> None:
-    """Remove the values of versions permanently; name them."""
+    """Permanently erase the versions of a secret that --versions names."""
     if not versions:
         raise click.UsageError("name the versions: --versions NUMBER")
     _change(settings, "destroy", path, versions)

@@ -46,7 +46,7 @@ Examples:
 @click.option(
     "--undo",
     metavar="FIRST[-LAST][@NS]",
-    help="Undo these versions, unless there was a later change. NS is the last one's time in nanoseconds.",
+    help="Undo these versions, unless the value differs by now. NS is the last one's time in nanoseconds.",
 )
 @click.option(
     "--undo-removal",

@@ -145,7 +145,7 @@ _for_whom = _options(
         envvar="SOPS_AGE_RECIPIENTS",
         help="Who can open it: age1…, several with commas. Default: as .sops.yaml says.",
     ),
-    click.option("--config", metavar="FILE", help="Creation rules. Default: the .sops.yaml next above."),
+    click.option("--config", metavar="FILE", help="Creation rules. Default: the nearest .sops.yaml."),
     *(
         click.option(f"--{rule.replace('_', '-')}", metavar="TEXT", help=f"Encrypt {words}.")
         for rule, words in zip(
@@ -298,8 +298,8 @@ def _parts(path: str) -> Sequence[str | int]:
 
 @sops.command("rotate")
 @click.argument("name", metavar="FILE")
-@click.option("--add-age", metavar="RECIPIENTS", help="Who can open it from now on, too.")
-@click.option("--rm-age", metavar="RECIPIENTS", help="Who can not any more.")
+@click.option("--add-age", metavar="RECIPIENTS", help="Add these recipients.")
+@click.option("--rm-age", metavar="RECIPIENTS", help="Remove these recipients.")
 @_keys
 @_input_type
 @_output
@@ -336,7 +336,7 @@ def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMe
 @sops.command("exec-env", context_settings={"allow_interspersed_args": False})
 @click.argument("name", metavar="FILE")
 @click.argument("command", metavar="COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--pristine", is_flag=True, help="Without the variables that are there already.")
+@click.option("--pristine", is_flag=True, help="Pass on no variables of this environment.")
 @_keys
 @_input_type
 def exec_env(

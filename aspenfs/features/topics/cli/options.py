@@ -83,7 +83,12 @@ of_group: Final = _all(
     click.argument("name", metavar="TOPIC"), click.argument("group"), json_option, click.pass_obj
 )
 topic_settings: Final = _all(
-    click.option("--max-age", "max_age_ms", type=RETENTION, help="Remove older messages: 7d, say. 0: never."),
+    click.option(
+        "--max-age",
+        "max_age_ms",
+        type=RETENTION,
+        help="Remove messages older than this, such as 7d. 0: never.",
+    ),
     click.option("--max-messages", type=NUMBER, metavar="N", help="Keep N in each partition."),
     click.option("--max-bytes", type=SIZE, help="Keep so much payload in each partition, such as 500M."),
     click.option(
@@ -100,7 +105,7 @@ topic_settings: Final = _all(
         multiple=True,
         metavar="WHO",
         callback=_users,
-        help="Who may read and consume through the mount, alike.",
+        help="Who may read and consume through the mount, as in --publisher.",
     ),
 )
 group_settings: Final = _all(

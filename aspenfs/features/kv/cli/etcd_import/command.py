@@ -245,7 +245,7 @@ Examples:
 @click.option(
     "--password-file",
     metavar="FILE",
-    help="With the password; - for standard input. Default: $ETCDCTL_PASSWORD, or it is asked for.",
+    help="Read the password; - is standard input. Default: $ETCDCTL_PASSWORD, or it is asked for.",
 )
 @click.option("--ca", type=_FILE, help="Certificates (PEM) that vouch for ADDRESS. Default: this host's.")
 @click.option("--cert", type=_FILE, help="A client certificate (PEM).")
