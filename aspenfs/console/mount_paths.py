@@ -117,7 +117,7 @@ class _MountView:
             with suppress(OSError):  # it is no link
                 if names and links < _LINKS_MAX:
                     target = os.readlink(self.shown(found))
-                    links = links + 1
+                    links += 1
                     found = "/" if target.startswith("/") else os.path.dirname(found)
                     names += target.split("/")[::-1]
         return found

@@ -131,7 +131,7 @@ class AsOf:
                     raise Unfinished
                 rows, span = self.page(span, limit, reverse=reverse)
                 limit = min(PAGE_ROWS, 4 * limit)
-                pages = pages + 1
+                pages += 1
             if rows:  # so that a repeated scan meets the same gap, wherever its pages end
                 span = span and ((start, rows[-1][0]) if reverse else (rows[-1][0] + b"\0", end))
             yield from rows

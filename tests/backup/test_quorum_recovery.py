@@ -76,7 +76,7 @@ def test_the_feature_level_that_its_log_has_raised_stays_in_force(tmp_path: Path
     state.close()
 
 
-def test_it_goes_on_as_a_new_cluster_with_all_of_its_log(tmp_path: Path) -> None:
+def test_a_recovered_node_continues_as_a_new_cluster_with_all_of_its_log(tmp_path: Path) -> None:
     last = a_survivor(tmp_path)
     old = identity.read(tmp_path)
     assert old is not None

@@ -54,7 +54,7 @@ def test_a_backup_is_whole(backup: bytes) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 7, 4096, 1 << 20])
-def test_it_is_read_in_pieces_of_any_size(backup: bytes, size: int) -> None:
+def test_a_backup_is_read_in_pieces_of_any_size(backup: bytes, size: int) -> None:
     data = backup if size > 7 else backup[:30_000]
     checker = BackupVerifier("a.aspen")
     for at in range(0, len(data), size):

@@ -333,7 +333,7 @@ def test_a_restored_cluster_is_told_with_what_to_do_next(tmp_path: Path, whole: 
     assert identity.read(target) == node
 
 
-def test_it_is_restored_from_stdin_and_told_as_json(tmp_path: Path, whole: bytes) -> None:
+def test_a_backup_is_restored_from_stdin_and_reported_as_json(tmp_path: Path, whole: bytes) -> None:
     result = run(tmp_path / "node", "restore", "-", "--json", stdin=whole)
     assert result.exit_code == 0, result.output
     told = json.loads(result.stdout)

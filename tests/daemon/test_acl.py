@@ -66,7 +66,7 @@ def test_a_member_without_a_mount_is_not_told_to_mount_again():
     run(main)
 
 
-def test_it_is_recorded_only_when_the_level_has_risen():
+def test_the_option_acl_is_recorded_only_when_the_level_has_risen():
     async def main():
         node = await Member(True).mounted(may_raise_level=False)
         with trio.move_on_after(100):

@@ -53,7 +53,7 @@ def test_a_clock_beyond_the_bound_ends_leases_until_it_runs_well(
     assert has_lease(three, leader)
 
 
-def test_those_whose_clocks_agree_keep_their_leases(three: Scenario) -> None:
+def test_nodes_whose_clocks_agree_keep_their_leases(three: Scenario) -> None:
     leader = three.leader()
     three.pass_ms(2 * FOUND_MS)
     assert leases(three, leader)
@@ -110,7 +110,7 @@ def test_no_lease_outlives_an_election_on_clocks_that_were_looked_at(three: Scen
     elect_behind_a_slow_leader(three)
 
 
-def test_but_for_the_looking_one_does(three: Scenario) -> None:
+def test_without_the_comparison_of_clocks_a_slow_leader_answers_a_stale_read(three: Scenario) -> None:
     for node in three.nodes:
         three[node].replica.reads.guard_lease(lambda: True)
     with pytest.raises(Violation, match="has a lease in term"):

@@ -58,7 +58,7 @@ def test_watchers_hear_at_commit_and_reads_see_at_acceptance() -> None:
     trio.run(main)
 
 
-def test_those_who_wait_are_woken_in_turn() -> None:
+def test_waiting_tasks_are_woken_in_turn() -> None:
     async def main() -> None:
         engine = an_engine()
         for _ in range(3):

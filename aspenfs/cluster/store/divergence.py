@@ -400,7 +400,7 @@ class DivergenceDetector:
                 else:
                     raise errors.NoQuorum("there is no leader now: `aspen status` says why")
             except (errors.NoQuorum, errors.NotLeader, errors.PeerUnreachable):
-                failures = failures + 1
+                failures += 1
                 index = 0
                 if failures == _ATTEMPTS:
                     raise

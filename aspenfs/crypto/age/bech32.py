@@ -48,7 +48,7 @@ def _regrouped(values: bytes | list[int], width: int, new_width: int) -> list[in
     regrouped = []
     for value in values:
         number = (number << width | value) & 0xFFF
-        bits = bits + width
+        bits += width
         while bits >= new_width:
             bits -= new_width
             regrouped.append(number >> bits & (1 << new_width) - 1)

@@ -102,7 +102,7 @@ def _read_value(text: str, at: int) -> _ParsedValue | None:
             if not value.endswith("\\") or end + 1 >= len(text):
                 break
             value = value[:-1]
-            end = end + 1
+            end += 1
         end = at + len(text[at:end].rstrip())
         is_cut = _MARK.search(value)
     behind = _BEHIND.match(text, end)

@@ -206,7 +206,7 @@ class KernelNames:
                 target = self.given(name, source.inode, is_directory=is_directory)
                 target.expires_ns = source.expires_ns
                 source.wanted_until = 0
-                source.moves = source.moves + 1
+                source.moves += 1
                 if state in (CACHED, OUTDATED):
                     self.cache(target)
 

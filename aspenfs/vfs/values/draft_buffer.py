@@ -42,7 +42,7 @@ class DraftBuffer(Buffer):
         while last < len(written) and written[last][1] <= end:
             start = min(start, written[last][1])
             end = max(end, written[last][0])
-            last = last + 1
+            last += 1
         written[first:last] = [(end, start)]
 
     def resize(self, size: int) -> None:

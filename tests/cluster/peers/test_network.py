@@ -757,7 +757,7 @@ async def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
 
 
 @in_trio
-async def test_it_listens_and_connects_over_ipv6(tmp_path: Path) -> None:
+async def test_a_node_listens_and_connects_over_ipv6(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with trio.open_nursery() as nursery:
         for node in (one, two):

@@ -57,7 +57,7 @@ def test_its_log_goes_on_and_counts_and_nothing_is_applied() -> None:
     assert cluster[3].data == cluster[1].data
 
 
-def test_it_votes_and_may_lead() -> None:
+def test_a_suspended_node_votes_and_may_lead() -> None:
     cluster = suspended()
     cluster[1].crash()
     cluster.tick(3 * ELECTION_TICKS)

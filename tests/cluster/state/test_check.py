@@ -113,7 +113,7 @@ def test_a_state_that_takes_too_long_is_looked_at_later(tmp_path: Path, sound: t
     assert before_start(tmp_path / "nothing") is None
 
 
-def test_it_is_looked_over_beside_a_writer(tmp_path: Path) -> None:
+def test_the_state_is_checked_beside_a_writer(tmp_path: Path) -> None:
     state = StateDb(tmp_path, syncing=False)
     state.apply([(b"f/%05d" % number, record(b"value")) for number in range(5000)], 1)
     index = 1

@@ -71,7 +71,7 @@ def test_who_reads_it_gets_eio_and_nobody_else_does(tmp_path: Path) -> None:
     trio.run(main)
 
 
-def test_it_does_not_get_into_digests_and_state_transfers(tmp_path: Path) -> None:
+def test_damage_does_not_get_into_digests_and_state_transfers(tmp_path: Path) -> None:
     async def main() -> None:
         await filled(tmp_path)
         damage(tmp_path, b"k/4")

@@ -256,7 +256,7 @@ def test_too_few_that_tell_bring_no_verdict_into_the_log(tmp_path: Path) -> None
 # --- the log of a node in quarantine ---
 
 
-def test_it_starts_in_quarantine_and_gets_well(tmp_path: Path) -> None:
+def test_a_node_that_starts_in_quarantine_recovers(tmp_path: Path) -> None:
     async def main() -> None:
         async with compared_cluster(tmp_path) as cluster:
             bad = follower(cluster)

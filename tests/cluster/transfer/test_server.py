@@ -90,7 +90,7 @@ def test_a_block_can_be_had_again_but_no_earlier_one(tmp_path: Path) -> None:
     on(tmp_path, test)
 
 
-def test_it_ends_when_it_is_too_old_or_nobody_reads_it(tmp_path: Path) -> None:
+def test_a_transfer_ends_when_it_is_too_old_or_nobody_reads_it(tmp_path: Path) -> None:
     clock = trio.testing.MockClock()
 
     async def test(setup: Setup) -> None:
@@ -113,7 +113,9 @@ def test_it_ends_when_it_is_too_old_or_nobody_reads_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cost", ["growth", "disk"])
-def test_it_ends_when_it_costs_too_much(tmp_path: Path, cost: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transfer_ends_when_it_costs_too_much(
+    tmp_path: Path, cost: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("aspenfs.cluster.transfer.server.TRANSFER_GROWTH_BYTES_MAX", 4 << 20)
 
     async def test(setup: Setup) -> None:
@@ -238,7 +240,7 @@ def test_an_empty_state_is_one_empty_block(tmp_path: Path) -> None:
     state.close()
 
 
-def test_it_ends_when_its_sender_goes_into_quarantine(tmp_path: Path) -> None:
+def test_a_transfer_ends_when_its_sender_goes_into_quarantine(tmp_path: Path) -> None:
     async def test(setup: Setup) -> None:
         refusal = Mock(return_value=None)
         setup.server = StateTransferServer(setup.state, FakeEntropy(), lambda: setup.free_bytes, refusal)

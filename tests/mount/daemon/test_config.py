@@ -83,7 +83,7 @@ def test_every_type_of_engine_and_login_names_its_settings():
     assert {*ENGINES, *METHODS} <= PATHS.keys()
 
 
-def test_it_shows_each_change_and_no_secret(node):
+def test_the_config_shows_each_change_and_no_secret(node):
     found = config(node)
     values = {name: found.get(f"cluster.{name}", {}).get("value") for _, name, _ in CHANGES}
     assert values == {name: value for _, name, value in CHANGES}

@@ -82,7 +82,7 @@ class ChainVerifier:
             return
         link = ChainLink(int(found[2]), bytes.fromhex(found[4].decode()))
         begins_after = found[3]
-        self.records = self.records + 1
+        self.records += 1
         self.last = link
         if is_first and begins_after is None:
             yield "the beginning of the file is missing"

@@ -97,7 +97,7 @@ class ChangeFeed:
             oldest = revisions.popleft()
             self._weight -= oldest.weight
             self._complete_s = oldest.at_s
-            self.start = self.start + 1
+            self.start += 1
         self.end = max(self.start, self.end)
         self.changed.set()
 

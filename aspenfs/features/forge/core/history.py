@@ -261,7 +261,7 @@ class GitHistory:
             if name.lower() not in (b"", b".", b"..", b".git") and b"/" not in name:
                 found.setdefault(name, GitTreeEntry(name, int(mode, 8) & 0o177777, identity.hex().encode()))
             at = matched.end()
-            count = count + 1
+            count += 1
             if not count & 1023:
                 await self._repository.chunks.yield_to_loop()
         return _trees.keep(key, found, len(content) + 200 * len(found))

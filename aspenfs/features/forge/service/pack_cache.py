@@ -96,7 +96,7 @@ class PackCache:
         finally:
             now_s = trio.current_time()
             for entry in entries:
-                entry.users = entry.users - 1
+                entry.users -= 1
                 entry.used_s = now_s
 
     async def tidy(self) -> None:

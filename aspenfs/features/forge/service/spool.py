@@ -137,4 +137,4 @@ def _write(file: int, offset: int, data: bytes | bytearray) -> None:
         while view:
             written = os.pwrite(file, view, offset)
             view = view[written:]
-            offset = offset + written
+            offset += written

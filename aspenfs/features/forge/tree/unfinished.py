@@ -9,7 +9,7 @@ import posixpath
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import RefChange
@@ -29,6 +29,21 @@ from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import OpenFile
 
 
+class _Inode(NamedTuple):
+    """`detail` is the index of a file or draft, or the uid and content of a user's config."""
+
+    area_id: bytes
+    kind: Literal["file", "draft", "config", "hook"]
+    detail: int | tuple[int, bytes] | None
+
+
+class _LocalName(NamedTuple):
+    path: bytes
+    file_index: int
+    is_open: bool
+    is_copy: bool  # it is stored when its writer sets its times
+
+
 def describe(
     areas: Iterable[MountedRepository],
     workspace: EditWorkspace,
@@ -38,17 +53,17 @@ def describe(
     """Describes each file once. Names and inodes refer to it by its index, since it may have several."""
     files = dict[LocalFile, int]()
     drafts = dict[EditorDraft, int]()
-    inodes: dict[int, tuple[Any, ...]] = {}
+    inodes: dict[int, _Inode] = {}
     for ino, node in nodes.items():
         match node:
             case LocalFileNode():
-                inodes[ino] = node.area.id, "file", files.setdefault(node.local, len(files))
+                inodes[ino] = _Inode(node.area.id, "file", files.setdefault(node.local, len(files)))
             case EditorDraftFile():
-                inodes[ino] = node.view.area.id, "draft", drafts.setdefault(node.draft, len(drafts))
+                inodes[ino] = _Inode(node.view.area.id, "draft", drafts.setdefault(node.draft, len(drafts)))
             case OwnConfigFile(is_stored=False):
-                inodes[ino] = node.area.id, "config", (node.uid, node.content)
+                inodes[ino] = _Inode(node.area.id, "config", (node.uid, node.content))
             case UpdateHookFile():
-                inodes[ino] = node.area.id, "hook", None
+                inodes[ino] = _Inode(node.area.id, "hook", None)
     return {
         "inodes": inodes,
         "areas": {area.id: _describe_area(area, files) for area in areas},
@@ -64,7 +79,9 @@ def _describe_area(area: MountedRepository, files: dict[LocalFile, int]) -> dict
     work = area.work.table.files()
     return {
         "local": [
-            (path, files.setdefault(one, len(files)), bool(one.open), bool(one.at_utime))
+            _LocalName(
+                path, files.setdefault(one, len(files)), is_open=bool(one.open), is_copy=bool(one.at_utime)
+            )
             for path, one in local.items()
         ],
         "work": [(path, files.setdefault(one, len(files))) for path, one in work.items()],

@@ -37,7 +37,7 @@ def _partitions(state: RowReader, topic: TopicState, named: Counter[bytes]) -> I
     for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
         count = size = 0
         for message in rows.messages(state, span):
-            count = count + 1
+            count += 1
             size = size + message.size
             if message.upload:
                 named[message.upload] += 1

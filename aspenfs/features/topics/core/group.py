@@ -379,7 +379,7 @@ class ConsumerGroup:
             return self._withdraw(receipt.token)
         if self.is_partitioned:
             lane = self.lanes[receipt.lane]
-            lane.next = lane.next + 1
+            lane.next += 1
             lane.failures = 0
         else:
             del self.pending[receipt[:2]]
@@ -397,12 +397,12 @@ class ConsumerGroup:
             self.pending[place] = self.pending[place]._replace(token=0, due_ms=due_ms, waiter=0)
             return True
         lane = self.lanes[receipt.lane]
-        lane.failures = lane.failures + 1
+        lane.failures += 1
         lane.due_ms = due_ms
         self._fence(lane)
         if 0 < self.settings.max_deliveries <= lane.failures:
             self.pending[place] = PendingMessage(0, lane.failures)
-            lane.next = lane.next + 1
+            lane.next += 1
             lane.failures = 0
             lane.due_ms = 0
         return True

@@ -54,7 +54,7 @@ def trim(draft: PendingTxn, key: bytes) -> bool:
             is_kept = not deleted and _expiry_ms(topic.settings, partition, message) > draft.now_ms
             if is_kept or count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX:
                 break
-            count = count + 1
+            count += 1
             size = size + weight(message)
             partition.first = message.offset + 1
             partition.size -= message.size

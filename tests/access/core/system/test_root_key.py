@@ -228,7 +228,7 @@ async def test_a_request_takes_effect_once_and_its_shares_never_return():
 
 
 @in_trio
-async def test_it_waits_for_the_feature_level():
+async def test_a_replacement_of_the_root_key_waits_for_the_feature_level():
     async def refuse(level):
         raise errors.UpgradeNeeded(f"level {level}")
 

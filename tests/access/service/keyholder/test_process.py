@@ -90,7 +90,7 @@ def test_other_processes_of_the_same_user_cannot_look_into_it() -> None:
     assert json.loads(done.stdout) == {"environ": False, "mem": False, "maps": False, "status": True}
 
 
-def test_it_ends_with_its_keys_when_the_daemon_seals() -> None:
+def test_the_key_process_ends_with_its_keys_when_the_daemon_seals() -> None:
     async def main() -> None:
         keys, pid = await founded()
         assert keys.term == 1
@@ -117,7 +117,7 @@ trio.run(main)
 """
 
 
-def test_it_ends_when_the_daemon_is_killed() -> None:
+def test_the_key_process_ends_when_the_daemon_is_killed() -> None:
     daemon = subprocess.Popen(
         [sys.executable, "-c", HOLD],
         cwd=ROOT,

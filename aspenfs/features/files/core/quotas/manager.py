@@ -152,7 +152,7 @@ class Quotas:
                 raise errors.Conflict("counting a quota's usage: changed by others all the time")
             else:
                 count = 1
-                failures = failures + 1
+                failures += 1
             await self._volume.yield_to_loop()
 
     def _tagging(self, directory: int, entries: Sequence[DirectoryEntry]) -> Transaction:

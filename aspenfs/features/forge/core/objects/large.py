@@ -120,19 +120,19 @@ async def read_delta(
         at = 0
         while at < min(len(data), 8 * _STEP):
             code = data[at]
-            at = at + 1
+            at += 1
             if code & 0x80:
                 fields = 0  # four bytes of offset, three of size
                 for bit in range(7):
                     if code >> bit & 1:
                         fields = fields | data[at] << 8 * bit
-                        at = at + 1
+                        at += 1
                 source = fields & 0xFFFFFFFF
                 size = fields >> 32 or 0x10000
             else:
                 source = ~(offset + at)
                 size = code
-                at = at + code
+                at += code
             sources.append(source)
             starts.append(starts[-1] + size)
         offset += at
@@ -186,10 +186,10 @@ class LargeObjectReader:
                     inserted.append(CopyRange(~source + into, length, place))
                 else:
                     copied.append(CopyRange(source + into, length, place))
-                offset = offset + length
-                size = size - length
-                place = place + length
-                number = number + 1
+                offset += length
+                size -= length
+                place += length
+                number += 1
                 if not (len(inserted) + len(copied)) % _STEP:
                     await self._yield_to_loop()
         return inserted, copied

@@ -121,21 +121,21 @@ def read_entry(data: bytes) -> PackEntry:
     while byte & 0x80:
         byte = data[at]
         size |= (byte & 0x7F) << shift
-        shift = shift + 7
-        at = at + 1
+        shift += 7
+        at += 1
     base: int | bytes = 0
     if kind == OFS_DELTA:
         byte = data[at]
         distance = byte & 0x7F
-        at = at + 1
+        at += 1
         while byte & 0x80:
             byte = data[at]
             distance = (distance + 1 << 7) | byte & 0x7F
-            at = at + 1
+            at += 1
         base = distance
     elif kind == REF_DELTA:
         base = data[at : at + 20]
-        at = at + 20
+        at += 20
     return PackEntry(kind, size, base, at)
 
 
@@ -186,7 +186,7 @@ def delta_sizes(delta: bytes) -> tuple[int, int, int]:
     shift = 0
     for at, byte in enumerate(delta[:20], 1):
         size = size | (byte & 0x7F) << shift
-        shift = shift + 7
+        shift += 7
         if not byte & 0x80:
             sizes.append(size)
             size = shift = 0

@@ -85,7 +85,7 @@ def delta_result_size(delta: bytes) -> int:
         stated = 0
         for shift in range(0, 35, 7):
             stated = stated | (delta[at] & 0x7F) << shift
-            at = at + 1
+            at += 1
             if not delta[at - 1] & 0x80:
                 break
         else:
@@ -93,18 +93,18 @@ def delta_result_size(delta: bytes) -> int:
     made = 0
     while at < len(delta):
         command = delta[at]
-        at = at + 1
+        at += 1
         if command & 0x80:
             at = at + (command & 0x0F).bit_count()
             size = 0
             for byte in range(3):
                 if command & 0x10 << byte:
                     size = size | delta[at] << 8 * byte
-                    at = at + 1
+                    at += 1
             made += size or 0x10000
         else:
-            made = made + command
-            at = at + command
+            made += command
+            at += command
     if made != stated or at != len(delta) or at < _DELTA_BYTES_MIN:
         raise ValueError("a delta does not make the size that it states")
     return made

@@ -110,7 +110,7 @@ class RefTransaction:
                     continue
                 self._unreported += [one for one in some if one.old != one.new]
                 self._with_patches.update(one.ref for one in result.patches)
-                at = at + count
+                at += count
                 verified = {}
         if any(one.new for one in changes):
             self._unreported.clear()

@@ -23,7 +23,7 @@ def test_a_list_is_read_past_empty_pages_and_repeated_entries(gitea):
     assert [one["id"] for one, _ in Source(gitea.url, None, print).listing("/list")] == [1, 2, 3, 4]
 
 
-def test_it_waits_as_long_as_retry_after_says(gitea, monkeypatch):
+def test_an_import_waits_as_long_as_retry_after_says(gitea, monkeypatch):
     slept, said = [], []
     monkeypatch.setattr("time.sleep", slept.append)
     past, source = "Wed, 21 Oct 2015 07:28:00 GMT", Source(gitea.url, None, said.append)
