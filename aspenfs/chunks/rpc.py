@@ -45,7 +45,7 @@ from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.service import ObjectService
 from aspenfs.cluster.members import manager
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.control.command import Call, Handler
+from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.host import conditions, identity, recurring
 from aspenfs.host.problem import ClusterProblem
@@ -85,16 +85,15 @@ class ChunksControl:
         peers.handle(MISSING, self._missing)
         self._saving = trio.CapacityLimiter(1)
         self.probes = BucketProbes(store, buckets, peers, self.used)
-        methods = {
-            "chunks.status": self._status,
-            "chunks.move": self._move,
-            "chunks.set": self._set,
-            "chunks.login": self._login,
-            "chunks.logout": self._logout,
-            "chunks.relocate": self._relocate,
-            "chunks.abandon": self._abandon,
+        self.commands = {
+            "chunks.status": Command(with_keepalive(self._status)),
+            "chunks.move": Command(with_keepalive(self._move), audited=True),
+            "chunks.set": Command(with_keepalive(self._set), audited=True),
+            "chunks.login": Command(with_keepalive(self._login), audited=True),
+            "chunks.logout": Command(with_keepalive(self._logout), audited=True),
+            "chunks.relocate": Command(with_keepalive(self._relocate), audited=True),
+            "chunks.abandon": Command(with_keepalive(self._abandon), audited=True),
         }
-        self.handlers: dict[str, Handler] = {name: with_keepalive(method) for name, method in methods.items()}
 
     async def run(self) -> None:
         """Probes the object stores, and deletes the saved logins if this node is removed, until cancelled."""

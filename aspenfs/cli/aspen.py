@@ -12,8 +12,9 @@ from typing import Any
 import click
 
 from aspenfs.client.connection import TIMEOUT_SECONDS
-from aspenfs.console.options import USERS_COMMANDS, GlobalOptions, LazyGroup, absolute_state_dir, json_option
+from aspenfs.console.options import GlobalOptions, LazyGroup, absolute_state_dir, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, print_json
+from aspenfs.console.properties import Property, declared_by
 from aspenfs.durations import parse_duration_s
 from aspenfs.features import records
 from aspenfs.host import installed
@@ -184,9 +185,10 @@ def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
     This command sets up a cluster, and works with it through the daemon of this host. Everything that it
     writes is on disk when it returns.
     """
-    if not state_dir and os.geteuid() == 0 and ctx.invoked_subcommand in ("init", "join", "restore"):
-        state_dir = str(ROOT_STATE_DIR)  # they make a new node, so they do not look for the unit's
-    ctx.obj = GlobalOptions(state_dir or None, timeout_s, ctx.invoked_subcommand in USERS_COMMANDS)
+    properties = declared_by(aspen.get_command(ctx, ctx.invoked_subcommand or ""))
+    if not state_dir and os.geteuid() == 0 and Property.MAKES_NODE in properties:
+        state_dir = str(ROOT_STATE_DIR)
+    ctx.obj = GlobalOptions(state_dir or None, timeout_s, Property.FOR_USERS in properties)
 
 
 def _on_broken_pipe(number: int, frame: object) -> None:

@@ -14,9 +14,11 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing, skip_if
 
 
+@declare(Property.MAKES_NODE)
 @click.command(
     epilog=f"""\b
 Examples:

@@ -42,6 +42,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon.last_mount import LastMount
 from aspenfs.errors import TicketMalformed
@@ -60,6 +61,7 @@ _LOOK_S = 0.2
 _TRANSIENT = (errors.PeerUnreachable, errors.NoQuorum, errors.NotLeader, errors.Overloaded, errors.Busy)
 
 
+@declare(Property.MAKES_NODE, Property.THIS_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

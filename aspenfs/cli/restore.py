@@ -42,6 +42,7 @@ from aspenfs.console.output import (
     utc,
 )
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.stored.reader import NO_OWNER, Entry, RepositoryAdvice
@@ -51,6 +52,7 @@ _REVIVED: Final = (
 )
 
 
+@declare(Property.MAKES_NODE)
 @click.command(
     epilog=f"""\b
 Examples:

@@ -62,7 +62,7 @@ from aspenfs.cluster.peers.certificate_manager import CertificateManager
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.peers.tickets import TicketRow
-from aspenfs.control.command import Call, Handler
+from aspenfs.control.command import Call, Command
 from aspenfs.errors import AspenError, InvalidArgument, NotSupported
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.limits import CA_CERTIFICATE_S, PEER_ADDRESSES_MAX, PEER_SEEK_ADDRESSES_MAX
@@ -128,18 +128,19 @@ class ClusterControl:
         self._entropy = entropy
 
     @property
-    def handlers(self) -> dict[str, Handler]:
+    def commands(self) -> dict[str, Command]:
         return {
-            "ticket.create": self.ticket_create,
-            "ticket.list": self.ticket_list,
-            "ticket.revoke": self.ticket_revoke,
-            "member.list": self.member_list,
-            "member.change": self.member_change,
-            "member.check": self.member_check,
-            "member.find": self.member_find,
-            "leader.transfer": self.leader_transfer,
-            "ca.rotate": self.ca_rotate,
-            "ca.overlap": self.ca_rotate,  # a daemon that would ignore `overlap_s` refuses this name
+            "ticket.create": Command(self.ticket_create, audited=True),
+            "ticket.list": Command(self.ticket_list),
+            "ticket.revoke": Command(self.ticket_revoke, audited=True),
+            "member.list": Command(self.member_list),
+            "member.change": Command(self.member_change, audited=True),
+            "member.check": Command(self.member_check),
+            "member.find": Command(self.member_find, audited=True),
+            "leader.transfer": Command(self.leader_transfer, drained=True, audited=True),
+            "ca.rotate": Command(self.ca_rotate, audited=True),
+            # A daemon that would ignore `overlap_s` refuses this name.
+            "ca.overlap": Command(self.ca_rotate, audited=True),
         }
 
     # --- tickets ---

@@ -141,9 +141,23 @@ Handler = Callable[[Call], Awaitable[Any]]
 # raise. If it has, it calls `done` once, with an exception or a small result.
 FastPath = Callable[[Mapping[str, Any], bytes, Callable[[Any], None]], bool]
 
+# A property that all calls of a method have or lack, or that depends on the parameters. Nothing has checked
+# those yet.
+PerCall = bool | Callable[[Mapping[str, object]], bool]
+
+
+def holds(property_: PerCall, params: Mapping[str, object]) -> bool:
+    """Whether a call with these parameters has the property."""
+    return property_ if isinstance(property_, bool) else property_(params)
+
+
+def when_given(name: str) -> PerCall:
+    """Returns the property of the calls with this parameter, for a method that only reads without it."""
+    return lambda params: params.get(name) is not None
+
 
 class Command(NamedTuple):
-    """A method of the control socket: its handler, and how the server schedules it.
+    """A method of the control socket: its handler, and its properties.
 
     - `ordered`: no later request of the connection starts before the handler calls `accepted` or ends.
     - `lasting`: it runs until it is cancelled, so a connection that is reserved for short requests refuses
@@ -154,6 +168,11 @@ class Command(NamedTuple):
     - `for_users`: the handler on the users' socket, which checks the rights of `Call.user`. A method without
       one is refused there.
     - `internal`: only the daemon's own processes call it, so it is not counted as a request.
+    - `slow`: its time grows with the data, so its client gets keepalives (`keepalive.py`).
+    - `drained`: a takeover waits for its end, since a repetition would act again, or be refused although the
+      caller lacks the result.
+    - `audited`: it is an act of administration, so the calls of `handler` are recorded. `for_users` must
+      record its own.
 
     The handler returns the result, any value that msgpack carries. An AspenError that it raises goes to the
     client; any other exception is logged as a bug.
@@ -167,3 +186,6 @@ class Command(NamedTuple):
     small: bool = False
     for_users: Handler | None = None
     internal: bool = False
+    slow: PerCall = False
+    drained: bool = False
+    audited: PerCall = False

@@ -30,7 +30,7 @@ import trio
 from aspenfs import errors
 from aspenfs.control import keepalive, protocol, shares
 from aspenfs.control.budget import UnreadBudget
-from aspenfs.control.command import Call, Command, FastPath, ItemSubscription
+from aspenfs.control.command import Call, Command, FastPath, ItemSubscription, holds
 from aspenfs.control.fast_path import FastPathRequests
 from aspenfs.control.notices import LeaderNotices
 from aspenfs.control.outbox import ControlOutbox
@@ -59,11 +59,6 @@ _LEAVING_SECONDS = 1  # clients tend to leave together
 _SO_PEERGROUPS = 59
 _GROUPS_MAX = 65_536  # NGROUPS_MAX
 _DRAIN_SECONDS = 3  # programs wait meanwhile
-# The methods whose repetition would act again, or be refused although its caller lacks the result.
-_DRAINED = frozenset(
-    {"secrets.request", "hook.replay", "leader.transfer", "client.add", "export.create", "hook.ticket.create"}
-    | {"client.rotate"}
-)
 
 
 class ControlServer:
@@ -247,7 +242,7 @@ class ControlServer:
 
 
 class _Drain:
-    """Has an event for the end of each running request of `_DRAINED`."""
+    """Has an event for the end of each running request whose method is `drained`."""
 
     def __init__(self) -> None:
         self.has_begun = False
@@ -664,10 +659,10 @@ class _Connection:
             pid, uid, gid, groups = self.peer
             room = self.outbox if self._share is None else _UserRoom(self.outbox, self._share)
             call = Call(request.params, self.client, uid, send_item, accepted, gid, pid, room, groups)
-            if protocol.KEEPALIVE in self._features and keepalive.is_slow(request):
+            if protocol.KEEPALIVE in self._features and holds(command.slow, request.params):
                 send = partial(self._send_keepalive, request.id)
                 command = command._replace(handler=keepalive.beside_keepalives(command.handler, send))
-            if request.method in _DRAINED:
+            if command.drained:
                 return await self._run_drained(request.id, command, call), None
             return await command.handler(call), None
         except errors.AspenError as error:

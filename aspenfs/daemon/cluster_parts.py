@@ -11,7 +11,7 @@ It also serves two control methods:
         result  {index, digest, rows}: see `state_machine/rows.py`
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,7 +34,7 @@ from aspenfs.cluster.store.divergence import DivergenceDetector
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.store.state_fetcher import StateFetcher
 from aspenfs.cluster.transfer.server import StateTransferServer
-from aspenfs.control.command import Call
+from aspenfs.control.command import Call, Command
 from aspenfs.daemon.acl import ClusterAcl
 from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.mount_options import MountOptions
@@ -223,7 +223,7 @@ class ClusterParts:
 
     # --- control methods ---
 
-    def handlers(self) -> Mapping[str, Callable[[Call], Awaitable[Any]]]:
+    def commands(self) -> Mapping[str, Command]:
         """Returns the control methods of the cluster, by name."""
         store = self._store
         control = ClusterControl(
@@ -237,10 +237,10 @@ class ClusterParts:
             SystemEntropy(),
         )
         return {
-            "state.digest": self._digest,
-            "state.compare": self._compare,
-            **control.handlers,
-            **self.mutes.handlers(),
+            "state.digest": Command(self._digest, slow=True),
+            "state.compare": Command(self._compare, slow=True),
+            **control.commands,
+            **self.mutes.commands(),
         }
 
     async def _digest(self, call: Call) -> Mapping[str, Any]:

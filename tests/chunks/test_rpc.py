@@ -32,7 +32,9 @@ class Node:
 
     def call(self, method: str, **params: Any) -> None:
         params = {"url": self.address.url, "endpoint": "", "region": "", **params}
-        trio.run(self.control.handlers[f"chunks.{method}"], Call(params, b"", 0, AsyncMock(), lambda: None))
+        trio.run(
+            self.control.commands[f"chunks.{method}"].handler, Call(params, b"", 0, AsyncMock(), lambda: None)
+        )
         self.buckets.close()  # they belong to the loop that has ended
 
 

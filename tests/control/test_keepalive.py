@@ -8,10 +8,8 @@ from aspenfs import errors
 from aspenfs.cli import check
 from aspenfs.client.connection import ControlClient
 from aspenfs.control import keepalive
-from aspenfs.control.protocol import ControlRequest
+from aspenfs.control.command import Command
 from tests.support.control.controlled import Daemon, Raw, short_directory
-from tests.support.daemon.unmounted_node import opened
-from tests.support.forge.hosted import in_trio
 from tests.support.waiting import trio_pause
 
 TIMEOUT_S = 1.0
@@ -32,7 +30,11 @@ async def work(call):
 @contextmanager
 def served(method, *, has_leader=True):
     with short_directory() as directory:
-        daemon = Daemon(directory / "ctl.sock", extra={method: work}, has_leader=lambda: has_leader)
+        daemon = Daemon(
+            directory / "ctl.sock",
+            extra={method: Command(work, slow=method != "sync")},
+            has_leader=lambda: has_leader,
+        )
         daemon.start()
         try:
             with ControlClient(str(daemon.path), timeout_s=TIMEOUT_S) as client:
@@ -41,10 +43,9 @@ def served(method, *, has_leader=True):
             daemon.stop()
 
 
-@pytest.mark.parametrize("method", ["trash.empty", "quota.list"])
-def test_a_slow_request_outlasts_the_timeout_and_gets_no_items(method):
-    with served(method) as client:
-        assert client.call(method) == ("done", [])
+def test_a_slow_request_outlasts_the_timeout_and_gets_no_items():
+    with served("trash.empty") as client:
+        assert client.call("trash.empty") == ("done", [])
 
 
 @pytest.mark.parametrize(("method", "has_leader"), [("sync", True), ("trash.empty", False)])
@@ -69,28 +70,3 @@ def test_a_long_check_shows_its_progress_even_without_a_leader(monkeypatch, caps
         monkeypatch.setattr(check, "_SILENT_S", 0)
         assert check._call_with_progress(client, "check", reports=True).result == "done"
         assert capsys.readouterr().err == "checking chunks: 30%\n"
-
-
-@pytest.mark.parametrize(
-    ("method", "params", "is_slow"),
-    [
-        ("kv.range", {"start": b"a", "end": b"b"}, True),
-        ("kv.range", {"start": b"a", "end": b"a\0"}, False),
-        ("secrets.request", {"operation": "list", "path": "auth/token/accessors"}, True),
-        ("secrets.request", {"operation": "update", "path": "sys/leases/revoke-prefix/pki"}, True),
-        ("secrets.request", {"operation": "update", "path": "secret/data/db"}, False),
-        ("secrets.request", {"operation": "update", "path": "identity/grants"}, True),
-        ("secrets.request", {"operation": "update", "path": "auth/unix/users/gid-50"}, True),
-        ("secrets.request", {"operation": "read", "path": "pki/crl/rotate"}, True),
-        ("secrets.request", {"operation": "read", "path": "secret/data/db"}, False),
-        ("secrets.request", {"operation": "update", "path": 5}, False),
-    ],
-)
-def test_the_parameters_decide_where_a_method_serves_one_value_or_many(method, params, is_slow):
-    assert keepalive.is_slow(ControlRequest(1, method, params)) == is_slow
-
-
-@in_trio
-async def test_a_node_has_each_slow_method(tmp_path):
-    with opened(tmp_path) as node:
-        assert keepalive.SLOW_METHODS - node._control_server().commands.keys() == set()

@@ -13,8 +13,10 @@ from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
 from aspenfs.access.core.policies import rules
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, print_json
+from aspenfs.console.properties import Property, declare
 
 
+@declare(Property.NODE_FIRST)
 @click.command(
     epilog=f"""\b
 Examples:
@@ -122,6 +124,7 @@ def _lookup(settings: GlobalOptions, kind: str, **wanted: str) -> Mapping[str, A
     return ask(settings, "update", f"identity/lookup/{kind}", wanted)["data"] or {}
 
 
+@declare(Property.NODE_FIRST)
 @click.command("update-policy", epilog=EXIT_CODES_HELP)
 @click.pass_obj
 def update_policy(settings: GlobalOptions) -> None:

@@ -15,8 +15,10 @@ from aspenfs.access.core.logins.login_address import LoginAddress
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_json
+from aspenfs.console.properties import Property, declare
 
 
+@declare(Property.NODE_FIRST)
 @click.command(
     epilog=f"""\b
 Examples:

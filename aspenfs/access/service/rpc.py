@@ -1,6 +1,7 @@
 """The control socket's methods for secrets: any request of Vault's API, and the audit trails."""
 
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from functools import partial
@@ -8,12 +9,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import administering, by_process, is_administration
+from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials, clean
 from aspenfs.access.service.audit.replica_files import replicas
 from aspenfs.access.service.audit.trail import AuditTrail, published_links
-from aspenfs.control.command import Call, Command, Handler
+from aspenfs.control.command import Call, Command, holds
 from aspenfs.host import exact_json
 from aspenfs.host.local_user import MountView, Ownership
 from aspenfs.web import json_body
@@ -21,6 +22,10 @@ from aspenfs.web import json_body
 # Some of their routes need no policy, such as sys/init, and others turn a policy into a token or more rights.
 _NO_ENGINES: Final = ("sys", "auth", "identity")
 _READ_BY_USERS: Final = ("sys/seal-status/", "sys/internal/ui/mounts/")
+# The routes of Vault's API that work through all tokens, leases or certificates of a kind.
+_SLOW_ROUTE: Final = re.compile(r"/(tidy|revoke[\w-]*|remount|rotate)(/|$)")
+# Grants and changes of identities work through all members of a group.
+_SLOW_PREFIXES: Final = ("identity/", "auth/unix/")
 
 
 def secrets_commands(core: AccessCore, users: MountView | None = None) -> Mapping[str, Command]:
@@ -59,7 +64,21 @@ def secrets_commands(core: AccessCore, users: MountView | None = None) -> Mappin
         # `asdict` copies each element, and `data` may be a long list.
         return asdict(replace(response, data=None)) | {"data": data}
 
-    return {"secrets.request": Command(request, for_users=partial(request, view=users or MountView()))}
+    for_users = partial(request, view=users or MountView())
+    return {"secrets.request": Command(request, for_users=for_users, slow=_is_slow, drained=True)}
+
+
+def _is_slow(params: Mapping[str, object]) -> bool:
+    operation = params.get("operation")
+    path = params.get("path")
+    # A deletion may be that of an engine with its secrets, or of a login with its tokens.
+    if operation in ("list", "delete"):
+        return True
+    if not isinstance(path, str):
+        return False
+    if operation == "read":
+        return path.endswith("/crl/rotate")  # Vault's API rebuilds a revocation list by a read
+    return operation == "update" and (path.startswith(_SLOW_PREFIXES) or bool(_SLOW_ROUTE.search(path)))
 
 
 def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Mapping[str, Any]) -> None:
@@ -111,11 +130,13 @@ def replica_commands(core: AccessCore) -> Mapping[str, Command]:
 def audited(core: AccessCore, commands: Mapping[str, Command]) -> Mapping[str, Command]:
     """Returns the control socket's methods, of which those that administer record each call."""
 
-    async def run(method: str, handler: Handler, call: Call) -> Any:
+    async def run(method: str, command: Command, call: Call) -> Any:
+        if not holds(command.audited, call.params):
+            return await command.handler(call)
         with administering(by_process(core.local.subject(call.uid, call.gid), call.pid), method, call.params):
-            return await handler(call)
+            return await command.handler(call)
 
     return {
-        method: one._replace(handler=partial(run, method, one.handler)) if is_administration(method) else one
+        method: one._replace(handler=partial(run, method, one)) if one.audited else one
         for method, one in commands.items()
     }

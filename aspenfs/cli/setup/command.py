@@ -22,6 +22,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon import last_mount
 from aspenfs.daemon.mount_options import given_options, join_options
@@ -31,6 +32,7 @@ from aspenfs.host import identity
 from aspenfs.host.paths import StateDirectory
 
 
+@declare(Property.THIS_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

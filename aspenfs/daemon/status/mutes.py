@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.control.command import Call, Handler
+from aspenfs.control.command import Call, Command
 from aspenfs.host import conditions
 from aspenfs.host.conditions import Condition
 from aspenfs.host.display import utc
@@ -127,8 +127,12 @@ class Mutes:
 
     # --- control methods ---
 
-    def handlers(self) -> Mapping[str, Handler]:
-        return {"mute.set": self._set, "mute.remove": self._remove, "mute.list": self._list}
+    def commands(self) -> Mapping[str, Command]:
+        return {
+            "mute.set": Command(self._set, audited=True),
+            "mute.remove": Command(self._remove, audited=True),
+            "mute.list": Command(self._list),
+        }
 
     async def _set(self, call: Call) -> dict[str, Any]:
         kind = _warning_named(call.params.get("name"))

@@ -7,6 +7,7 @@ import click
 
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json, to_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.errors import Compacted
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition, from_envelope, subject_of
@@ -28,6 +29,7 @@ Lines:  ID TYPE SUBJECT FIELD=VALUE...      ID is REVISION.ORDINAL
 """
 
 
+@declare(Property.FOR_USERS)
 @click.command(epilog=_EXAMPLES)
 @click.argument("prefix", default="")
 @click.option("--type", "types", metavar="PATTERN", multiple=True, help="Only these types, as in 'files.*'.")

@@ -28,7 +28,7 @@ def test_more_than_a_disk_holds_is_moved_only_by_force(tmp_path: Path) -> None:
 
     async def move(node: Node, force: bool) -> None:
         call = Call({"url": "local", "force": force}, b"", 0, ignore, lambda: None)
-        await node.chunks_control.handlers["chunks.move"](call)
+        await node.chunks_control.commands["chunks.move"].handler(call)
 
     async def main() -> None:
         node = Node(parse_mount("demo", "/mnt", [], environ={}, uid=0), StateDirectory(tmp_path))

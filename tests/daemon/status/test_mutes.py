@@ -22,7 +22,9 @@ class SealedCluster:
         self.mutes = Mutes(self.store, lambda: self.members, lambda: self.now_ns)
 
     async def call(self, verb, name="secrets_sealed", **params):
-        return await self.mutes.handlers()[f"mute.{verb}"](SimpleNamespace(params={"name": name, **params}))
+        return await self.mutes.commands()[f"mute.{verb}"].handler(
+            SimpleNamespace(params={"name": name, **params})
+        )
 
     def muted(self, name="secrets_sealed", severity="warning"):
         found = [

@@ -29,7 +29,7 @@ class Daemon:
         self,
         path: Path,
         status: Callable[[], Mapping[str, Any]] = dict,
-        extra: Mapping[str, Handler] | None = None,
+        extra: Mapping[str, Handler | Command] | None = None,
         store: type[MemoryStore] = MemoryStore,
         release: str = "",
         has_leader: Callable[[], bool] = lambda: True,
@@ -67,7 +67,10 @@ class Daemon:
             self.server = ControlServer(
                 self._status,
                 kv_commands(self.store, SystemClock()),
-                {method: Command(handler) for method, handler in (self._extra or {}).items()},
+                {
+                    method: one if isinstance(one, Command) else Command(one)
+                    for method, one in (self._extra or {}).items()
+                },
                 release=self._release,
                 has_leader=self._has_leader,
             )

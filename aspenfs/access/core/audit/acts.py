@@ -24,24 +24,6 @@ _REPEATS_KEPT: Final = 4096
 _PATH_CHARS_MAX: Final = 512
 BEGUN: Final = "begun"  # the result in the record that precedes an act of root
 
-# A new method of these families is recorded, unless `_READING` has its verb.
-_ADMINISTRATION: Final = re.compile(
-    r"backup(\.recipients)?"
-    r"|kv\.(compact|erase|guard)|tracker\.policy|topic\.(configure|create|delete|redrive|seek).*"
-    r"|(account|ca|chunks|client|export|forge|hook|leader|member|mute|pruning|quota|snapshot|ticket|trash)\..+"
-)
-_READING: Final = re.compile(
-    r".+\.(check|dead|diff|dry_run|fsck|get|history|line|list|mountpoint|show|status)"
-    r"|forge\.import_(entries|item|refs|stored)"  # the steps after `import_begin`
-)
-_READING_WITHOUT: Final = {
-    "policy": "text",
-    "keep": "retention_ms",
-    "expire_early": "on",
-    "exempt": "path",
-    "schedule": "schedule",
-    "recipients": "recipients",
-}
 _FOLDERS: Final = {"forge": "forge", "tracker": "forge", "topic": "topics", "export": "exports"}
 _ACCESS_CONTROL: Final = re.compile(
     r"(identity|auth/unix|sys/(auth|policy|policies/acl|seal|(leases/)?revoke[^/]*))(/.*)?"
@@ -145,20 +127,10 @@ def recorded(subject: Subject, path: str, act: Act, *, if_failed: bool = False) 
         done.record()
 
 
-def is_administration(method: str) -> bool:
-    """Whether a control method can be an act of administration."""
-    return bool(_ADMINISTRATION.fullmatch(method) and not _READING.fullmatch(method))
-
-
 @contextmanager
 def administering(subject: Subject, method: str, params: Mapping[str, Any]) -> Iterator[None]:
-    """Records the enclosed work as a call of this control method, unless that call only reads."""
+    """Records the enclosed work as an act of administration, under the name of its control method."""
     family, _, verb = method.partition(".")
-    if not is_administration(method) or (
-        verb in _READING_WITHOUT and params.get(_READING_WITHOUT[verb]) is None
-    ):
-        yield
-        return
     name = params.get("topic") or params.get("name")
     path = f"{_FOLDERS[family]}/{name}" if family in _FOLDERS and isinstance(name, str) else "cluster"
     if verb == "policy":  # other texts, such as a hook's, can hold a password

@@ -9,7 +9,6 @@ from collections.abc import Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import is_administration
 from aspenfs.access.core.identity.built_in import EVERYBODY
 from aspenfs.features.changes.core.sentences import NameOf, Record, sentence, words
 
@@ -21,14 +20,8 @@ _SETTINGS: Final = re.compile(
     r"|auth/.+/(config|second-factor|invitation/accept|(roles?|users|certs|crls)/[^/]+(/policies|/password)?)"
 )
 _PREVIEW: Final = "identity.preview"
-_OF_PEOPLE: Final = (
-    "identity.revoke",
-    "identity.invite",
-    "identity.withdraw",
-    "identity.expire",
-    "identity.sign-out",
-    _PREVIEW,
-)
+# Pushes and searches have the names of acts in their records, but administer nothing.
+_OF_DAILY_USE: Final = ("git.", "lfs.", "pijul.", "audit.search")
 _USER: Final = re.compile(r"auth/userpass/users/([^/]+)")
 _ACT_NS: Final = 30 * 10**9  # between the first and the last request of one act
 
@@ -45,7 +38,7 @@ def is_relevant(record: Record) -> bool:
     if record.get("details", {}).get("dry_run") is True:
         return False
     if act := record.get("act"):
-        return is_administration(act) or act.startswith(_OF_PEOPLE)
+        return not act.startswith(_OF_DAILY_USE)
     return _SETTINGS.fullmatch(record["path"]) is not None
 
 

@@ -45,7 +45,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.control.command import Call, Command
+from aspenfs.control.command import Call, Command, PerCall, when_given
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.directory_paths import DirectoryPaths, find_directory
 from aspenfs.features.files.core.quotas import rows as quota_rows
@@ -217,7 +217,12 @@ class _Request:
 
 
 def files_commands(tree: FilesTree) -> dict[str, Command]:
-    def command(method: Callable[[_Request], Awaitable[Any]], *known: str) -> Command:
+    def command(
+        method: Callable[[_Request], Awaitable[Any]],
+        *known: str,
+        slow: bool = False,
+        audited: PerCall = False,
+    ) -> Command:
         async def handle(call: Call) -> Any:
             if unknown := call.params.keys() - known:  # a misspelt `path` must not empty the whole trash
                 raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
@@ -227,17 +232,19 @@ def files_commands(tree: FilesTree) -> dict[str, Command]:
             await tree.gate.sync()
             return result
 
-        return Command(handle)
+        return Command(handle, slow=slow, audited=audited)
 
     return {
-        "quota.set": command(_Request.set_quota, "path", "bytes", "inodes"),
-        "quota.remove": command(_Request.remove_quota, "path"),
-        "quota.list": command(_Request.list_quotas),
-        "trash.keep": command(_Request.keep, "retention_ms"),
-        "trash.expire_early": command(_Request.expire_early, "on"),
-        "trash.exempt": command(_Request.exempt, "path", "remove"),
-        "trash.list": command(_Request.list_items, "path", "since_ms"),
-        "trash.restore": command(_Request.restore, "path", "to", "id", "since_ms", "names", "dry_run"),
-        "trash.empty": command(_Request.empty, "path", "older_ms"),
+        "quota.set": command(_Request.set_quota, "path", "bytes", "inodes", slow=True, audited=True),
+        "quota.remove": command(_Request.remove_quota, "path", slow=True, audited=True),
+        "quota.list": command(_Request.list_quotas, slow=True),
+        "trash.keep": command(_Request.keep, "retention_ms", audited=when_given("retention_ms")),
+        "trash.expire_early": command(_Request.expire_early, "on", audited=when_given("on")),
+        "trash.exempt": command(_Request.exempt, "path", "remove", audited=when_given("path")),
+        "trash.list": command(_Request.list_items, "path", "since_ms", slow=True),
+        "trash.restore": command(
+            _Request.restore, "path", "to", "id", "since_ms", "names", "dry_run", slow=True, audited=True
+        ),
+        "trash.empty": command(_Request.empty, "path", "older_ms", slow=True, audited=True),
         "locks.timeout": command(_Request.lock_timeout, "timeout_ms"),
     }

@@ -10,9 +10,11 @@ from aspenfs.access.core.fields import duration_s, show_duration
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, format_duration, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.features.forge.core.named_token import HOLDER, HOLDER_RULE, NamedToken
 
 
+@declare(Property.THIS_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

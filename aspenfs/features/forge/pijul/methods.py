@@ -61,8 +61,10 @@ async def _unrecord(requester: Requester, given: JSON) -> list[Mapping[str, Any]
 METHODS: Final = audited_methods(
     {
         "forge.channel.list": SelfServiceMethod(_list, "name"),
-        "forge.channel.create": SelfServiceMethod(_create, "name channel source"),
-        "forge.channel.delete": SelfServiceMethod(_delete, "name channel"),
-        "forge.channel.unrecord": SelfServiceMethod(_unrecord, "name channel change"),
+        "forge.channel.create": SelfServiceMethod(_create, "name channel source", slow=True, audited=True),
+        "forge.channel.delete": SelfServiceMethod(_delete, "name channel", slow=True, audited=True),
+        "forge.channel.unrecord": SelfServiceMethod(
+            _unrecord, "name channel change", slow=True, audited=True
+        ),
     }
 )

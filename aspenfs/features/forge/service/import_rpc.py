@@ -5,7 +5,7 @@ Every method takes `name`, the repository. The daemon never contacts the source,
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
@@ -98,10 +98,6 @@ async def _settings(service: ForgeService, importer: Importer, call: Call) -> di
 
 
 _Method = Callable[[Importer, Call], Awaitable[dict[str, Any]]]
-_METHODS: Final[Mapping[str, _Method]] = {
-    "begin": _begin, "refs": _refs, "item": _item, "entries": _entries, "finish": _finish, "stored": _stored,
-    "deleted": _deleted, "prune": _prune,
-}  # fmt: skip
 
 
 def import_commands(service: ForgeService) -> Mapping[str, Command]:
@@ -115,5 +111,15 @@ def import_commands(service: ForgeService) -> Mapping[str, Command]:
         await forge.store.committed(forge.store.revision)
         return result | {"notes": importer.notes, "changed": importer.changed}
 
-    methods: Mapping[str, _Method] = {**_METHODS, "settings": partial(_settings, service)}
-    return {f"forge.import_{name}": Command(partial(handle, method)) for name, method in methods.items()}
+    # The steps that bring the content are not audited: there are thousands of them.
+    return {
+        "forge.import_begin": Command(partial(handle, _begin), audited=True),
+        "forge.import_refs": Command(partial(handle, _refs), slow=True),
+        "forge.import_item": Command(partial(handle, _item)),
+        "forge.import_entries": Command(partial(handle, _entries)),
+        "forge.import_finish": Command(partial(handle, _finish), slow=True, audited=True),
+        "forge.import_stored": Command(partial(handle, _stored), slow=True),
+        "forge.import_deleted": Command(partial(handle, _deleted), audited=True),
+        "forge.import_prune": Command(partial(handle, _prune), slow=True, audited=True),
+        "forge.import_settings": Command(partial(handle, partial(_settings, service)), audited=True),
+    }

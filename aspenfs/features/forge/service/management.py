@@ -13,6 +13,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.control.command import when_given
 from aspenfs.features.forge.core import policy_file, scopes
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import ROLES, change_settings
@@ -119,12 +120,12 @@ async def _delete(requester: Requester, given: JSON) -> None:
 
 METHODS: Final = audited_methods(
     {
-        "forge.create": SelfServiceMethod(_create, f"name kind {_SETTINGS}"),
-        "forge.list": SelfServiceMethod(_list, "folder"),
-        "forge.show": SelfServiceMethod(_show, "name"),
-        "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS} protect unprotect"),
-        "forge.policy": SelfServiceMethod(_policy, "name text expected"),
-        "forge.rename": SelfServiceMethod(_rename, "name new_name"),
-        "forge.delete": SelfServiceMethod(_delete, "name"),
+        "forge.create": SelfServiceMethod(_create, f"name kind {_SETTINGS}", audited=True),
+        "forge.list": SelfServiceMethod(_list, "folder", slow=True),
+        "forge.show": SelfServiceMethod(_show, "name", slow=True),
+        "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS} protect unprotect", audited=True),
+        "forge.policy": SelfServiceMethod(_policy, "name text expected", audited=when_given("text")),
+        "forge.rename": SelfServiceMethod(_rename, "name new_name", slow=True, audited=True),
+        "forge.delete": SelfServiceMethod(_delete, "name", slow=True, audited=True),
     }
 )

@@ -14,7 +14,7 @@ from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.access.core.identity.built_in import EVERYBODY
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
-from aspenfs.control.command import Call, Handler
+from aspenfs.control.command import Call, Handler, PerCall, holds
 from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.ports import Principal
@@ -106,21 +106,28 @@ def known_fields(given: Mapping[str, Any], fields: str) -> dict[str, Any]:
 
 
 class SelfServiceMethod(NamedTuple):
-    """A method, and the names of its fields with spaces between them. With a `name` its calls are audited."""
+    """A method, and the names of its fields with spaces between them.
+
+    `slow` and `audited` are those of `Command`. Its audit records have its `name`.
+    """
 
     run: Callable[[Requester, JSON], Awaitable[Any]]
     fields: str
     name: str = ""
+    slow: bool = False
+    audited: PerCall = False
 
     async def __call__(self, requester: Requester, given: Mapping[str, Any]) -> Any:
         """Runs the method with the fields that are not None. Raises InvalidArgument for an unknown one."""
+        if not holds(self.audited, given):
+            return await self.run(requester, known_fields(given, self.fields))
         with administering(by_process(requester.who.subject, requester.credentials.pid), self.name, given):
             return await self.run(requester, known_fields(given, self.fields))
 
     def handler(self, service: ForgeService, *, is_for_users: bool) -> Handler:
         """Returns the method's handler for the control socket, or for the users' socket."""
-
-        method = self if is_for_users else self._replace(name="")  # the control socket audits its own calls
+        # The control socket audits its own calls.
+        method = self if is_for_users else self._replace(audited=False)
 
         async def handle(call: Call) -> Any:
             await service.forge.store.barrier()
@@ -131,4 +138,5 @@ class SelfServiceMethod(NamedTuple):
 
 
 def audited_methods(methods: Mapping[str, SelfServiceMethod]) -> Mapping[str, SelfServiceMethod]:
+    """Returns the methods with the names for their audit records."""
     return {name: method._replace(name=name) for name, method in methods.items()}

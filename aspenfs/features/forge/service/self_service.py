@@ -19,6 +19,7 @@ def with_self_service(service: ForgeService, commands: Mapping[str, Command]) ->
 
     found = {**commands, "forge.mountpoint": Command(mountpoint, for_users=mountpoint)}
     for name, method in METHODS.items():
-        command = commands.get(name) or Command(method.handler(service, is_for_users=False))
+        for_root = method.handler(service, is_for_users=False)
+        command = commands.get(name) or Command(for_root, slow=method.slow, audited=method.audited)
         found[name] = command._replace(for_users=method.handler(service, is_for_users=True))
     return found

@@ -15,7 +15,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.request import JSON
-from aspenfs.control.command import Call, Command
+from aspenfs.control.command import Call, Command, when_given
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.git_runner import GitRunner
 from aspenfs.features.forge.core.history import GitHistory
@@ -397,6 +397,7 @@ class TrackerMethod(NamedTuple):
     run: _Method
     fields: str
     has_items: bool = False
+    slow: bool = False  # as in `Command`
 
     async def __call__(self, requester: Requester, given: JSON, sink: ItemSink) -> Any:
         """Runs the method as `requester`. Raises Overloaded if too many answers are unread."""
@@ -422,27 +423,28 @@ class TrackerMethod(NamedTuple):
 
 _ITEM: Final = "name kind number"
 METHODS: Final[Mapping[str, TrackerMethod]] = {
-    "tracker.list": TrackerMethod(_list, "name kind state label assignee author search before limit", True),
-    "tracker.show": TrackerMethod(_show, _ITEM, True),
-    "tracker.diff": TrackerMethod(_diff, f"{_ITEM} revision since", True),
-    "tracker.threads": TrackerMethod(_threads, f"{_ITEM} revision state", True),
-    "tracker.waiting": TrackerMethod(_waiting, "", True),
+    "tracker.list": TrackerMethod(
+        _list, "name kind state label assignee author search before limit", has_items=True, slow=True
+    ),
+    "tracker.show": TrackerMethod(_show, _ITEM, has_items=True, slow=True),
+    "tracker.diff": TrackerMethod(_diff, f"{_ITEM} revision since", has_items=True, slow=True),
+    "tracker.threads": TrackerMethod(_threads, f"{_ITEM} revision state", has_items=True, slow=True),
+    "tracker.waiting": TrackerMethod(_waiting, "", has_items=True, slow=True),
     "tracker.open": TrackerMethod(_open, "name kind title body labels assignees"),
-    "tracker.open_patch": TrackerMethod(_open_patch, "name kind source target title body draft"),
+    "tracker.open_patch": TrackerMethod(_open_patch, "name kind source target title body draft", slow=True),
     "tracker.edit": TrackerMethod(_edit, f"{_ITEM} title body state target draft expected"),
     "tracker.comment": TrackerMethod(_comment, f"{_ITEM} text replace"),
     "tracker.label": TrackerMethod(partial(_triage, Tracker.label), f"{_ITEM} add remove"),
     "tracker.assign": TrackerMethod(_assign, f"{_ITEM} add remove"),
-    "tracker.review": TrackerMethod(_review, f"{_ITEM} verdict head text target"),
+    "tracker.review": TrackerMethod(_review, f"{_ITEM} verdict head text target", slow=True),
     "tracker.request_review": TrackerMethod(partial(_triage, Tracker.request_review), f"{_ITEM} add remove"),
-    "tracker.dismiss": TrackerMethod(_dismiss, f"{_ITEM} reviewer"),
-    "tracker.merge": TrackerMethod(_merge, f"{_ITEM} how head message target delete_branch"),
-    "tracker.rollback": TrackerMethod(_rollback, "name kind ref old new"),
-    "tracker.open_thread": TrackerMethod(_open_thread, f"{_ITEM} position revision text"),
+    "tracker.dismiss": TrackerMethod(_dismiss, f"{_ITEM} reviewer", slow=True),
+    "tracker.merge": TrackerMethod(_merge, f"{_ITEM} how head message target delete_branch", slow=True),
+    "tracker.rollback": TrackerMethod(_rollback, "name kind ref old new", slow=True),
+    "tracker.open_thread": TrackerMethod(_open_thread, f"{_ITEM} position revision text", slow=True),
     "tracker.reply": TrackerMethod(_reply, f"{_ITEM} thread text"),
     "tracker.thread_state": TrackerMethod(_thread_state, f"{_ITEM} thread state text"),
 }
-_PRIVILEGED: Final = {"tracker.checks": _checks, "tracker.policy": _policy, "tracker.reflog": _reflog}
 
 
 def tracker_commands(service: ForgeService) -> Mapping[str, Command]:
@@ -456,7 +458,13 @@ def tracker_commands(service: ForgeService) -> Mapping[str, Command]:
         who = service.people.who(call.uid, call.gid)
         return await method(Requester.local(service, call, who, is_for_users=True), call.params, call.item)
 
-    return {name: Command(partial(privileged, method)) for name, method in _PRIVILEGED.items()} | {
-        name: Command(partial(privileged, method.run), for_users=partial(for_users, method))
+    for_everybody = {
+        name: Command(partial(privileged, method.run), for_users=partial(for_users, method), slow=method.slow)
         for name, method in METHODS.items()
+    }
+    return {
+        "tracker.checks": Command(partial(privileged, _checks)),
+        "tracker.policy": Command(partial(privileged, _policy), audited=when_given("text")),
+        "tracker.reflog": Command(partial(privileged, _reflog), slow=True),
+        **for_everybody,
     }

@@ -76,21 +76,29 @@ class HookControl:
         clock = self._service.resources.clock
         return {
             "hook.put": Command(
-                lambda call: registry.declare(_name(call), _param(call, "text", str), clock.time_ns())
+                lambda call: registry.declare(_name(call), _param(call, "text", str), clock.time_ns()),
+                audited=True,
             ),
-            "hook.remove": Command(lambda call: registry.remove(_name(call))),
-            "hook.pause": Command(lambda call: registry.pause(_name(call), _param(call, "paused", bool))),
-            "hook.replay": Command(lambda call: registry.replay(_name(call), _param(call, "revision", int))),
-            "hook.redrive": Command(lambda call: registry.redrive(_name(call))),
-            "hook.discard": Command(lambda call: registry.discard(_name(call))),
+            "hook.remove": Command(lambda call: registry.remove(_name(call)), slow=True, audited=True),
+            "hook.pause": Command(
+                lambda call: registry.pause(_name(call), _param(call, "paused", bool)), audited=True
+            ),
+            "hook.replay": Command(
+                lambda call: registry.replay(_name(call), _param(call, "revision", int)),
+                slow=True,
+                drained=True,
+                audited=True,
+            ),
+            "hook.redrive": Command(lambda call: registry.redrive(_name(call)), slow=True, audited=True),
+            "hook.discard": Command(lambda call: registry.discard(_name(call)), slow=True, audited=True),
             "hook.get": Command(self._get),
             "hook.list": Command(self._list),
             "hook.history": Command(lambda call: self._entries(call, rows.HISTORY)),
-            "hook.dead": Command(lambda call: self._entries(call, rows.DEAD)),
-            "hook.dry_run": Command(self._dry_run),
-            "hook.ticket.create": Command(self._create_ticket),
+            "hook.dead": Command(lambda call: self._entries(call, rows.DEAD), slow=True),
+            "hook.dry_run": Command(self._dry_run, slow=True),
+            "hook.ticket.create": Command(self._create_ticket, drained=True, audited=True),
             "hook.ticket.list": Command(self._list_tickets),
-            "hook.ticket.revoke": Command(self._revoke_ticket),
+            "hook.ticket.revoke": Command(self._revoke_ticket, audited=True),
         }
 
     async def _get(self, call: Call) -> str:

@@ -32,6 +32,7 @@ from aspenfs.console.output import (
     utc,
 )
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.host import user_files
@@ -83,6 +84,7 @@ COMMANDS = {
 }
 
 
+@declare(Property.FOR_USERS)
 @click.group(
     cls=LazyGroup,
     table=COMMANDS,

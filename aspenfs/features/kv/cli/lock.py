@@ -12,6 +12,7 @@ from aspenfs.client.locks import ELECTIONS, LOCKS, TTL_MS_MIN, LockClaim, holder
 from aspenfs.console.amounts import TIME
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.errors import InvalidArgument
 from aspenfs.features.kv.cli.lease import TTL
@@ -75,6 +76,7 @@ _timeout_option = click.option(
 )
 
 
+@declare(Property.FOR_USERS)
 @click.command(
     epilog=f"""\b
 Examples:
@@ -107,6 +109,7 @@ def lock(
     _hold(LockRunner(claim, f"the lock {escape_bytes(name)}"), command, timeout_s, as_json)
 
 
+@declare(Property.FOR_USERS)
 @click.group(
     epilog="""\b
 Try:

@@ -16,7 +16,12 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
+from aspenfs.control.command import (
+    Call,
+    Command,
+    Cursor,
+    ItemSubscription,
+)
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.tree.attributes import stamp
 from aspenfs.limits import (
@@ -53,20 +58,26 @@ KeyRecord = tuple[bytes, Record | None]
 WireRecord = list[Any]
 
 
+def _spans_several_keys(params: Mapping[str, object]) -> bool:
+    start = params.get("start")
+    is_one_key = isinstance(start, bytes) and params.get("end") == start + b"\0"
+    return not is_one_key
+
+
 def kv_commands(store: Store, clock: Clock, mode: int | None = None) -> dict[str, Command]:
     """Returns the methods. With `mode`, each key that they write gets these permission bits."""
     keys = KeyMethods(store, clock, mode)
     leases = _Leases(store)
     return {
-        "kv.range": Command(keys.range),
+        "kv.range": Command(keys.range, slow=_spans_several_keys),
         "kv.txn": Command(keys.txn, ordered=True, fast_path=keys.start_txn),
         "kv.delete_range": Command(keys.delete_range, ordered=True),
-        "kv.compact": Command(keys.compact),
+        "kv.compact": Command(keys.compact, slow=True, audited=True),
         "kv.watch": Command(keys.watch, lasting=True),
         "lease.grant": Command(leases.grant, ordered=True, small=True),
         "lease.keepalive": Command(leases.keepalive, ordered=True, small=True),
-        "lease.revoke": Command(leases.revoke, ordered=True, small=True),
-        "lease.list": Command(leases.list),
+        "lease.revoke": Command(leases.revoke, ordered=True, small=True, slow=True),
+        "lease.list": Command(leases.list, slow=True),
     }
 
 

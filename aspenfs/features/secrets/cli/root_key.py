@@ -15,6 +15,7 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.features.secrets.cli.access import read_recipient, write_key_file
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.cli.secrets import read_shares
@@ -24,6 +25,7 @@ from aspenfs.host import user_files
 _FILE_BYTES_MAX: Final = 64 * 1024  # 255 shares take a quarter of it
 
 
+@declare(Property.THIS_HOST)
 @click.command("replace-root")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--shares", type=int, help="How many new shares there are.  [default: 5]")

@@ -29,7 +29,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.control.command import Call, Command
+from aspenfs.control.command import Call, Command, PerCall, when_given
 from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule, space
@@ -68,7 +68,12 @@ class SnapshotControl:
         self._is_restoring = False
 
     def commands(self) -> dict[str, Command]:
-        def command(method: Callable[[Call], Awaitable[Any]], *known: str) -> Command:
+        def command(
+            method: Callable[[Call], Awaitable[Any]],
+            *known: str,
+            slow: bool = False,
+            audited: PerCall = False,
+        ) -> Command:
             async def handle(call: Call) -> Any:
                 if unknown := call.params.keys() - known:
                     raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
@@ -76,16 +81,18 @@ class SnapshotControl:
                 await self._tree.mount.wait_invalidated(self._tree.root)
                 return result
 
-            return Command(handle)
+            return Command(handle, slow=slow, audited=audited)
 
         return {
-            "snapshot.create": command(self._create, "name"),
-            "snapshot.list": command(self._list, "space"),
-            "snapshot.delete": command(self._delete, "names", "all"),
-            "snapshot.diff": command(self._diff, "name", "later", "path"),
-            "snapshot.restore": command(self._restore, "name", "path", "to", *_RESTORE_FLAGS),
-            "snapshot.schedule": command(self._schedule, "schedule"),
-            "pruning.resume": command(self._resume_pruning),
+            "snapshot.create": command(self._create, "name", audited=True),
+            "snapshot.list": command(self._list, "space", slow=True),
+            "snapshot.delete": command(self._delete, "names", "all", slow=True, audited=True),
+            "snapshot.diff": command(self._diff, "name", "later", "path", slow=True),
+            "snapshot.restore": command(
+                self._restore, "name", "path", "to", *_RESTORE_FLAGS, slow=True, audited=True
+            ),
+            "snapshot.schedule": command(self._schedule, "schedule", audited=when_given("schedule")),
+            "pruning.resume": command(self._resume_pruning, audited=True),
         }
 
     def _find(self, call: Call, name: str = "name") -> Snapshot:

@@ -17,6 +17,7 @@ from aspenfs.console import output
 from aspenfs.console.amounts import TIME, exact_size, exact_time
 from aspenfs.console.options import json_option
 from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.removals import print_removals
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from aspenfs.console.options import GlobalOptions
 
 
+@declare(Property.FOR_USERS)
 @click.group(
     epilog="""\b
 Try:

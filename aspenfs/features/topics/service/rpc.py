@@ -58,7 +58,7 @@ import heapq
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import trio
 
@@ -69,13 +69,10 @@ from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.catalog import page
 from aspenfs.features.topics.core.model import TopicMessage, check_number
 
-_PLAIN: Final = (
-    "create", "configure", "delete", "create_group", "configure_group", "delete_group", "upload", "join",
-    "heartbeat", "leave", "ack", "nack", "extend", "redrive", "seek",
-)  # fmt: skip
 
-
-def _command(method: Callable[..., Awaitable[Any]], *, lasting: bool = False) -> Command:
+def _command(
+    method: Callable[..., Awaitable[Any]], *, lasting: bool = False, slow: bool = False, audited: bool = False
+) -> Command:
     """Wraps `method` as a control command. It gets the request's parameters, and the `Call` if it has a
     parameter `call`.
     """
@@ -98,7 +95,7 @@ def _command(method: Callable[..., Awaitable[Any]], *, lasting: bool = False) ->
             raise errors.InvalidArgument("the names of topics and groups are text")
         return await (method(call, **params) if takes_call else method(**params))
 
-    return Command(handle, lasting=lasting)
+    return Command(handle, lasting=lasting, slow=slow, audited=audited)
 
 
 class _Methods:
@@ -217,10 +214,24 @@ def _wire(message: model.StoredMessage) -> dict[str, Any]:
 def topic_commands(topics: Topics) -> Mapping[str, Command]:
     methods = _Methods(topics)
     return {
-        **{f"topic.{name}": _command(getattr(topics, name)) for name in _PLAIN},
-        "topic.list": _command(methods.all),
+        "topic.create": _command(topics.create, audited=True),
+        "topic.configure": _command(topics.configure, audited=True),
+        "topic.delete": _command(topics.delete, slow=True, audited=True),
+        "topic.create_group": _command(topics.create_group, audited=True),
+        "topic.configure_group": _command(topics.configure_group, audited=True),
+        "topic.delete_group": _command(topics.delete_group, slow=True, audited=True),
+        "topic.upload": _command(topics.upload, slow=True),
+        "topic.join": _command(topics.join),
+        "topic.heartbeat": _command(topics.heartbeat),
+        "topic.leave": _command(topics.leave),
+        "topic.ack": _command(topics.ack),
+        "topic.nack": _command(topics.nack),
+        "topic.extend": _command(topics.extend),
+        "topic.redrive": _command(topics.redrive, slow=True, audited=True),
+        "topic.seek": _command(topics.seek, slow=True, audited=True),
+        "topic.list": _command(methods.all, slow=True),
         "topic.show": _command(methods.show),
-        "topic.groups": _command(methods.groups),
+        "topic.groups": _command(methods.groups, slow=True),
         "topic.publish": _command(methods.publish)._replace(
             ordered=True, fast_path=methods.start_publish, fast_path_keeps_order=True
         ),

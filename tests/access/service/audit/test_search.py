@@ -5,6 +5,7 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.access.core.audit.acts import ACTIVITY, ADMIN, REPEAT_NS, administering
@@ -12,8 +13,10 @@ from aspenfs.access.core.audit.details import details_of, rights_in
 from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.service import rpc
 from aspenfs.access.service.audit.pages import AuditQuery, read_page
 from aspenfs.access.service.audit.trail import files
+from aspenfs.control.command import Command, when_given
 from aspenfs.features.forge.core.audit import record_read, recorded_push
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from tests.access.service.audit.place import Place
@@ -79,18 +82,23 @@ async def test_a_refused_user_writes_only_short_records_and_none_among_those_of_
 
 
 @pytest.mark.parametrize(
-    ("method", "params", "is_recorded"),
+    ("property_", "params", "is_recorded"),
     [
-        ("member.change", {}, True),
-        ("member.list", {}, False),
-        ("topic.publish", {}, False),
-        ("trash.keep", {"retention_ms": 0}, True),
-        ("trash.keep", {"retention_ms": None}, False),
+        (True, {}, True),
+        (False, {}, False),
+        (when_given("retention_ms"), {"retention_ms": 0}, True),
+        (when_given("retention_ms"), {"retention_ms": None}, False),
     ],
 )
-def test_only_calls_that_administer_are_recorded(method, params, is_recorded):
-    with administering(subject := Mock(), method, params):
+def test_only_calls_that_administer_are_recorded(property_, params, is_recorded, monkeypatch):
+    subject = Mock()
+    monkeypatch.setattr(rpc, "by_process", lambda *_: subject)
+
+    async def keep(call):
         assert [call.args[0].act.error for call in subject.record.call_args_list] == ["begun"] * is_recorded
+
+    commands = rpc.audited(Mock(), {"trash.keep": Command(keep, audited=property_)})
+    trio.run(commands["trash.keep"].handler, Mock(params=params))
     assert [call.args[0].act.trail for call in subject.record.call_args_list] == [ADMIN] * 2 * is_recorded
 
 

@@ -20,6 +20,7 @@ from aspenfs import errors
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.features.secrets.cli.vault_import.access import AccessImport
 from aspenfs.features.secrets.cli.vault_import.copies import Copies
 from aspenfs.features.secrets.cli.vault_import.importer import (
@@ -443,6 +444,7 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
     return {pair[0]: pair[1] for pair in pairs}
 
 
+@declare(Property.THIS_HOST)
 @click.command("import")
 @click.argument("address")
 @click.argument("mounts", nargs=-1, metavar="[MOUNT]...")
