@@ -134,8 +134,19 @@ Try:
   aspen kv get app/db/host
   aspen help kv
 
+\b
+Everyday tasks:
+  invite a person   aspen account invite ann
+  use a laptop      aspen login HOST:8200 --user ann --git
+  share secrets     aspen secrets allow ann secret/app/
+  deploy a branch   aspen run --watch /mnt/aspen/forge/app/branches/main -- CMD
+  undo a change     aspen changes --undo
+  restore a file    aspen trash restore files/report.txt
+  offboard          aspen identity disable ann, then revoke, then exposed
+
 `ls` and `list` are the same command, and so are `rm`, `remove` and `delete`. Only `aspen secrets list` and
-`aspen secrets delete` differ: they take the paths of Vault's API. Commands that report take --json.
+`aspen secrets delete` differ: they take the paths of Vault's API. Each command takes --yes, and also
+--json unless it prints a file or runs another program.
 
 \b
 Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and completion:
@@ -182,8 +193,8 @@ def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
     """aspenfs replicates files, keys, secrets, git repositories and message topics across your hosts, and
     mounts them as one directory tree.
 
-    This command sets up a cluster, and works with it through the daemon of this host. Everything that it
-    writes is on disk when it returns.
+    This command sets up a cluster, and works with it through the daemon of this host, or from a laptop after
+    `aspen login`. Everything that it writes is on disk when it returns.
     """
     properties = declared_by(aspen.get_command(ctx, ctx.invoked_subcommand or ""))
     if not state_dir and os.geteuid() == 0 and Property.MAKES_NODE in properties:

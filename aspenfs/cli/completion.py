@@ -3,7 +3,10 @@
 import click
 from click.shell_completion import get_completion_class
 
+from aspenfs.console.properties import Property, declare
 
+
+@declare(Property.OWN_OUTPUT)
 @click.command(
     epilog="""\b
 The Debian package and `aspen install-system` install all three. By hand:

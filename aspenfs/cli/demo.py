@@ -25,6 +25,7 @@ import click
 from aspenfs.cli import umount
 from aspenfs.cli.status_diagnosis import is_locked
 from aspenfs.console.output import Failure, failures
+from aspenfs.console.properties import Property, declare
 from aspenfs.daemon.mount_options import NO_MOUNT_ADVICE, join_options
 from aspenfs.fuse import mounts
 from aspenfs.host import descendants, installed
@@ -37,6 +38,7 @@ _DROPPED: Final = "ASPEN_", "VAULT_", "BAO_", "GIT_", "XDG_", "NOTIFY_SOCKET", "
 _PROGRAM: Final = 'from pathlib import Path\n\nport = {}\nprint("listening on", port)\n'
 
 
+@declare(Property.OWN_OUTPUT)
 @click.command()
 def demo() -> None:
     """Start three members on this host, with sample keys, secrets, a repository and a queue, and print what

@@ -22,6 +22,7 @@ from aspenfs.cli import updatedb
 from aspenfs.cli.completion import completion_script
 from aspenfs.cli.manual_page import manual_page
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
+from aspenfs.console.properties import Property, declare
 from aspenfs.host import installed, systemd
 
 SYSTEM_FILES: Final = Path(aspenfs.__file__).with_name("system")
@@ -88,6 +89,7 @@ def copies() -> list[InstalledFile]:
     ]
 
 
+@declare(Property.OWN_OUTPUT)
 @click.command(
     "install-system",
     epilog=f"""\b

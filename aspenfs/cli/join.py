@@ -84,7 +84,7 @@ With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory
 )
 @click.argument("ticket")
 @mountpoint_argument
-@click.option("--learner", is_flag=True, help="Do not vote: get everything, and count for nothing.")
+@click.option("--learner", is_flag=True, help="Keep a full copy of the data, but do not vote.")
 @click.option("--no-unit", is_flag=True, help="With a ticket of --setup: do not mount under systemd.")
 @node_options
 @if_missing()

@@ -64,10 +64,10 @@ Examples:
 
 \b
 The new cluster has an id, keys and a CA of its own, and this host as its only member: nodes of the old one
-cannot meet it by mistake. Revisions continue from the backup's. Every byte is verified on the way; after an
+cannot join it by mistake. Revisions continue from the backup's. Every byte is verified on the way; after an
 error the directory is as empty as it was.
 With --json: {{"state_directory", "cluster", "cluster_id", "node", "revision", "backup"}}; "backup" as
-aspen backup --json has it.
+`aspen backup --json` has it.
 
 \b
 --path makes no cluster, and needs no daemon. It copies a file or directory of files/, a key or directory of

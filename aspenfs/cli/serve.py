@@ -29,6 +29,7 @@ from aspenfs.cli.join import await_warnings, request_admission
 from aspenfs.cluster.peers import tickets
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
+from aspenfs.console.properties import Property, declare
 from aspenfs.daemon.mount_options import is_client, join_options
 from aspenfs.host import descendants, identity, user_files
 from aspenfs.host.mountpoint import first_names, set_immutable
@@ -37,6 +38,7 @@ _STOPPING: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _PASSED_ON: Final = _STOPPING | {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
 
 
+@declare(Property.OWN_OUTPUT)
 @click.command(
     epilog="""\b
 Examples:

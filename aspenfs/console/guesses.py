@@ -9,6 +9,8 @@ from typing import Final
 
 import click
 
+from aspenfs.console.properties import Property, declare
+
 # Where a group has two of a kind, the missing one means the first: `aspen secrets rm` can be undone.
 SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
 # Maps a group and a command that it lacks to the commands that do that job under another name.
@@ -58,6 +60,7 @@ def no_such_command(ctx: click.Context, name: str, names: Collection[str]) -> cl
     return click.UsageError(f"{error.message} Did you mean:{''.join(paths)}", ctx) if paths else error
 
 
+@declare(Property.OWN_OUTPUT)
 @click.command("help")
 @click.argument("words", nargs=-1, metavar="[COMMAND]...")
 @click.pass_context

@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import time
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -10,31 +9,18 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from aspenfs.console.moments import Edge, Moment
 from aspenfs.console.output import Failure, escape_bytes, flush, local_time, print_bytes, print_json, utc
-from aspenfs.host.times import parse_time_ns
 from aspenfs.text import json_bytes
 
 _DRY_VERBS = {"restored": "would restore", "deleted": "would delete"}
-
-
-def _time_ns(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
-    if text is None:
-        return None
-    now_ns = time.time_ns()
-    fraction = re.search(r"(?:(?<=:\d\d)|(?<=\d{9}))[.,](\d{1,9})", text, re.ASCII)
-    end_ns = parse_time_ns((text.replace(fraction[0], "") if fraction else text).removeprefix("@"), now_ns)
-    if end_ns is None or end_ns < 0:
-        raise click.BadParameter(f"{text!r} is not a time like 14:30, '10 minutes ago' or 2030-01-31T12:00")
-    if (start_ns := end_ns + 1 - 10**9) > now_ns:
-        raise click.BadParameter(f"{local_time(end_ns, zone=True)} is in the future")
-    return start_ns + int(fraction[1].ljust(9, "0")) if fraction else end_ns
 
 
 to_option = click.option(
     "--to",
     "to_ns",
     metavar="TIME",
-    callback=_time_ns,
+    type=Moment(Edge.THROUGH, allows_future=False),
     help="Go back to a time: 14:30, 10m, 'yesterday 9:00'.",
 )
 dry_run_option = click.option("--dry-run", "-n", is_flag=True, help="Show the effect, and change nothing.")

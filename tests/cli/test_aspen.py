@@ -12,21 +12,11 @@ from aspenfs.console.guesses import commands_below
 from aspenfs.host import installed
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 
-# These only confirm a change, or their output is a file or a protocol of another program.
+# Their output is a file, or that of another program.
 WITHOUT_JSON = {
-    "aspen": "completion demo git-credential help install-system logout run serve stop",
-    "aspen account": "set update-policy",
-    "aspen account key": "remove",
-    "aspen account token": "revoke",
-    "aspen chunks": "abandon login logout release relocate",
-    "aspen forge channel": "delete",
-    "aspen forge": "delete rename sshd",
-    "aspen hook": "pause put remove replay resume",
-    "aspen hook ticket": "revoke",
-    "aspen identity": "disable enable inherit link unlink",
-    "aspen secrets": "delete destroy edit guard rm seal undelete",
-    "aspen secrets opener": "add rm",
-    "aspen secrets policy": "put rm",
+    "aspen": "completion demo git-credential help install-system run serve",
+    "aspen forge": "sshd",
+    "aspen secrets": "edit",
     "aspen secrets sops": "decrypt edit encrypt exec-env rotate",
 }
 

@@ -33,7 +33,9 @@ Lines:  ID TYPE SUBJECT FIELD=VALUE...      ID is REVISION.ORDINAL
 @click.command(epilog=_EXAMPLES)
 @click.argument("prefix", default="")
 @click.option("--type", "types", metavar="PATTERN", multiple=True, help="Only these types, as in 'files.*'.")
-@click.option("--from-revision", metavar="REV", type=click.IntRange(0, 2**63 - 1), help="Begin with it.")
+@click.option(
+    "--from-revision", metavar="REV", type=click.IntRange(0, 2**63 - 1), help="Begin with this revision."
+)
 @click.option("--after", metavar="ID", help="Begin after the event with this id.")
 @click.option("--count", metavar="N", type=click.IntRange(min=1), help="Exit after this many events.")
 @require_leader_option

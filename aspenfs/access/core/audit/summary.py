@@ -19,17 +19,19 @@ class RecordSummary(NamedTuple):
     details: str
 
 
-def summary(record: Mapping[str, Any], known_as: Mapping[str, str], account: str = "") -> RecordSummary:
+def summary(
+    record: Mapping[str, Any], known_as: Mapping[str, str], account: str = "", login: str = ""
+) -> RecordSummary:
     """Returns the texts for a record that a search has found. They are not escaped.
 
-    `account` is the name of the record's uid, if that is known.
+    `account` and `login` are the names of the record's uid and login uid, if those are known.
     """
     names = (record.get(field) for field in ("entity", "holder", "client", "token"))
     unnamed = "anonymous" if record["uid"] is None else f"uid {record['uid']}"
     who = next(filter(None, names), account or unnamed)
     who = known_as.get(record.get("entity", ""), who)
     if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
-        who += f" (login uid {record['login_uid']})"
+        who += f" (login {login})" if login else f" (login uid {record['login_uid']})"
     details = details_text(record["details"]) if "details" in record else record.get("reason", "")
     if "count" in record:
         details = f"{record['count']:,} times since {record['first_time'][:19]}Z {details}".rstrip()

@@ -219,7 +219,8 @@ class _Page:
                 if record["record"] >= before or not self._query.selects(record, self._uid):
                     continue
                 record["encrypted_path"] = encrypted().get(record["path"], "")
-                if self._only_changes and record["uid"] is not None:
+                is_for_table = self._only_changes or self._joins  # others get the records as they are stored
+                if is_for_table and record["uid"] is not None:
                     record["account"] = self._user_name(record["uid"])
                     record["login"] = self._user_name(record.get("login_uid", record["uid"]))
                 if self._joins and (newer := self._found.join(record)):

@@ -11,6 +11,7 @@ import click
 
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import EXIT_CODES_HELP, Failure
+from aspenfs.console.properties import Property, declare
 from aspenfs.features.forge.cli.forge import ask
 from aspenfs.host import installed
 
@@ -36,6 +37,7 @@ Match User {account}
 Match all"""
 
 
+@declare(Property.OWN_OUTPUT)
 @click.command(
     epilog=f"""\b
 Example, on each host:

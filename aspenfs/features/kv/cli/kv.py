@@ -276,7 +276,7 @@ def get(
 Examples:
   aspen kv put app/db/host db1.example.net
   aspen kv put app/offset -- -5
-  printf %s "$secret" | aspen kv put app/token -
+  hostname | aspen kv put app/primary -
   aspen kv put app/logo.png --file logo.png
   aspen kv put service/web/a 10.0.0.1:80 --lease "$(aspen kv lease grant 30s)"
 """
@@ -299,7 +299,8 @@ def put(
 ) -> None:
     """Set KEY to VALUE; - reads the value from stdin.
 
-    A key that hung on a lease is taken off it, unless --lease says otherwise.
+    Without --lease, a key that had a lease becomes permanent. Keys are not encrypted, and a new one is
+    readable by all users. Store passwords with `aspen secrets put`.
     """
     name = key_bytes(key, key_base64)
     with failures(), settings.client() as client:
@@ -314,7 +315,7 @@ def put(
 Examples:
   aspen kv delete app/db/host app/db/port
   aspen kv delete --prefix app/old/
-  aspen kv delete --force app/maybe            no error where it is not there
+  aspen kv delete --force app/maybe            no error if it does not exist
 
 \b
 Up to {TXN_OPS_MAX} keys go in one transaction: all or none. By prefix it is at most
@@ -323,8 +324,8 @@ Up to {TXN_OPS_MAX} keys go in one transaction: all or none. By prefix it is at 
 )
 @click.argument("keys", nargs=-1, required=True, type=KeyParam(), metavar="KEY...")
 @click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
-@click.option("--force", "-f", is_flag=True, help="A key that is not there is no error.")
-@click.option("--yes", is_flag=True, help="With --prefix '': yes, delete every key there is.")
+@click.option("--force", "-f", is_flag=True, help="Succeed even if a key does not exist.")
+@click.option("--yes", is_flag=True, help="With --prefix '': confirm the deletion of all keys.")
 @json_option
 @base64_option
 @click.pass_obj
@@ -337,7 +338,7 @@ def delete(
     as_json: bool,
     key_base64: bool,
 ) -> None:
-    """Delete KEYs. Exit code 1 where one of them was not there."""
+    """Delete KEYs. The exit code is 1 if one of them does not exist."""
     names = list(dict.fromkeys(key_bytes(key, key_base64) for key in keys))
     if prefix and b"" in names and not yes:
         raise click.UsageError("An empty prefix is every key there is. Add --yes if that is what you want.")
@@ -401,7 +402,7 @@ Examples:
 )
 @click.argument("key", type=KeyParam())
 @click.argument("values", nargs=-1, required=True, metavar="[OLD] NEW")
-@click.option("--absent", is_flag=True, help="Instead of OLD: only if KEY is not there.")
+@click.option("--absent", is_flag=True, help="Instead of OLD: only if KEY does not exist.")
 @click.option(
     "--revision",
     type=NATURAL,
@@ -493,9 +494,9 @@ def ls(
     as_json: bool,
     key_base64: bool,
 ) -> None:
-    """List the keys that begin with PREFIX, in byte order; all of them, however many.
+    """List the keys that begin with PREFIX, in byte order.
 
-    What is listed is the state of one moment, also if it takes long.
+    The list shows one revision, even if keys change meanwhile.
     """
     if long_ and (as_json or null):
         raise click.UsageError("--long is for people: it goes with neither --json nor --null.")
@@ -533,10 +534,10 @@ Examples:
 @json_option
 @click.pass_obj
 def compact(settings: GlobalOptions, revision: int | None, as_json: bool) -> None:
-    """Forget the history of keys before REVISION, by default all of it, on every node.
+    """Erase the history of all keys before REVISION, by default all of it, on every node.
 
-    Current values stay. Reads and watches from an older revision fail afterwards. The cluster also does
-    this by itself, when history has grown long or large, or when a disk is short of space. But then it
+    Current values stay. Rollbacks, reads and watches of older revisions fail afterwards. The cluster also
+    does this by itself, when history has grown long or large, or when a disk is short of space. But then it
     spares the values that `aspen kv history` lists, and this command does not.
     """
     with failures(), settings.client() as client:

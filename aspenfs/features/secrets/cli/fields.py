@@ -19,6 +19,7 @@ from aspenfs.access.cli.requests import ask
 from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, failures, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.features.secrets.cli import editor
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.field_files import (
@@ -171,6 +172,7 @@ def patch(
         click.echo(f"version {written.number}")
 
 
+@declare(Property.OWN_OUTPUT)
 @click.command("edit")
 @click.argument("path", type=SecretPath())
 @click.pass_obj

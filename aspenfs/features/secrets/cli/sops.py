@@ -19,6 +19,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, flush, print_bytes
+from aspenfs.console.properties import Property, declare
 from aspenfs.crypto.sops import creation_rules, file, flat_metadata, formats
 from aspenfs.crypto.sops.metadata import MasterKey, SopsMetadata
 from aspenfs.crypto.sops.selection import RULES, EncryptionRule
@@ -168,6 +169,7 @@ _for_whom = _options(
 # --- commands ---
 
 
+@declare(Property.OWN_OUTPUT)
 @sops.command("encrypt")
 @click.argument("name", metavar="[FILE]", default="-")
 @_for_whom
@@ -236,6 +238,7 @@ def _rules_above(name: Path) -> Path | None:
     return None
 
 
+@declare(Property.OWN_OUTPUT)
 @sops.command("decrypt")
 @click.argument("name", metavar="[FILE]", default="-")
 @click.option("--extract", metavar="PATH", help="""One value or branch: '["db"]["hosts"][0]'.""")
@@ -296,6 +299,7 @@ def _parts(path: str) -> Sequence[str | int]:
     return parts
 
 
+@declare(Property.OWN_OUTPUT)
 @sops.command("rotate")
 @click.argument("name", metavar="FILE")
 @click.option("--add-age", metavar="RECIPIENTS", help="Add these recipients.")
@@ -333,6 +337,7 @@ def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMe
     return creation_rules.metadata([[*groups[0], *more], *groups[1:]], metadata.selection, metadata.threshold)
 
 
+@declare(Property.OWN_OUTPUT)
 @sops.command("exec-env", context_settings={"allow_interspersed_args": False})
 @click.argument("name", metavar="FILE")
 @click.argument("command", metavar="COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -365,6 +370,7 @@ def _variables(data: Mapping[str, Any]) -> dict[str, str]:
     return variables
 
 
+@declare(Property.OWN_OUTPUT)
 @sops.command("edit")
 @click.argument("name", metavar="FILE")
 @_keys

@@ -7,6 +7,7 @@ import click
 
 from aspenfs.console.amounts import RETENTION, SIZE, TIME
 from aspenfs.console.options import json_option
+from aspenfs.console.table import is_for_person
 from aspenfs.features.topics.core.model import NUMBER_MAX
 from aspenfs.host.accounts import getgrgid, getgrnam, getpwnam, getpwuid
 
@@ -62,7 +63,8 @@ def user_name(stored: str) -> str:
 
 
 def shown_users(users: list[str]) -> str:
-    return ", ".join(users) or "only root and the daemon's user"
+    names = map(user_name, users) if is_for_person() else users
+    return ", ".join(names) or "only root and the daemon's user"
 
 
 def given(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -178,14 +178,18 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
 @click.option("--key", default="", help="Messages with the same key keep their order.")
 @click.option("--key-separator", "separator", default="", help="Each record is a key, this, and the payload.")
 @click.option(
-    "--header", "pairs", multiple=True, metavar="NAME=VALUE", help="Of each message; several times."
+    "--header",
+    "pairs",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="A header for each message; may be repeated.",
 )
 @click.option("--producer", metavar="NAME", help="Skip the messages that this producer has published before.")
 @click.option(
     "--sequence",
     type=options.NumberType(1 << 63),
     metavar="N",
-    help="The producer's number of the first. Default: 0.",
+    help="The sequence number of the first message. Default: 0.",
 )
 @json_option
 @click.pass_obj

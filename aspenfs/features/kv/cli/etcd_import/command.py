@@ -247,7 +247,7 @@ Examples:
     metavar="FILE",
     help="Read the password; - is standard input. Default: $ETCDCTL_PASSWORD, or it is asked for.",
 )
-@click.option("--ca", type=_FILE, help="Certificates (PEM) that vouch for ADDRESS. Default: this host's.")
+@click.option("--ca", type=_FILE, help="The CA certificates (PEM) for ADDRESS. Default: this host's.")
 @click.option("--cert", type=_FILE, help="A client certificate (PEM).")
 @click.option("--key", type=_FILE, help="Its private key, unless --cert has it too.")
 @click.option("--dry-run", is_flag=True, help="Write nothing; say what would be done.")

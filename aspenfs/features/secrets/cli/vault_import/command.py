@@ -451,13 +451,13 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
 @click.option(
     "--token-file",
     metavar="FILE",
-    help="With the token; - for standard input. Default: $VAULT_TOKEN, ~/.vault-token, or it is asked for.",
+    help="Read the token; - is standard input. Default: $VAULT_TOKEN, ~/.vault-token, or it is asked for.",
 )
 @click.option(
     "--ca",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False),
-    help="Certificates (PEM) that vouch for ADDRESS. Default: those of this host.",
+    help="The CA certificates (PEM) for ADDRESS. Default: those of this host.",
 )
 @click.option(
     "--rename",
@@ -470,7 +470,9 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
 @click.option("--overwrite", is_flag=True, help="Replace what differs here; KV version 2 keeps old values.")
 @click.option("--prune", is_flag=True, help="Remove unchanged copies of what the source has deleted since.")
 @click.option(
-    "--destroy-keys", is_flag=True, help="Let those two destroy transit keys that the source lacks."
+    "--destroy-keys",
+    is_flag=True,
+    help="Let --overwrite and --prune destroy transit keys that the source lacks.",
 )
 @click.option("--dry-run", is_flag=True, help="Write nothing; say what would be done.")
 @json_option
@@ -488,7 +490,7 @@ def import_(
     prune: bool = False,
     destroy_keys: bool = False,
 ) -> None:
-    """Take over what the Vault or OpenBao at ADDRESS has.
+    """Import secrets, policies and logins from the Vault or OpenBao at ADDRESS.
 
     Secrets come with all their versions, their times and settings, transit keys that may be exported with all
     versions, and policies as they are written. So do auth methods, roles, entities and groups, but no
