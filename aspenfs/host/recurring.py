@@ -170,6 +170,7 @@ def series() -> Mapping[str, int]:
 
 
 AUDIT_CONDENSING = RecurringTask("audit_condensing", "condenses the files that leave the audit trail")
+AUDIT_COPIES = RecurringTask("audit_copies", "copies the audit trails of the other members")
 AUDIT_HEADS = RecurringTask("audit_heads", "tells the cluster how far the audit trail is")
 BACKUPS = RecurringTask("backups", "takes this host's scheduled backups")
 BACKUP_REPORTS = RecurringTask(

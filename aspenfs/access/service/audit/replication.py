@@ -26,7 +26,7 @@ from aspenfs.access.service.audit.condenser import condense_in_child
 from aspenfs.access.service.audit.member_requests import MemberRequests
 from aspenfs.access.service.audit.replica_files import PIECE_BYTES, Cursor, Piece, replica_of
 from aspenfs.access.service.audit.trail import AuditTrail, directory_of
-from aspenfs.host import periodic
+from aspenfs.host import recurring
 from aspenfs.seams import PeerRequests
 
 log = logging.getLogger(__name__)
@@ -115,7 +115,8 @@ class TrailReplication:
             with suppress(errors.Corrupt, errors.Diverged):  # the status reports these
                 await self.copy_all()
 
-        await periodic.repeat(PERIOD_S, attempt)
+        # The first round may take hours on a slow link. A failed pull is a note, and does not raise.
+        await recurring.AUDIT_COPIES.repeat_unbounded(PERIOD_S, attempt)
 
     async def copy_all(self) -> None:
         """Runs one round: it frees space, pulls what is new, and finds the members that nobody copies."""
