@@ -94,6 +94,12 @@ def find_node(environ: Mapping[str, str], uid: int, override: str | None = None)
     return state_directory(environ, uid, override)
 
 
+def host_has_node(own: StateDirectory) -> bool:
+    """Whether this user or root has a node here, even one that is stopped or closed to this user."""
+    states = own.path, ROOT_STATE_DIR, *unit_states(ROOT_CONFIGURATION_DIR)
+    return os.path.exists(own.lock) or any(map(_identity, states))
+
+
 def _roots_node() -> Path:
     """Returns the only node that a unit names, if the default directory has no node or a stopped copy of it.
 

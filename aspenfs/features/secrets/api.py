@@ -6,7 +6,6 @@ from cryptography.hazmat.primitives.serialization import SSHCertificate
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.features.kv.api import Readable
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned as is_unversioned
@@ -16,14 +15,12 @@ from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.ssh.keys import PublicKey, wire_form
 from aspenfs.features.secrets.core.ssh.keys import public_text as public_text
 from aspenfs.features.secrets.service.changes import find_secrets as find_secrets
-from aspenfs.features.secrets.service.changes import may_find
 from aspenfs.features.secrets.tree.key_names import as_text
 from aspenfs.features.secrets.tree.pki import PUBLIC
 from aspenfs.features.secrets.tree.scope import SecretsScope as SecretsScope
 from aspenfs.features.secrets.tree.tree import SecretsTree as SecretsTree
 from aspenfs.features.secrets.tree.writers import DraftCopy as DraftCopy
 from aspenfs.features.secrets.tree.writers import SecretWriter as SecretWriter
-from aspenfs.state_machine.past_values import PastValue
 
 PUBLIC_PKI_FILES: Final = tuple(PUBLIC)
 
@@ -63,13 +60,4 @@ def keys_readable_by(core: AccessCore, who: Authorizer, named: bytes) -> Readabl
     """Returns the rights of a token to the histories of keys, as on their pages. It has `named` one."""
     from aspenfs.features.secrets.web.places import KeyPlace  # the pages are loaded for their first visitor
 
-    place = KeyPlace(who, "", PlainKeys(core.store, core.clock), core.store)
-
-    def readable(key: bytes, values: list[PastValue]) -> list[PastValue]:
-        name = as_text(key)
-        is_found = key == named or may_find(who, place.path(name))
-        if not (is_found and who.may(SecretsOperation.READ, place.path(name))):
-            return []
-        return [one for one in values if place.may_read(name, one)]
-
-    return readable
+    return KeyPlace(who, as_text(named), PlainKeys(core.store, core.clock), core.store).readable

@@ -248,6 +248,7 @@ def lease(person):
 
 
 _WATCH = {"create_request": {"key": encoded("changes/"), "range_end": encoded("changes0")}}
+_KEY = {"key": encoded("open/key")}
 _PUT = {"op": "put", "key": b"open/key", "value": b"v"}
 ENTRANCES = [
     Entrance(*row)
@@ -268,6 +269,12 @@ ENTRANCES = [
             "etcd/service/permits",
             request("/v3/kv/range", {"key": encoded("open/key")}),
         ),
+        ("keys by login", "token", "secrets/web/key_api", request("/api/v1/kv/get", _KEY)),
+        ("a list of keys by login", "token", "", request("/api/v1/kv/list", _KEY)),
+        ("earlier values by login", "token", "", request("/api/v1/kv/history", _KEY)),
+        ("a rollback by login", "token", "", request("/api/v1/kv/rollback", _KEY | {"dry_run": True})),
+        ("the status by login", "any token", "site/web/cluster_api", request("/api/v1/cluster/show", {})),
+        ("the reflog by login", "token", "", request("/api/v1/tracker/reflog", {"name": "app"})),
         ("etcd's watch", "token", "", stream("/v3/watch", _WATCH)),
         ("fetch by HTTPS", "token", "forge/web/authentication", request(REFS + "upload-pack")),
         ("push by HTTPS", "token", "", request(REFS + "receive-pack")),

@@ -92,6 +92,7 @@ def check_copies(site):
         entrances = (
             request(f"/v1/secret/data/{name}"),
             request(f"/v1/keys/open/{name}"),
+            *(request(f"/api/v1/kv/{one}", {"key": encoded(f"open/{name}")}) for one in ("get", "history")),
             request("/v3/kv/range", {"key": encoded(f"open/{name}")}),
             request("/v3/kv/range", {"key": encoded(key), "range_end": encoded(end)}),
             *(file(f"secrets/{path}") for path in (f"secret/{name}", f".versions/secret/{name}/1")),

@@ -65,6 +65,10 @@ def writes(person):
     yield "earlier values", KEY, local
     submit(person, "/keys/open/written", action=revision)
     yield "a secret's page", KEY, remote
+    post(person, "/api/v1/kv/put", {"key": key, "value": encoded("login")})
+    yield "keys by login", KEY, remote
+    post(person, "/api/v1/kv/rollback", {"key": key})
+    yield "a rollback by login", KEY, remote
     by_client(person, person.token, "client")
     yield "client mount", KEY, f"{person.name} on client {person.name}"
     made = person.site.admin.call("client.add", name="e", client="owned", owner=person.name, ttl_s=3600)

@@ -23,7 +23,7 @@ FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in
 GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
 NUMBER: Final = click.IntRange(1, 2**32 - 1)
 _NOT_UTF8: Final = re.compile("[\udc80-\udcff]")  # as Python keeps such bytes of a command line
-_PRIVILEGED: Final = ("checks", "policy", "reflog")  # methods that only the control socket has
+_PRIVILEGED: Final = ("checks", "policy")  # methods that only the control socket has
 Callback = Callable[..., None]
 
 
@@ -38,6 +38,7 @@ class TrackerClient:
     user: str | None
     as_json: bool
     kind: str
+    is_local: bool = False  # it uses the control socket, whatever logins there are
 
     def ask(self, method: str, /, *, wait_s: float = 0, **params: Any) -> ControlResponse:
         """Calls a tracker method of the daemon, or at the address of the user's login. Raises Failure."""
@@ -45,7 +46,7 @@ class TrackerClient:
         for name, value in params.items():
             if _NOT_UTF8.search("".join(value) if isinstance(value, (str, tuple)) else ""):
                 raise Failure(f"{name}: is not UTF-8", advice="check the terminal's encoding")
-        send = transport.follow if method in _PRIVILEGED else transport.request_once
+        send = transport.follow if self.is_local or method in _PRIVILEGED else transport.request_once
         try:
             return send(self.settings, f"tracker.{method}", wait_s, params)
         except Failure as failure:

@@ -1,6 +1,7 @@
 """`aspen forge policy|check|reflog`: commands for a repository's policy, check results and ref history."""
 
 import os
+from dataclasses import replace
 from typing import IO, Any
 
 import click
@@ -88,8 +89,14 @@ To get back what a forced push has removed:
     help="How many at most.",
 )
 def reflog(asking: TrackerClient, ref: str, limit: int) -> None:
-    """List who changed the refs of REPO, or only REF; newest first."""
-    found = asking.ask("reflog", ref=os.fsencode(ref), limit=limit).items
+    """List who changed the refs of REPO, or only REF; newest first.
+
+    Readers see branches and tags. Root on a member sees all refs, and the accessors of tokens.
+    """
+    if asking.settings.has_node or uses_own_node(asking.settings):  # it comes before $ASPEN_ADDRESS
+        found = replace(asking, is_local=True).ask("reflog", ref=os.fsencode(ref), limit=limit).items
+    else:
+        found = asking.ask("reflog", ref=ref, limit=limit).items
     if asking.as_json:
         print_json(found)
         return

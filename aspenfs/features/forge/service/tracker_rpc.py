@@ -361,10 +361,15 @@ async def _policy(request: _Request) -> dict[str, Any]:
 
 
 async def _reflog(request: _Request) -> None:
-    ref = request.get("ref", b"")
+    """Sends a reader what `aspen changes` shows: branches and tags, without the accessors of tokens."""
+    ref = request.get("ref", b"") if request.is_privileged else request.get("ref", "").encode()
+    refs = [ref, HEADS + ref, TAGS + ref] if ref else []
+    below = (b"",) if request.is_privileged else (HEADS, TAGS)
     limit = max(1, min(request.get("limit", 50), reflog.CHANGES_KEPT))
-    for entry in await reflog.read(request.repository, [ref, HEADS + ref, TAGS + ref] if ref else [], limit):
+    for entry in await reflog.read(request.repository, refs, limit, below=below):
         found = entry._asdict()
+        if not request.is_privileged:
+            found["token"] = ""
         values = [None if value is None else printable_ref(value) for value in found.pop("change")]
         await request.send_item(found | dict(zip(("ref", "old", "new"), values, strict=True)))
 
@@ -430,6 +435,7 @@ METHODS: Final[Mapping[str, TrackerMethod]] = {
     "tracker.diff": TrackerMethod(_diff, f"{_ITEM} revision since", has_items=True, slow=True),
     "tracker.threads": TrackerMethod(_threads, f"{_ITEM} revision state", has_items=True, slow=True),
     "tracker.waiting": TrackerMethod(_waiting, "", has_items=True, slow=True),
+    "tracker.reflog": TrackerMethod(_reflog, "name kind ref limit", has_items=True, slow=True),
     "tracker.open": TrackerMethod(_open, "name kind title body labels assignees"),
     "tracker.open_patch": TrackerMethod(_open_patch, "name kind source target title body draft", slow=True),
     "tracker.edit": TrackerMethod(_edit, f"{_ITEM} title body state target draft expected"),
@@ -465,6 +471,5 @@ def tracker_commands(service: ForgeService) -> Mapping[str, Command]:
     return {
         "tracker.checks": Command(partial(privileged, _checks)),
         "tracker.policy": Command(partial(privileged, _policy), audited=when_given("text")),
-        "tracker.reflog": Command(partial(privileged, _reflog), slow=True),
         **for_everybody,
     }

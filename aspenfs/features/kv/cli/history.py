@@ -5,11 +5,19 @@ from typing import Any, Final
 
 import click
 
-from aspenfs.client.connection import KeyRecord
+from aspenfs.client.connection import ControlClient, KeyRecord
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, local_time, print_bytes, print_json
 from aspenfs.features.kv.cli.completion import KeyParam
-from aspenfs.features.kv.cli.kv import base64_option, history_items, key_bytes, last_values, record_json
+from aspenfs.features.kv.cli.kv import (
+    base64_option,
+    history_items,
+    key_bytes,
+    keys_client,
+    last_values,
+    member_only,
+    record_json,
+)
 from aspenfs.state_machine.attribution import NOT_RECORDED, label_of, writer_in
 from aspenfs.state_machine.types import prefix_end
 
@@ -29,7 +37,7 @@ Examples:
 )
 @click.argument("key", type=KeyParam())
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY and have earlier values.")
-@click.option("--erase", is_flag=True, help="Erase the earlier values on every node. Only root may.")
+@click.option("--erase", is_flag=True, help="Erase the earlier values on every node. Needs root on a member.")
 @json_option
 @base64_option
 @click.pass_obj
@@ -44,16 +52,21 @@ def history(
     start = key_bytes(key, key_base64)
     end = prefix_end(start) if prefix else start + b"\0"
     count = 0
-    with failures(), settings.client() as client:
+    with failures(), keys_client(settings) as client:
         if erase:
-            if not any(last_values(client, start, end)):  # a typo must not look like success
+            node = member_only(client, "--erase", "run it as root on a member of the cluster")
+            if not any(last_values(node, start, end)):  # a typo must not look like success
                 raise _not_found(start, prefix=prefix)
-            client.call("kv.erase", start=start, end=end)
+            node.call("kv.erase", start=start, end=end)
             if as_json:
                 print_json({"erased": True})
             return
+        if isinstance(client, ControlClient):
+            found = history_items(client, start, end)
+        else:
+            found = client.history(start, is_prefix=prefix)
         lacks_writer = False
-        for name, items in groupby(history_items(client, start, end), lambda item: item["record"][0]):
+        for name, items in groupby(found, lambda item: item["record"][0]):
             if not (as_json or count):
                 print_bytes(
                     [_LINE.format("REVISION", "WRITTEN", "STATE", "SIZE", "VALUE", "WRITER").encode()]
@@ -61,7 +74,8 @@ def history(
             if prefix and not as_json:
                 print_bytes([f"{escape_bytes(name)}:\n".encode()])
             for number, item in enumerate(items):
-                state = "replaced" if number else "deleted" if item["ended"] else "current"
+                is_last = item.get("is_last", not number)  # a login may not see the last value
+                state = "replaced" if not is_last else "deleted" if item["ended"] else "current"
                 _print_value(item, state, as_json=as_json)
                 lacks_writer |= not item.get("by")
             count += 1

@@ -12,7 +12,7 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -22,6 +22,7 @@ from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_COMPARE_FAILED,
+    EXIT_UNREACHABLE,
     Failure,
     escape_bytes,
     failures,
@@ -41,9 +42,13 @@ from aspenfs.state_machine.types import prefix_end
 from aspenfs.stored.undo_commands import shell_word
 from aspenfs.text import json_bytes
 
+if TYPE_CHECKING:
+    from aspenfs.features.kv.cli.by_login import LoginKeys
+
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 _FLUSH_KEYS = 512
+_LS_ADVICE = "`aspen kv ls PREFIX` lists keys"
 
 
 class _Number(click.IntRange):
@@ -111,6 +116,28 @@ def kv() -> None:
     """
 
 
+def keys_client(settings: GlobalOptions) -> "ControlClient | LoginKeys":
+    """Returns the client of this host's node, or only on a host without any, that of the user's login."""
+    if settings.means_node:
+        return settings.client()
+    from aspenfs.access.cli import saved_logins  # imported late, to keep `aspen kv get` fast
+    from aspenfs.features.kv.cli.by_login import LoginKeys
+
+    login = saved_logins.load().at()
+    return LoginKeys(settings, login) if login else settings.client()
+
+
+def member_only(
+    client: "ControlClient | LoginKeys", what: str, advice: str = "run it on a member of the cluster"
+) -> ControlClient:
+    """Returns the client of a node. For that of a login it raises Failure, as if no daemon answered."""
+    if isinstance(client, ControlClient):
+        return client
+    raise Failure(
+        f"{what} cannot use your login", advice=advice, exit_code=EXIT_UNREACHABLE, name="Unreachable"
+    )
+
+
 def base64_option(command: F) -> F:
     return click.option("--key-base64", is_flag=True, help="Keys on the command line are base64.")(command)
 
@@ -146,8 +173,10 @@ def _warn_of_leftovers(key: bytes) -> None:
         click.echo(f"aspen: the key {escape_bytes(key)} {leftover}", err=True)
 
 
-def _advice_for_missing(client: ControlClient, key: bytes) -> str:
+def _advice_for_missing(client: "ControlClient | LoginKeys", key: bytes) -> str:
     """Returns advice that names what may have been meant: a key with another beginning, or a directory."""
+    if not isinstance(client, ControlClient):  # each guess would be a read or a refusal in the audit trail
+        return _LS_ADVICE
     bare = key.lstrip(b"/")
     directory = key.rstrip(b"/") + b"/"
     with suppress(errors.AspenError):
@@ -156,7 +185,7 @@ def _advice_for_missing(client: ControlClient, key: bytes) -> str:
                 return f"there is the key {escape_bytes(other)}"
         if list(client.range(directory, prefix_end(directory), limit=1, keys_only=True)):
             return f"`aspen kv ls {shell_word(directory)}` lists the keys below it"
-    return "`aspen kv ls PREFIX` lists keys"
+    return _LS_ADVICE
 
 
 def value_bytes(argument: str | None, file: str | None) -> bytes:
@@ -211,8 +240,10 @@ def history_items(client: ControlClient, start: bytes, end: bytes) -> Iterator[d
             return
 
 
-def _record_at(client: ControlClient, key: bytes, revision: int) -> KeyRecord | None:
+def _record_at(client: "ControlClient | LoginKeys", key: bytes, revision: int) -> KeyRecord | None:
     """Reads a key. Of a compacted revision it finds a value that `aspen kv history` lists under it."""
+    if not isinstance(client, ControlClient):
+        return client.get(key, revision=revision)
     try:
         return client.get(key, revision=revision)
     except errors.Compacted:
@@ -249,7 +280,7 @@ def get(
     if output in ("json", "yaml") or (as_json and descriptor != 1):
         raise click.UsageError("--output names a file for the bare value, such as ./json; --json prints JSON")
     name = key_bytes(key, key_base64)
-    with failures(), settings.client() as client:
+    with failures(), keys_client(settings) as client:
         record = _record_at(client, name, revision)
         if record is None:
             at = f" at revision {revision}" if revision else ""
@@ -300,14 +331,18 @@ def put(
     """Set KEY to VALUE; - reads the value from stdin.
 
     Without --lease, a key that had a lease becomes permanent. Keys are not encrypted, and a new one is
-    readable by all users. Store passwords with `aspen secrets put`.
+    readable by all users. Store passwords with `aspen secrets put`. --lease needs a member.
     """
     name = key_bytes(key, key_base64)
-    with failures(), settings.client() as client:
+    with failures(), keys_client(settings) as client:
         data = value_bytes(value, file)
-        answer = client.txn([], [{"op": "put", "key": name, "value": data, "lease": lease}])
+        if isinstance(client, ControlClient) or lease:
+            change = {"op": "put", "key": name, "value": data, "lease": lease}
+            revision = member_only(client, "--lease").txn([], [change]).result["revision"]
+        else:
+            revision = client.put(name, data)
         if as_json:
-            print_json(json_bytes("key", name) | {"revision": answer.result["revision"]})
+            print_json(json_bytes("key", name) | {"revision": revision})
 
 
 @click.command(
@@ -338,22 +373,29 @@ def delete(
     as_json: bool,
     key_base64: bool,
 ) -> None:
-    """Delete KEYs. The exit code is 1 if one of them does not exist."""
+    """Delete KEYs. The exit code is 1 if one of them does not exist.
+
+    Several KEYs and --prefix need a member.
+    """
     names = list(dict.fromkeys(key_bytes(key, key_base64) for key in keys))
     if prefix and b"" in names and not yes:
         raise click.UsageError("An empty prefix is every key there is. Add --yes if that is what you want.")
-    with failures(), settings.client() as client:
+    with failures(), keys_client(settings) as client:
         deleted = 0
         missing = list[bytes]()
         if prefix:
             for name in names:
-                count = _delete_prefix(client, name)
+                count = _delete_prefix(member_only(client, "--prefix"), name)
                 deleted += count
                 if not count:
                     missing.append(name)
+        elif len(names) == 1 and not isinstance(client, ControlClient):
+            deleted = client.delete(names[0])
+            missing = [] if deleted else names
         else:
+            node = member_only(client, "deleting several keys", "name one at a time, or run it on a member")
             for batch in _batches(names, TXN_OPS_MAX):
-                answer = client.txn([], [{"op": "delete", "key": name} for name in batch])
+                answer = node.txn([], [{"op": "delete", "key": name} for name in batch])
                 for name, response in zip(batch, answer.result["responses"], strict=True):
                     deleted += response["count"]
                     if not response["count"]:
@@ -496,20 +538,23 @@ def ls(
 ) -> None:
     """List the keys that begin with PREFIX, in byte order.
 
-    The list shows one revision, even if keys change meanwhile.
+    On a member, the list shows one revision, even if keys change meanwhile. --revision needs a member.
     """
     if long_ and (as_json or null):
         raise click.UsageError("--long is for people: it goes with neither --json nor --null.")
     start = key_bytes(prefix, key_base64)
-    with failures(), settings.client() as client:
-        listing = client.range(
-            start,
-            prefix_end(start),
-            limit=limit,
-            revision=revision,
-            keys_only=keys_only or not (as_json or long_),
-            sizes_only=long_,
-        )
+    with failures(), keys_client(settings) as client:
+        if isinstance(client, ControlClient) or revision:
+            listing = member_only(client, "--revision").range(
+                start,
+                prefix_end(start),
+                limit=limit,
+                revision=revision,
+                keys_only=keys_only or not (as_json or long_),
+                sizes_only=long_,
+            )
+        else:
+            listing = client.listing(start, limit=limit, with_values=as_json and not keys_only)
         if as_json:
             result = _each(listing, lambda record: print_json(record_json(record)))
         elif long_:
@@ -519,7 +564,7 @@ def ls(
             result = _each(listing, lambda record: print_bytes([record.key, end]))
         if limit and result["more"]:
             click.echo(f"aspen: stopped after {limit} keys (--limit), there are more", err=True)
-        if not result["snapshot"]:
+        if isinstance(client, ControlClient) and not result["snapshot"]:
             click.echo("aspen: history was compacted meanwhile: later keys are newer than earlier", err=True)
 
 
@@ -580,10 +625,10 @@ _LONG_HEADER = _LONG.format("REVISION", "VERSION", "LEASE", "SIZE", "WRITTEN", "
 def _long(record: KeyRecord) -> bytes:
     written = "-" if record.mtime_ns is None else local_time(record.mtime_ns)
     return _LONG.format(
-        record.mod_revision,
-        record.version,
+        record.mod_revision or "-",
+        record.version or "-",
         record.lease or "-",
-        record.size,
+        "-" if record.size is None else record.size,
         written,
         escape_bytes(record.key),
     ).encode()

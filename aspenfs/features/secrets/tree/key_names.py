@@ -42,6 +42,18 @@ def key_of(path: str) -> str:
     return as_text(key)
 
 
+def path_of(key: bytes) -> str:
+    """Returns the path of a key's file, if no keys lie below it."""
+    names = []
+    is_continued = False
+    for name in paths.path_of(key):
+        continues = name.endswith(paths.CONTINUED) and len(name) > paths.PIECE_BYTES
+        raw = None if continues or is_continued else paths.unescape(name)
+        names.append(raw if raw is not None and _is_literal(raw) else name)
+        is_continued = continues
+    return as_text(b"/".join(names))
+
+
 def is_directory(keys: PlainKeys, prefix: bytes) -> bool:
     return not prefix or next(_components(keys, prefix), None) is not None
 

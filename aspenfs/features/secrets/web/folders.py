@@ -3,6 +3,7 @@
 A page begins behind the last name of the one before, so its cost does not depend on the size of the folder.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
@@ -36,8 +37,7 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
     if name := visit.query.get("open", "").strip():
         return redirect(address_of(place.top + folder + name, visit.section))
     listing = place.listing(folder)
-    if not (who.may_reach(place.path(folder)) or who.may_reach(listing)):
-        who.require(SecretsOperation.LIST, listing)
+    require_way(place)
     may_list = who.may(SecretsOperation.LIST, listing)
     after = unquote(visit.query.get("after", ""), errors="replace" if place.top else "surrogateescape")
     are_deleted = False
@@ -72,6 +72,13 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
     return WebPage("folder.html", values)
 
 
+def require_way(place: Place) -> None:
+    """Raises AccessDenied unless the visitor has some right in or below this folder."""
+    listing = place.listing(place.name)
+    if not (place.who.may_reach(place.path(place.name)) or place.who.may_reach(listing)):
+        place.who.require(SecretsOperation.LIST, listing)
+
+
 def _way(place: Place, folder: str) -> list[str]:
     """Returns the entries that the visitor's own rules spell out, for a folder that it may not list."""
     acl = place.who.subject.acl
@@ -84,8 +91,8 @@ def _way(place: Place, folder: str) -> list[str]:
     return sorted(found)
 
 
-async def _search(place: Place, words: list[str], after: str) -> list[str]:
-    """Returns one page and one more of the names that the visitor could also find by opening each folder."""
+def finder(place: Place) -> Callable[[str], bool]:
+    """Returns a test of whether the visitor could find a name below this folder by opening each folder."""
 
     @lru_cache
     def shown_in(folder: str) -> frozenset[str] | None:
@@ -101,6 +108,12 @@ async def _search(place: Place, words: list[str], after: str) -> list[str]:
             folder += entry
         return True
 
+    return is_shown
+
+
+async def _search(place: Place, words: list[str], after: str) -> list[str]:
+    """Returns one page and one more of the matching names that the visitor could find."""
+    is_shown = finder(place)
     found = []
     for count, name in enumerate(place.walk(after)):
         if all(map(name.casefold().__contains__, words)) and is_shown(name):

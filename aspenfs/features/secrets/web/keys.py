@@ -11,17 +11,15 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.decision import decide
 from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.writers import token_writer
-from aspenfs.features.kv.api import KeyRollback, KVTree
+from aspenfs.features.kv.api import KeyRollback, KVTree, all_values, no_gate
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.tree.key_names import as_bytes
 from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.places import EDITED_BYTES_MAX, KeyPlace
 from aspenfs.features.secrets.web.versions import result_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
-from aspenfs.state_machine.attribution import WritingAs, label_of, writer_in
+from aspenfs.state_machine.attribution import label_of, writer_in
 from aspenfs.state_machine.endings import written_ns
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue
@@ -36,6 +34,7 @@ class KeyPage:
 
     def __init__(self, visit: Visit, place: KeyPlace, tree: KVTree) -> None:
         self._visit = visit
+        self._place = place
         self._who = place.who
         self._name = place.name
         self._path = place.path(place.name)
@@ -64,9 +63,7 @@ class KeyPage:
     def _value(self, revision: int) -> bytes:
         for value in self._store.past_values(self._key):
             if value.record.mod_revision == revision:
-                if not self._may_read(value):
-                    with self._who.record(SecretsOperation.READ, self._path):
-                        raise errors.AccessDenied(f"this earlier value needs sudo on {self._path}")
+                self._place.require_readable(value)
                 return value.record.value
         raise errors.NotFound("this value is no longer kept")
 
@@ -127,14 +124,9 @@ class KeyPage:
 
     async def _roll_back(self, revision: int, seen: int) -> str:
         """Checks the policies as for a write of that value. Unlike a write, it keeps the value's mode."""
-        data = SecretValue(RAW, self._value(revision)).fields()
-        operation = SecretsOperation.UPDATE if seen else SecretsOperation.CREATE
-        with (
-            self._who.record(SecretsOperation.UPDATE, self._path),
-            WritingAs(token_writer(self._who.identity)),
-        ):
-            decide(self._who.subject, operation, self._path, data=data).require()
-            outcome = await KeyRollback(self._tree, as_bytes(self._name), None).to(revision, seen)
+        rollback = KeyRollback(self._tree, as_bytes(self._name), None, readable=all_values, gate=no_gate)
+        with self._place.changing(self._value(revision), exists=bool(seen)):
+            outcome = await rollback.to(revision, seen)
             done = result_of(outcome)
         return "narrowed" if outcome.note and outcome.reopen else done
 

@@ -1,24 +1,28 @@
 """What a page is about: a secret, a key or a folder of either, with its visitor and its paths in policies."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, Final
 
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.decision import decide
 from aspenfs.access.core.request import JSON, ExactPath, SecretsEngine, SecretsOperation
 from aspenfs.access.core.router import Authorizer
+from aspenfs.access.core.writers import token_writer
 from aspenfs.features.secrets.core.kv.engine import KvEngine
-from aspenfs.features.secrets.core.kv.rows import METADATA, check_path
+from aspenfs.features.secrets.core.kv.rows import METADATA, RAW, SecretValue, check_path
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.core.kv.versions import SecretVersion
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
+from aspenfs.features.secrets.service.changes import may_find
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.site.api import Visit, no_page
 from aspenfs.limits import KEY_BYTES_MAX, KIB
+from aspenfs.state_machine.attribution import WritingAs
 from aspenfs.state_machine.endings import written_ns
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue
@@ -156,6 +160,41 @@ class KeyPlace:
             is_served = then is not None and then.value == value.record.value and not value.has_left
             return is_served and self.who.may_freely(SecretsOperation.READ, self.path(name))
         return False
+
+    def require_readable(self, value: PastValue) -> None:
+        """Raises AccessDenied, and audits that, unless `may_read` allows this value of the key."""
+        if not self.may_read(self.name, value):
+            with self.who.record(SecretsOperation.READ, self.path(self.name)):
+                raise errors.AccessDenied(f"this earlier value needs sudo on {self.path(self.name)}")
+
+    def shows_history(self, key: bytes) -> bool:
+        """Whether the visitor may read a key, and has either named it or could find it."""
+        name = as_text(key)
+        is_found = name == self.name or may_find(self.who, self.path(name))
+        return is_found and self.who.may(SecretsOperation.READ, self.path(name))
+
+    def readable(self, key: bytes, values: list[PastValue]) -> list[PastValue]:
+        """Returns those values of any key that the visitor may see."""
+        if not self.shows_history(key):
+            return []
+        return [one for one in values if self.may_read(as_text(key), one)]
+
+    def require_change(self, value: bytes | None, *, exists: bool) -> None:
+        """Raises AccessDenied unless the visitor may write this value to the key, or for None delete it."""
+        path = self.path(self.name)
+        if value is None:
+            decide(self.who.subject, SecretsOperation.DELETE, path, data={}).require()
+            return
+        operation = SecretsOperation.UPDATE if exists else SecretsOperation.CREATE
+        decide(self.who.subject, operation, path, data=SecretValue(RAW, value).fields()).require()
+
+    @contextmanager
+    def changing(self, value: bytes | None, *, exists: bool) -> Iterator[None]:
+        """Checks, audits and attributes a rollback's change of the key, which is no request to keys/."""
+        operation = SecretsOperation.DELETE if value is None else SecretsOperation.UPDATE
+        with self.who.record(operation, self.path(self.name)), WritingAs(token_writer(self.who.identity)):
+            self.require_change(value, exists=exists)
+            yield
 
     async def deleted(self, words: Sequence[str], after: str, limit: int) -> list[str]:
         """Returns the deleted keys below this folder whose last value the visitor may read, and whose own

@@ -13,6 +13,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.resources import Resources
+from aspenfs.features.site.web.cluster_api import shown_conditions
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page
 from aspenfs.host.conditions import Condition
 
@@ -58,10 +59,7 @@ class ClusterPage:
             async with trio.open_nursery() as nursery:
                 for name in self.panels:
                     nursery.start_soon(fill, name, caller)
-        shown = [
-            (one if one.subject and caller and caller.may(_READ, one.subject) else one.public()).fields()
-            for one in self._conditions()
-        ]
+        shown = shown_conditions(self._conditions(), caller)
         return WebPage(
             "cluster.html", {"status": self._status(), "conditions": shown, "failures": failures, **panels}
         )

@@ -646,17 +646,6 @@ def test_without_a_daemon_the_exit_code_is_4_and_the_next_step_is_told(shell: Sh
     assert "aspen status" in result.stderr
 
 
-def test_a_rollback_with_only_a_login_names_the_places_where_it_works(tmp_path: Path) -> None:
-    (tmp_path / "aspenfs").mkdir()
-    (tmp_path / "aspenfs/logins.json").write_text("{}")
-    variables = {"XDG_CONFIG_HOME": str(tmp_path)}
-    with short_directory() as directory:
-        process = Shell(directory).process("kv", "rollback", "--undo", "7", "k", variables=variables)
-        _, error = process.communicate(timeout=DEADLINE_S)
-    assert process.returncode == UNREACHABLE
-    assert error.endswith(b"run it on a member of the cluster, or use the key's History on the page /keys\n")
-
-
 def test_a_rollback_that_has_reached_no_daemon_reports_no_partial_effect(shell: Shell) -> None:
     shell.daemon.stop()
     result = shell("kv", "rollback", "--undo", "7", "k", code=UNREACHABLE)

@@ -52,11 +52,17 @@ def record(
     return operations
 
 
-async def read(repository: Repository, refs: Sequence[bytes] = (), limit: int = 100) -> list[ReflogEntry]:
-    """Returns the latest entries for `refs`, or for all refs if it is empty, newest first."""
+async def read(
+    repository: Repository, refs: Sequence[bytes] = (), limit: int = 100, *, below: tuple[bytes, ...] = (b"",)
+) -> list[ReflogEntry]:
+    """Returns the latest entries for `refs`, or for all refs if it is empty, newest first.
+
+    Only refs that begin with one of `below` count.
+    """
     found: list[ReflogEntry] = []
     for page in pages(repository):
-        found += [entry for entry in page if not refs or entry.change.name in refs]
+        shown = (entry for entry in page if entry.change.name.startswith(below))
+        found += [entry for entry in shown if not refs or entry.change.name in refs]
         if len(found) >= limit:
             break
         await repository.chunks.yield_to_loop()

@@ -1,0 +1,124 @@
+"""Reaches keys through /api/v1/kv/ with the token of `aspen login`, on a host without a node.
+
+`LoginKeys` stands in for the control client, so that the commands print with the same code.
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Any, Final, Required, TypedDict
+
+import click
+
+from aspenfs.access.cli import saved_logins
+from aspenfs.access.cli.requests import post
+from aspenfs.access.cli.saved_logins import SavedLogin
+from aspenfs.client.connection import ControlResponse, KeyRecord
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import Failure, flush
+
+_SEARCH_S: Final = 600.0  # for a rollback's search of a folder, during which the member is silent
+
+
+class _Described(TypedDict, total=False):
+    """A key in an answer. One that may be listed but not read has only its name."""
+
+    key: Required[str]
+    value: str | None
+    size: int
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+    mtime_ns: int | None
+
+
+class LoginKeys(AbstractContextManager["LoginKeys"]):
+    """Its methods raise Failure. A change that a member may have received is never sent again."""
+
+    def __init__(self, settings: GlobalOptions, login: SavedLogin) -> None:
+        self._settings = settings
+        self._login = login
+
+    def __exit__(self, *_: object) -> None:
+        """Has nothing to close, since each request has its own connection."""
+
+    def get(self, key: bytes, *, revision: int = 0) -> KeyRecord | None:
+        found = self._call("get", {"key": key, "revision": revision}).items
+        return _record(found[0]) if found else None
+
+    def put(self, key: bytes, value: bytes) -> int:
+        """Returns the new revision."""
+        return int(self._call("put", {"key": key, "value": value}).result["revision"])
+
+    def delete(self, key: bytes) -> int:
+        """Returns 1, or 0 if there was no such key."""
+        return int(self._call("delete", {"key": key}).result["count"])
+
+    def listing(
+        self, prefix: bytes, *, limit: int, with_values: bool
+    ) -> Generator[KeyRecord, None, dict[str, bool]]:
+        """Yields the keys with a prefix, and returns whether there are `more` than `limit`; 0 means all."""
+        start = prefix
+        left = limit
+        while True:
+            page = self._call("list", {"key": prefix, "start": start, "limit": left, "values": with_values})
+            yield from map(_record, page.items)
+            start = b64decode(page.result["next"])
+            if limit:
+                left -= len(page.items)
+            if not start or (limit and not left):
+                return {"more": bool(start)}
+
+    def history(self, key: bytes, *, is_prefix: bool) -> Iterator[dict[str, Any]]:
+        """Yields items like those of `kv.history`, and then prints how many the login may not read."""
+        start = key
+        hidden = 0
+        while True:
+            page = self._call("history", {"key": key, "start": start, "prefix": is_prefix})
+            for item in page.items:
+                stamps = {name: b64decode(item[name]) for name in ("by", "deleted_by")}
+                yield item | stamps | {"record": _record(item["record"])}
+            hidden += page.result["hidden"]
+            if not (start := b64decode(page.result["next"])):
+                break
+        _note_hidden("earlier values", hidden)
+
+    def rollback(self, params: Mapping[str, object]) -> Iterator[dict[str, Any]]:
+        """Yields outcomes like those of `kv.rollback`."""
+        answer = self._call("rollback", params, wait_s=_SEARCH_S)
+        for outcome in answer.items:
+            yield outcome | {"name": b64decode(outcome["name"])}
+        if error := answer.result.get("error"):
+            advice = "only a part is done: repeat the command, with --deleted if it had no option"
+            raise Failure(error, advice=advice)
+        _note_hidden("deleted or renamed keys", answer.result["hidden"])
+
+    def _call(self, method: str, params: Mapping[str, object], wait_s: float = 0) -> ControlResponse:
+        sent = {
+            name: b64encode(one).decode() if isinstance(one, bytes) else one for name, one in params.items()
+        }
+        # An earlier page's request may have renewed the token.
+        login = saved_logins.load().logins.get(self._login.address, self._login)
+        answer = post(self._settings, login, max(wait_s, self._settings.timeout_s), f"kv.{method}", sent)
+        return ControlResponse(answer["result"], answer["items"])
+
+
+def _note_hidden(what: str, count: int) -> None:
+    if count:
+        flush()
+        click.echo(f"note: {what} left out: {count}; they need sudo on keys/KEY in a policy", err=True)
+
+
+def _record(found: _Described) -> KeyRecord:
+    value = found.get("value")
+    return KeyRecord(
+        b64decode(found["key"]),
+        None if value is None else b64decode(value),
+        found.get("size"),
+        found.get("create_revision", 0),
+        found.get("mod_revision", 0),
+        found.get("version", 0),
+        found.get("lease", 0),
+        {"mtime": found.get("mtime_ns")},
+    )

@@ -1,0 +1,50 @@
+"""POST /api/v1/cluster/show, for `aspen status --login`: what the page /cluster shows to every visitor."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+from starlette.routing import Route
+
+from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
+from aspenfs.features.resources import Resources
+from aspenfs.host.conditions import Condition
+
+MAJORITY_S: Final = 3  # sign-in, the cluster's page and this route wait so long for a barrier
+_OF_CLUSTER: Final = ("name", "leader", "term", "revision", "upgrade")
+_OF_MEMBER: Final = ("name", "role", "state", "since", "cause", "lag", "release", "addresses")
+
+
+def route(resources: Resources) -> Route:
+    core = resources.part(AccessCore)
+    return Route(f"{PREFIX}/cluster/show", TokenApi(core, "POST", partial(_answer, resources, core)))
+
+
+def shown_conditions(conditions: Iterable[Condition], caller: Authorizer | None) -> list[dict[str, object]]:
+    """Returns the fields of each condition, with its details only if the caller may read its subject."""
+    shown = []
+    for one in conditions:
+        may_read = one.subject and caller and caller.may(SecretsOperation.READ, one.subject)
+        shown.append((one if may_read else one.public()).fields())
+    return shown
+
+
+async def _answer(resources: Resources, core: AccessCore, exchange: ApiExchange) -> None:
+    if exchange.fields:
+        raise errors.InvalidArgument("this request has no fields")
+    # The status is needed most without a quorum. This node's own state then judges the token.
+    with trio.move_on_after(MAJORITY_S), suppress(errors.ClusterError):
+        await core.store.barrier()
+    caller = await core.admit(exchange.credentials, "cluster")
+    status = resources.status()
+    result = {name: status.get(name) for name in _OF_CLUSTER} | {
+        "healthy": not status["problems"],
+        "conditions": shown_conditions(resources.conditions(), caller),
+        "members": [{name: row.get(name) for name in _OF_MEMBER} for row in status["members"]],
+    }
+    await exchange.write(encode({"items": [], "result": result}) + b"\n")
