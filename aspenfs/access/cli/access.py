@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from aspenfs.access.cli.requests import report
+from aspenfs.access.core.policies.folders import extent
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, print_json
 from aspenfs.console.table import print_table
@@ -66,12 +67,17 @@ def _called(answer: Mapping[str, Any], name: str) -> str:
 
 
 def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -> None:
-    """Prints one line for all actions that a credential has by one rule."""
-    lines: dict[tuple[str, str, str], dict[str, None]] = {}
+    """Prints one line for all actions that a credential has by one rule; in a folder, with their place."""
+    lines: dict[tuple[str, ...], dict[str, None]] = {}
+    columns = "WITH RULE"
     for one in rights:
-        lines.setdefault((one[first], one["credential"], one["rule"]), {})[one["action"]] = None
-    rows = ((name, ",".join(actions), by, rule) for (name, by, rule), actions in sorted(lines.items()))
-    _table(f"{first.upper()} MAY WITH RULE", rows, empty)
+        cells = [one["credential"], one["rule"]]
+        if "except" in one:  # only the rights in a folder have it
+            columns = "WHERE WITH RULE"
+            cells.insert(0, extent(one["path"], one["except"]))
+        lines.setdefault((one[first], *cells), {})[one["action"]] = None
+    rows = ((name, ",".join(actions), *cells) for (name, *cells), actions in sorted(lines.items()))
+    _table(f"{first.upper()} MAY {columns}", rows, empty)
 
 
 @access.command()
@@ -79,7 +85,10 @@ def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -
 @json_option
 @click.pass_obj
 def who(settings: GlobalOptions, path: str, as_json: bool) -> None:
-    """List who may read or change PATH, and by which rule."""
+    """List who may read or change PATH, and by which rule.
+
+    For a folder, that includes the rights to single secrets and subfolders in it.
+    """
     answer = _ask(settings, "who", as_json, path=_resolved(path))
     if not as_json:
         rights = ({**one, "name": _called(answer, one["name"])} for one in answer["rights"])
@@ -148,5 +157,9 @@ def check(settings: GlobalOptions, name: str, action: str, path: str, as_json: b
             for one in answer["decisions"]
         )
         _table("RESULT WITH BY RULE", rows, "none of its credentials is accepted for that")
+        inside = answer.get("inside", ())
+        if any(one["except"] or one["path"] != answer["path"] for one in inside):
+            click.echo()
+            _print_rights(inside, "name", "")
     if not answer["allowed"]:
         raise SystemExit(EXIT_REFUSED)

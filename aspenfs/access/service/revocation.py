@@ -3,7 +3,8 @@
 identity.resolve
     params  name; with_tokens; to_grant, which refuses a name that is not `Resolved.is_exact`
     result  {name, id, is_deleted, uid, account, alias, namesake, tokens, notes}. Without an entity, one
-            with the `alias` ACCESSOR:NAME, or else with the name `namesake`, would be the holder's
+            with the `alias` ACCESSOR:NAME, or else with the name `namesake`, would be the holder's.
+            `linked_person` is the result of `LinkedAccounts.for_sharing`
 identity.revoke, identity.revoke-own
     params  name
     items   each credential that has ended, in words; nil each second
@@ -130,9 +131,13 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
     ]
     with_tokens = params.get("with_tokens") and may_revoke(who) and may_disable(who, entity)
     tokens = await inventory.held_by(core, holder, tokens_only=True) if with_tokens else []
+    person = None
+    if entity and is_exact:
+        person = await core.opened().linked_accounts.for_sharing(entity, fields.text(params, "name"))
     return {
         "name": holder.name,
         "id": entity,
+        "linked_person": person,
         "is_deleted": holder.is_deleted,
         "uid": holder.uid,
         "account": holder.account if holder.uid is not None else "",

@@ -382,7 +382,7 @@ def test_the_records_of_a_path_have_its_grants_and_no_probes_of_allow(site):
     for line in ("allow 5240 secret/pg/", "allow 5241 secret/pg/db", "allow 5242 secret/pg2/new"):
         aspen(f"secrets {line}")
     aspen("secrets disallow 5241 secret/pg/db")
-    for path, uids in (("secret/pg/", [5240, 5241, 5241]), ("secret/pg/db", [5241, 5241])):
+    for path, uids in (("secret/pg/", [5240, 5241, 5241]), ("secret/pg/db", [5240, 5241, 5241])):
         assert [one["details"]["uid"] for one in searched(site, path) if "details" in one] == uids
     assert {one["operation"] for one in searched(site, "secret/pg2/")} == {"update"}
     assert "write keys/open/" in aspen("secrets allow 5243 keys/open", REFUSED)

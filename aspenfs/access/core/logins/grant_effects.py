@@ -4,10 +4,9 @@ That can differ from the grant, since a `deny` keeps it from holding, and other 
 is tried as a path, in which `*` and `+` stand for a name that no rule has. A pattern of hosts is tried alike.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from itertools import zip_longest
 from typing import NamedTuple
 
 from aspenfs.access.core.decision import Subject, decide
@@ -15,9 +14,9 @@ from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.identity.people import Accounts, People
 from aspenfs.access.core.identity.rows import ENTITY, GROUP
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
-from aspenfs.access.core.logins.grant_texts import GrantLine, undelete_paths
+from aspenfs.access.core.logins.grant_texts import GrantLine, undelete_paths, value_paths
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser, identity_by_rules
-from aspenfs.access.core.policies.policy import matches
+from aspenfs.access.core.policies.folders import overlaps, places_in
 from aspenfs.access.core.policies.policy_store import PolicyStore
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
 from aspenfs.access.core.system.status import NodeDescription
@@ -118,6 +117,24 @@ class GrantJudge:
             if _is_kept_out(Subject(unsuspended(caller), await self._policies.acl(caller)), lines):
                 names.add(name)
         return sorted(names)
+
+    async def still_readable(self, callers: Iterable[NamedCaller], paths: Sequence[str]) -> list[JSON]:
+        """Returns each `path` at or below `paths` that some callers can read, its `rule`, and `with` whom."""
+        found: dict[tuple[str, str], list[str]] = {}  # the callers' names by path and rule
+        for name, caller in callers:
+            subject = Subject(unsuspended(caller), await self._policies.acl(caller))
+            for path in value_paths(paths):
+                widest: dict[str, str] = {}  # the first place at which each rule allows reading
+                for place in _places_at(subject, path):
+                    await self._node.sleep(0)
+                    decision = decide(subject, SecretsOperation.READ, place, data=None)
+                    if decision.is_allowed:
+                        widest.setdefault(decision.rule, place)
+                for rule, place in widest.items():
+                    found.setdefault((place, rule), []).append(name)
+        return [
+            {"path": path, "rule": rule, "with": sorted(set(names))} for (path, rule), names in found.items()
+        ]
 
     async def effects_for(
         self, caller: CallerIdentity, granted: Mapping[str, Sequence[str]], named: Sequence[str]
@@ -239,6 +256,14 @@ def kept_out_warnings(names: Sequence[str]) -> list[str]:
     return [f"a deny keeps these members from all or part of it: {', '.join(names)}"] if names else []
 
 
+def _places_at(subject: Subject, path: str) -> list[str]:
+    """Returns the path of a secret, or the places in a folder between which rights can differ."""
+    if not path.endswith("/*"):
+        return [path]
+    folder = path.removesuffix("*")
+    return [folder + place for place in places_in(subject.acl, [folder])]
+
+
 def _is_kept_out(subject: Subject, lines: Sequence[GrantLine]) -> bool:
     for acl in filter(None, (subject.acl, subject.acl.limit)):
         denied = [path for path, words, _ in acl.listed() if "deny" in words]
@@ -266,19 +291,6 @@ def deciding_rule(subject: Subject, path: str, words: set[str]) -> str:
     """Returns the rule that decides about the first of these capabilities; "" if there are none."""
     operation = next((one for one in SecretsOperation if one.value in words), None)
     return decide(subject, operation, path, data=None).rule if operation else ""
-
-
-def overlaps(pattern: str, others: Iterable[str]) -> Iterator[str]:
-    """Yields for each of the patterns `others` a path that both it and `pattern` match, if there is one."""
-
-    def exactness(segment: str) -> tuple[bool, int]:
-        return not segment.endswith("*") and segment not in ("", "+"), len(segment)
-
-    for other in others:
-        pairs = zip_longest(pattern.split("/"), other.split("/"), fillvalue="")
-        path = "/".join(max(pair, key=exactness) for pair in pairs)
-        if matches(pattern, path) and matches(other, path):
-            yield path
 
 
 def _widest(hosts: Sequence[str]) -> list[str]:

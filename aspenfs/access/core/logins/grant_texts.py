@@ -84,6 +84,12 @@ def undelete_paths(paths: Collection[str]) -> dict[str, str]:
     return {f"{top}/data{rest}": f"{top}/undelete{rest}" for top, rest in _versioned(paths)}
 
 
+def value_paths(paths: Collection[str]) -> list[str]:
+    """Returns `paths` without MOUNT/metadata/NAME, if they have MOUNT/data/NAME."""
+    of_metadata = {f"{top}/metadata{rest}" for top, rest in _versioned(paths)}
+    return [path for path in paths if path not in of_metadata]
+
+
 def line(path: str, capabilities: Sequence[str], keywords: Sequence[str] = ()) -> str:
     body = ", ".join([f"capabilities = {json.dumps(capabilities)}", *keywords])
     return f"path {json.dumps(path, ensure_ascii=False)} {{ {body} }}\n"

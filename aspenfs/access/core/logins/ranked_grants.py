@@ -20,11 +20,11 @@ from aspenfs.access.core.logins.grant_effects import (
     GrantJudge,
     capabilities_at,
     deciding_rule,
-    overlaps,
     unsuspended,
 )
 from aspenfs.access.core.logins.grant_texts import GrantForm, GrantLine
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser
+from aspenfs.access.core.policies.folders import overlaps
 from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.policies.policy_store import PolicyStore
 from aspenfs.access.core.request import CallerIdentity

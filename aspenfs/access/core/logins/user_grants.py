@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.decision import Subject, decide
+from aspenfs.access.core.decision import UNRESTRICTED, Subject, decide
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.logins import grant_texts, names
 from aspenfs.access.core.logins.grant_effects import GrantJudge, NamedCaller, kept_out_warnings
@@ -29,12 +29,19 @@ from aspenfs.access.core.mounts import MountTable
 from aspenfs.access.core.policies import rules
 from aspenfs.access.core.policies.policy_store import ROWS, PolicyStore
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.access.core.storage import SealedStorage
+from aspenfs.access.core.storage import GuardedChanges, SealedStorage
 from aspenfs.state_machine.levels import ADDITIVE_RULES, NAMED_GRANTS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
 
 _VERBS: Final = frozenset({"allow", "disallow"})
+
+
+class AccountEnding(NamedTuple):
+    """The `paths` that an account loses once `rows` are committed."""
+
+    paths: Sequence[str]
+    rows: Mapping[SealedStorage, GuardedChanges]
 
 
 class UserGrants:
@@ -94,11 +101,7 @@ class UserGrants:
             with suppress(errors.Conflict):
                 warnings = await self._commit(subject, draft, revision, expected)
                 break
-        shown = [
-            rule
-            for rule in draft.described()
-            if decide(subject, SecretsOperation.READ, f"auth/unix/users/{rule['name']}").is_allowed
-        ]
+        shown = _shown_rules(subject, draft)
         found, mismatches = await self._judge.compare_names(draft.grants())
         taken = draft.paths if draft.verb == "disallow" else ()
         effects = await self._judge.effects(draft.wanted, draft.after(), draft.granted(), taken, found)
@@ -156,6 +159,18 @@ class UserGrants:
     ) -> list[str]:
         """Returns the warnings. Raises InvalidArgument if `allow` would take a right away."""
         warnings: list[str] = []
+        rows = await self._rows(subject, draft, revision, expected)
+        if rows and draft.form.has_ranked_lines:
+            affected = await self._ranked.processes(draft.wanted, list(draft.former.values()), draft.after())
+            warnings = await self._ranked.check(affected, draft.changed_texts())
+        if rows:
+            await self._user_rows.commit_together(rows)
+        return warnings
+
+    async def _rows(
+        self, subject: Subject, draft: "GrantDraft", revision: int, expected: dict[str, int]
+    ) -> dict[SealedStorage, GuardedChanges]:
+        """Returns the commit that stores a draft. Raises AccessDenied."""
         rows: dict[str, bytes | None] = {}
         for name, rule in draft.changed.items():
             text = draft.texts[name]
@@ -167,15 +182,45 @@ class UserGrants:
             decide(
                 subject, action, f"auth/unix/users/{name}", data=rule_fields(rule) if rule else {}
             ).require()
-        if rows and draft.form.has_ranked_lines:
-            affected = await self._ranked.processes(draft.wanted, list(draft.former.values()), draft.after())
-            warnings = await self._ranked.check(affected, draft.changed_texts())
-        if rows:
-            users = await self._users.rows(draft.changed, revision)
-            await self._user_rows.commit_together(
-                {self._user_rows: users, self._policy_rows: (rows, dict.fromkeys(rows, 0) | expected)}
-            )
-        return warnings
+        if not rows:
+            return {}
+        users = await self._users.rows(draft.changed, revision)
+        return {self._user_rows: users, self._policy_rows: (rows, dict.fromkeys(rows, 0) | expected)}
+
+    # --- for identity/grants, where `account` is a rule that stands for a person's linked account ---
+
+    async def plan_ending(
+        self, subject: Subject, account: UnixUser, paths: Sequence[str], *, only_writes: bool
+    ) -> AccountEnding:
+        """Plans to take those of `paths` that an account has, on all hosts. Raises AccessDenied."""
+        revision = self._users.revision
+        draft, expected = await self._unchanged(subject, account)
+        had = draft.allowed_among(paths, only_writes=only_writes)
+        draft.disallow(had, only_writes=only_writes)
+        return AccountEnding(had, await self._rows(subject, draft, revision, expected))
+
+    async def lacking(self, account: UnixUser, lines: Sequence[GrantLine]) -> Sequence[GrantLine]:
+        """Returns the lines that no grant of an account has."""
+        draft, _ = await self._unchanged(UNRESTRICTED, account)
+        return draft.lacking(lines)
+
+    async def described(self, subject: Subject, account: UnixUser) -> JSON:
+        """Returns the `rules` of an account, and the `effects` of its grants. Raises AccessDenied."""
+        draft, _ = await self._unchanged(subject, account)
+        effects = await self._judge.effects(draft.wanted, draft.after(), draft.granted(), (), {})
+        return {"rules": _shown_rules(subject, draft), "effects": effects}
+
+    async def _unchanged(self, subject: Subject, account: UnixUser) -> tuple["GrantDraft", dict[str, int]]:
+        data: JSON = {"disallow": [], "uid": account.uid, "account": account.account}
+        return await self._planned(subject, f"users/{account.name}", data, ADDITIVE)
+
+
+def _shown_rules(subject: Subject, draft: "GrantDraft") -> list[JSON]:
+    return [
+        rule
+        for rule in draft.described()
+        if decide(subject, SecretsOperation.READ, f"auth/unix/users/{rule['name']}").is_allowed
+    ]
 
 
 class _Remainder(NamedTuple):
@@ -275,7 +320,7 @@ class GrantDraft:
         named = [one for one in self.lines if one.path in self.paths]
         if "hosts" in self._data:
             self._allow(named, self.wanted.hosts, self.wanted.account)
-        elif lacking := self._lacking(named):
+        elif lacking := self.lacking(named):
             self._allow(lacking, self.common_hosts(), self.wanted.account)
         if writes:
             self._allow_undeleting()
@@ -289,7 +334,7 @@ class GrantDraft:
             by_hand = {path for path, words in had.items() if tuple(words) != WRITES}
             self._add(grant, [one for one in self.lines if one.path in wanted - by_hand])
 
-    def _lacking(self, lines: Sequence[GrantLine]) -> Sequence[GrantLine]:
+    def lacking(self, lines: Sequence[GrantLine]) -> Sequence[GrantLine]:
         """Returns the lines that no grant has."""
         for grant in self.grants():
             if grant.account in ("", self.wanted.account):
@@ -364,6 +409,11 @@ class GrantDraft:
         for lines, hosts, account in remainders:
             self._allow(lines, hosts, account)
         self._drop_emptied_grants()
+
+    def allowed_among(self, paths: Sequence[str], *, only_writes: bool) -> list[str]:
+        """Returns those of `paths` that `disallow` can take from some grant."""
+        found = (self._allowed_by(grant, paths, only_writes=only_writes) for grant in self.grants())
+        return sorted({path for some in found for path in some})
 
     def _allowed_by(self, grant: UnixUser, paths: Sequence[str], *, only_writes: bool) -> list[str]:
         """Returns those of `paths` at which a grant has a capability to take away."""

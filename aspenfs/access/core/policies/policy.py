@@ -342,6 +342,10 @@ class Acl:
             return _explanation(widest.rule, [widest.policy], operation)
         return f"no policy has a rule for {path}"
 
+    def patterns(self) -> set[str]:
+        """Returns the paths of all rules that can take part in a decision."""
+        return {*self._rules, *self._additions, *(self.limit.patterns() if self.limit else ())}
+
     def listed_additions(self) -> list[tuple[str, list[str], list[str]]]:
         """Returns the additive rules, in the form of `listed`."""
         return [
@@ -447,6 +451,9 @@ class ScopedAcl(Acl):
         bits = {path: sum(CAPABILITIES[word] for word in set(words)) for path, words in scope.items()}
         super().__init__([AclPolicy("scope", [AclRule(path=path, allows=bits[path]) for path in scope])])
         self._bounds = bounds
+
+    def patterns(self) -> set[str]:
+        return super().patterns().union(*(bound.patterns() for bound in self._bounds))
 
     def explain(self, operation: SecretsOperation, path: str) -> str:
         if not super().allows(operation, path):

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.audit.details import granted_paths
+from aspenfs.access.core.audit.details import granted_paths, is_share
 from aspenfs.access.core.audit.paths import versioned_paths
 from aspenfs.access.core.audit.records import OK
 from aspenfs.access.core.decision import Subject, decide
@@ -32,7 +32,8 @@ class SearchedPath(NamedTuple):
     """`paths` are in clear. `recorded` adds their hashes; it is empty if all below them counts too.
 
     `former` has the paths that repositories had before their renames. `exists` means that it is a
-    secret, or a folder of secrets, now.
+    secret, or a folder of secrets, now. `above` has the patterns that share a folder above it, in clear and
+    hashed.
     """
 
     paths: Sequence[str]
@@ -40,14 +41,16 @@ class SearchedPath(NamedTuple):
     is_in_forge: bool = False
     former: Sequence[FormerPath] = ()
     exists: bool = False
+    above: Sequence[str] = ()
 
     def has(self, record: Mapping[str, Any]) -> bool:
         """Whether a record with its paths in clear concerns this place, also as a grant or a rename."""
         used = [one.path for one in self.former if one.since < record["time"] <= one.until]
         places = [*self.paths, *self.recorded, *used]
-        return any(
-            self._is_at(one, places) for one in (record["path"], _new_path(record), *granted_paths(record))
-        )
+        granted = granted_paths(record)
+        if is_share(record) and any(one in self.above for one in granted):
+            return True
+        return any(self._is_at(one, places) for one in (record["path"], _new_path(record), *granted))
 
     def _is_at(self, path: str, places: Sequence[str]) -> bool:
         return path in places if self.recorded else any(f"{path}/".startswith(f"{one}/") for one in places)
@@ -109,6 +112,15 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
             f"permission denied: no policy allows list on {RECORDS_PATH}, or anything there"
         )
     hashed = await opened.path_hashes.load()
-    return SearchedPath(
-        paths, () if is_folder else [*paths, *(str(hashed(one)) for one in paths)], exists=exists
-    )
+
+    def with_hashes(clear: Sequence[str]) -> list[str]:
+        return [*clear, *(str(hashed(one)) for one in clear)]
+
+    above = with_hashes(_folders_above(paths[0]))
+    return SearchedPath(paths, () if is_folder else with_hashes(paths), exists=exists, above=above)
+
+
+def _folders_above(path: str) -> list[str]:
+    """Returns a/* and a/b/* for a/b/c."""
+    segments = path.split("/")
+    return ["/".join([*segments[:depth], "*"]) for depth in range(1, len(segments))]

@@ -1,6 +1,6 @@
 """The interface by which a feature answers `aspen access` for its resources (`Feature.rights`)."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from aspenfs.access.core.decision import Decision, Subject
@@ -34,6 +34,13 @@ class ActionVerdict(NamedTuple):
     decision: Decision
 
 
+class NamedFolder(NamedTuple):
+    """A folder as `resource_at` spells it. If it `has_value`, a secret or key has the same name."""
+
+    path: str
+    has_value: bool
+
+
 class ResourceRights:
     """Asks the code that decides real requests. Paths are those of the mount, or exports/NAME."""
 
@@ -44,6 +51,14 @@ class ResourceRights:
     def users(self, path: str) -> Iterable[str]:
         """Returns the users and @groups that a resource names, since a host may not list all of its own."""
         return ()
+
+    async def folder_at(self, path: str) -> NamedFolder | None:
+        """Returns the folder that a path without a final slash names, if there is one."""
+        return None
+
+    async def contents(self, credential: Credential, folder: str) -> Mapping[str, Sequence[ActionVerdict]]:
+        """Returns the verdicts by each place in a folder that has rules of its own, the wider ones first."""
+        return {folder: await self.verdicts(credential, folder)}
 
     async def verdicts(self, credential: Credential, path: str) -> Sequence[ActionVerdict]:
         """Returns nothing for a path or credential that does not concern the feature. Raises NotFound."""

@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.access.core.audit.records import OK
 from aspenfs.access.core.audit.summary import looks_back
 from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.policies.folders import extent
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.audit.paths import RECORDS_PATH
@@ -34,7 +35,8 @@ async def answer(
     if not visit.is_post:
         return await _page(site, visit, place, mountpoint, core)
     try:
-        return redirect(f"{place.address}?tab=access&{await sharing.share(visit, place)}")
+        effect = await sharing.share(visit, place, IdentityIndex(core.store))
+        return redirect(f"{place.address}?tab=access&{effect}")
     except errors.AspenError as error:
         return (await _page(site, visit, place, mountpoint, core)).refused(error)
 
@@ -76,6 +78,9 @@ async def _readers(site: Site, visit: Visit, place: SecretPlace, index: Identity
     for row in result["rights"]:
         if row["action"] == "read":
             rule = sharing.reason(row["rule"], place, index)
+            is_partial = place.is_folder and (row["path"] != result["path"] or row["except"])
+            if is_partial:
+                rule = f"{extent(row['path'], row['except'])}: {rule}"
             reasons.setdefault(row["name"], {}).setdefault(rule, []).append(row["credential"])
     rows = [(result["known_as"].get(name, name), name in writers, reasons[name]) for name in sorted(reasons)]
     return visit.paged(rows) | {"notes": result["notes"]}

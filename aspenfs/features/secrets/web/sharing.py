@@ -1,6 +1,7 @@
 """Shares a secret or a folder from its page, and puts the rule that lets somebody read into plain words."""
 
 import re
+from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlencode
 
@@ -8,6 +9,7 @@ from aspenfs import errors
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.rows import GROUP
+from aspenfs.access.core.policies.folders import as_typed
 from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer
@@ -17,13 +19,14 @@ from aspenfs.features.site.api import Visit
 _PATTERN: Final = re.compile(r"\*|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
 _EXPLANATION: Final = re.compile(r'policy (.+?): path "(.*)" allows ')  # by `Acl.explain`
 _NAMES_SHOWN: Final = 20  # of those whom a deny keeps out; they travel in the next page's address
+_RIGHTS_SHOWN: Final = 8  # of those that stay after a share has ended, which travel likewise
 
 
 def may_share(who: Authorizer) -> bool:
     return who.may(SecretsOperation.UPDATE, "identity/lookup/entity")
 
 
-async def share(visit: Visit, place: SecretPlace) -> str:
+async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
     """Shares or stops sharing, as the form says. Returns the query that shows the effect."""
     require_recent(visit)
     if _PATTERN.search(place.path(place.name)):
@@ -42,13 +45,25 @@ async def share(visit: Visit, place: SecretPlace) -> str:
     answer = await _send(place.who, data)
     allowed = next(one["capabilities"] for one in answer["effects"] if one["path"] == place.path(name))
     if stops:
-        return "done=still" if "read" in allowed else "done=disallow"
+        left = answer["still_readable"]
+        return urlencode({"still": _still_readable(left, place, index)}) if left else "done=disallow"
     if kept_out := answer["kept_out"]:
         more = f" and {len(kept_out) - _NAMES_SHOWN} more" if kept_out[_NAMES_SHOWN:] else ""
         return urlencode({"kept_out": ", ".join(kept_out[:_NAMES_SHOWN]) + more})
     if "read" not in allowed:  # and no deny is the cause
         return "done=suspended"
     return "done=writes" if "update" in allowed and not writes else "done=allow"
+
+
+def _still_readable(left: Sequence[JSON], place: SecretPlace, index: IdentityIndex) -> str:
+    """Returns in words what somebody can read after a share has ended, and why."""
+    parts = []
+    for one in left[:_RIGHTS_SHOWN]:
+        name = one["path"].removeprefix(place.path("") + "/")
+        parts.append(f"{as_typed(f'secrets/{place.top}{name}')} ({reason(one['rule'], place, index)})")
+    if more := left[_RIGHTS_SHOWN:]:
+        parts.append(f"and {len(more)} more")
+    return "; ".join(parts)
 
 
 async def _send(who: Authorizer, data: JSON) -> JSON:
@@ -79,7 +94,8 @@ def reason(rule: str, place: SecretPlace, index: IdentityIndex) -> str:
     words = " and ".join(dict.fromkeys(_source(policy, index) for policy in policies.split(", ")))
     values = place.path("") + "/"
     folder = pattern.removeprefix(values).removesuffix("*")
-    is_folder_above = pattern.startswith(values) and pattern.endswith("/*") and folder != place.name
+    is_inside = place.is_folder and folder.startswith(place.name)
+    is_folder_above = pattern.startswith(values) and pattern.endswith("/*") and not is_inside
     return f"{words}, through the folder {place.top}{folder}" if is_folder_above else words
 
 

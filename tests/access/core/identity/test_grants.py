@@ -6,8 +6,10 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.identity.index import UNIX
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import (
+    ACCOUNT,
     Place,
     believing,  # noqa: F401 – a fixture
     rule,
@@ -87,3 +89,19 @@ async def test_a_grant_needs_the_rights_for_its_single_changes():
     await at.write("sys/policies/acl/own", policy="".join(needed))
     await grant()
     assert await at.readable(ann) == ["a"]
+
+
+@in_trio
+async def test_a_link_by_name_ends_no_grant_of_another_account_with_that_uid_and_needs_the_right():
+    at = await Place().start()
+    ann = await at.entity("ann", (UNIX, "daemon"))
+    await at.group("people", member_entity_ids=[ann])
+    for account in ("daemon", "redis"):
+        await at.write(f"auth/unix/users/user-{account}", uid=ACCOUNT.uid, account=account, allow=["a"])
+    await at.write(GRANTS, name="ann", allow=["a"])
+    token = await at.token(rule("*", "read", "update", "delete") + rule("auth/unix/*", "deny"))
+    answer = await at("update", GRANTS, {"name": "ann", "disallow": ["a"]}, token=token)
+    assert "those stay" in answer.warnings[0]
+    assert answer.data["still_readable"][0]["with"] == ["the Unix account daemon"]
+    await at.write(GRANTS, name="ann", disallow=["a"])
+    assert (await at("list", "auth/unix/users")).data["keys"] == ["root", "user-redis"]

@@ -1,0 +1,88 @@
+"""Finds the Unix account that is linked to an entity, and decides whether both have one grant.
+
+A person's grant serves their logins and that account. A service keeps the two apart, since a grant to its
+account must not reach whoever has its AppRole or its certificate.
+"""
+
+from dataclasses import dataclass
+
+from aspenfs.access.core.identity.built_in import EVERYBODY
+from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.login_roles import login_roles
+from aspenfs.access.core.identity.rows import ENTITY, IdentityRows, IdentitySubject
+from aspenfs.access.core.logins.grant_effects import GrantJudge, NamedCaller
+from aspenfs.access.core.logins.users import ID_MAX, UnixUser, UnixUsers
+from aspenfs.access.core.mounts import MountTable
+from aspenfs.access.core.request import JSON
+
+
+@dataclass(frozen=True, slots=True)
+class LinkedAccounts:
+    rows: IdentityRows
+    users: UnixUsers
+    mounts: MountTable
+    judge: GrantJudge
+
+    async def for_sharing(self, id_: str, name: str) -> JSON | None:
+        """Tells `aspen secrets allow` about the entity that `name` resolves to.
+
+        Returns None unless that is a person with an account, and the name is the person's own or a login.
+        """
+        entity = await self.rows.get(ENTITY, id_)
+        if entity is None or not (uid := await self._uid(entity)) or not await self._is_person(entity):
+            return None
+        method, _, login = name.partition(":")
+        is_login = bool(login) and method != "unix"
+        is_own = name.lower() in (entity.name.lower(), entity.id)
+        is_other_account = self.rows.uid_of(name) not in (None, uid)
+        if is_other_account or not (is_own or is_login):
+            return None
+        return {"has_host_limit": any("*" not in rule.hosts for rule in await self._grants(uid))}
+
+    async def with_grants(self, holder: IdentitySubject) -> UnixUser | None:
+        """Returns a rule that stands for a person's account, if that has grants of its own."""
+        uid = await self._uid(holder)
+        if not uid or not await self._is_person(holder):
+            return None
+        linked = self.rows.index.account_of(holder.id)
+        grants = await self._grants(uid)
+        # On another member the uid can be somebody else's, whose grants are bound to their name.
+        own = [rule for rule in grants if linked.isdecimal() or rule.account in ("", linked)]
+        if not own:
+            return None
+        return UnixUser(name=own[0].holder.lower(), uid=uid, account="" if own == grants else linked)
+
+    async def processes(self, holder: IdentitySubject) -> list[NamedCaller]:
+        """Returns a process of an entity's account for each set of policies that it has on some host."""
+        uid = await self._uid(holder)
+        if not uid:
+            return []
+        rules = await self.users.all()
+        [ids] = await self.judge.ids_served(UnixUser(name="", uid=uid))
+        usual = await self.judge.process(ids, rules, "*")
+        name = f"the Unix account {self.rows.index.account_of(holder.id)}"
+        found = [NamedCaller(name, usual)]
+        for host in self.judge.hosts_of(ids, rules):
+            process = await self.judge.process(ids, rules, host)
+            if process.policies != usual.policies:
+                found.append(NamedCaller(f"{name} on {host}", process))
+        return found
+
+    async def _is_person(self, entity: IdentitySubject) -> bool:
+        if EVERYBODY in self.rows.index.group_names(entity.id, ()):  # also before an invitation is accepted
+            return True
+        logins = await login_roles(self.mounts, entity)
+        return any(mount.type == "userpass" or role.get("role_type") == "oidc" for mount, role in logins)
+
+    async def _uid(self, holder: IdentitySubject) -> int | None:
+        alias = holder.alias_in(UNIX) if holder.kind == ENTITY else None
+        if alias is None:
+            return None
+        if alias.name.isdecimal():
+            return int(alias.name) if int(alias.name) <= ID_MAX else None
+        # A member that lacks the account knows its uid from a grant that was made on another.
+        granted = (rule.uid for rule in await self.users.all() if rule.holder == f"user-{alias.name.lower()}")
+        return self.rows.uid_of(alias.name) or next(granted, None)
+
+    async def _grants(self, uid: int) -> list[UnixUser]:
+        return [rule for rule in await self.users.all() if rule.uid == uid and rule.name.startswith("user-")]

@@ -1,0 +1,33 @@
+"""Reads the user or role behind each login of an entity, which gives that login policies of its own."""
+
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.identity.rows import IdentitySubject
+from aspenfs.access.core.mounts import EngineMount, MountTable
+from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest
+
+# By type of method: the folder of its roles, and the key of an alias's metadata that names the last one used.
+_ROLES: Final = {
+    "userpass": ("users", ""),
+    "approle": ("role", "role_name"),
+    "cert": ("certs", "cert_name"),
+    "jwt": ("role", "role"),
+    "oidc": ("role", "role"),
+}
+
+
+async def login_roles(mounts: MountTable, entity: IdentitySubject) -> list[tuple[EngineMount, JSON]]:
+    """Returns each auth method at which an entity logs in, with its role's fields; none if that is gone."""
+    found = []
+    for mount in list((await mounts.table()).values()):
+        alias = entity.alias_in(mount.accessor)
+        if alias and mount.type in _ROLES:
+            folder, key = _ROLES[mount.type]
+            read = SecretsRequest(SecretsOperation.READ, f"{folder}/{alias.metadata.get(key, alias.name)}")
+            role: JSON = {}
+            with suppress(errors.NotFound, errors.InvalidArgument):
+                role = (await mounts.engine(mount).handle(read)).data or {}
+            found.append((mount, role))
+    return found
