@@ -9,6 +9,7 @@ Every byte is verified on the way, and the file gets its name only once it is co
 import contextlib
 import errno
 import os
+import re
 import signal
 import stat
 import sys
@@ -53,6 +54,7 @@ _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with i
 _VERBS = ("check", "create", "delete", "forget", "help", "info", "init", "inspect", "list", "ls", "prune",
           "remove", "restore", "rm", "run", "save", "schedule", "show", "snapshots", "start", "status",
           "verify")  # fmt: skip
+_REMOTE = re.compile(r"[\w.@-]+:(?!\d\d(?!\d))")  # a URL or HOST:PATH, but no name with a time of day
 
 BACKUP_FILE = click.Path(readable=False, allow_dash=True)  # which the shell completes
 identity_option = click.option(
@@ -171,6 +173,12 @@ def backup(
     if not verify and _shares_output(file, sys.stderr):  # any message would become a part of the backup
         quiet = True
         as_json = False
+    elif not verify and _REMOTE.match(file):
+        click.echo(
+            "aspen: warning: FILE looks like a URL or HOST:PATH, but names a file on this host; "
+            "to send a backup away, use a pipe: aspen backup - | ssh HOST 'cat > FILE'",
+            err=True,
+        )
     with failures():
         identities = read_identities(identity_files)
         keys = read_recipients(recipients, recipient_files)

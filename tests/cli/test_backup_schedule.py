@@ -96,6 +96,15 @@ def test_a_remote_address_is_refused_unless_it_is_a_directory_already(host, tmp_
     assert "stay on this host" in host(f"{address} --no-timer")
 
 
+@pytest.mark.parametrize(
+    ("file", "warns"), [("root@nas:demo", True), ("./nas:demo", False), ("demo-2027-01-02T03:00", False)]
+)
+def test_a_single_backup_warns_that_a_remote_address_is_local(host, tmp_path, monkeypatch, file, warns):
+    monkeypatch.chdir(tmp_path)
+    done = CliRunner().invoke(aspen, f"--state-dir {host.state} backup --quiet {file}")
+    assert (done.exit_code, "on this host" in done.stderr) == (0, warns)
+
+
 def test_the_manuals_recipe_copies_only_verified_backups_to_a_bucket(host, tmp_path):
     blocks = (ROOT / "docs/backups.md").read_text().split("## Copy backups to a bucket")[1].split("```")
     script = blocks[1].removeprefix("sh") * 2 + blocks[3].removeprefix("sh")
