@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 STEP_BYTES: Final = AUDIT_FILE_BYTES  # that may be copied before the files are counted again
 FREE_BYTES_MIN: Final = 1 * GIB  # that copying leaves, beyond the share of a disk that is not nearly full
 LAST_FREE_BYTES_MIN: Final = 2 * TRANSFER_FREE_BYTES_MIN  # below which even irreplaceable copies go
+# Of irreplaceable copies. All members' disks fill together, and less would not even hold a file of a trail.
+KEPT_BYTES: Final = AUDIT_FILE_BYTES
 
 
 class _CopiedTrail:
@@ -67,7 +69,10 @@ def make_room(top: Path, bytes_max: int, reachable: Collection[int]) -> int:
     _trim(replaceable, -spare_bytes(top))
     if irreplaceable:
         lacking_bytes = LAST_FREE_BYTES_MIN - shutil.disk_usage(top).free
-        _trim(irreplaceable, max(STEP_BYTES - unused_bytes(), lacking_bytes))
+        step_bytes = STEP_BYTES if reachable else 0  # a member that is cut off has nothing to pull
+        wanted_bytes = max(step_bytes - unused_bytes(), lacking_bytes)
+        deletable_bytes = sum(one.size for one in irreplaceable) - KEPT_BYTES
+        _trim(irreplaceable, min(wanted_bytes, deletable_bytes))
     _trim(replaceable, -unused_bytes())  # the bound was lowered
     return min(STEP_BYTES, unused_bytes(), spare_bytes(top))
 

@@ -150,7 +150,8 @@ def test_verify_notes_what_a_copy_lacks_and_fails_for_a_change(members, monkeypa
         assert f"{file}:2: record" in holder.aspen("audit verify", REFUSED)
 
 
-def test_the_bound_trims_a_present_member_before_a_removed_one(members):
+def test_the_bound_trims_a_present_member_before_a_removed_one(members, monkeypatch):
+    monkeypatch.setattr(replica_space, "KEPT_BYTES", 0)
     holder, present, removed = members
     present.write(500)
     removed.write(700)
@@ -163,7 +164,26 @@ def test_the_bound_trims_a_present_member_before_a_removed_one(members):
     assert counts == [[3, 5], [2, 5], [1, 5], [1, 4]]
 
 
-def test_copies_give_their_space_back_and_return_with_it(members, disk):
+def test_a_holder_that_reaches_nobody_deletes_nothing_within_the_bound(members, monkeypatch):
+    monkeypatch.setattr(replica_space, "KEPT_BYTES", 0)
+    holder, source, _ = members
+    source.write(5)
+    replica = holder.copy()
+    replica_space.make_room(holder.top, size(holder.top), set())
+    assert reads(replica) == 5
+
+
+def test_a_full_disk_spares_a_small_copy_of_a_removed_member(members, disk):
+    holder, removed, _ = members
+    removed.write(5)
+    holder.copy()
+    del holder.members[2]
+    disk.room = size(holder.top)
+    assert reads(holder.copy()) == 5
+
+
+def test_copies_give_their_space_back_and_return_with_it(members, disk, monkeypatch):
+    monkeypatch.setattr(replica_space, "KEPT_BYTES", 0)
     holder, present, removed = members
     present.write(5)
     removed.write(7)
