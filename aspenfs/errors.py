@@ -50,13 +50,65 @@ and answered with EIO.
 """
 
 import errno as _errno
-from typing import ClassVar
+from typing import ClassVar, Final, Self
+
+
+class Reason:
+    """The words by which code tells errors of one class apart. `docs/reference/errors.md` explains each.
+
+    A further case gets a reason and no subclass, which earlier releases would decode as RemoteFailure.
+    What is hidden from a caller has the reason of what is missing. This is no enum, because a newer daemon
+    may send other words.
+    """
+
+    NO_DAEMON: Final = "no_daemon"
+    UNSETTLED: Final = "unsettled"
+    NOT_OWNER: Final = "not_owner"
+    OWNER_ONLY_METHOD: Final = "owner_only_method"
+    OTHER_PROTOCOL: Final = "other_protocol"
+    UNKNOWN_METHOD: Final = "unknown_method"
+    UNKNOWN_FIELD: Final = "unknown_field"
+    NO_ROUTE: Final = "no_route"
+    NO_ENGINE: Final = "no_engine"
+    NOT_AN_API_PATH: Final = "not_an_api_path"
+    SEALED: Final = "sealed"
+    CAS_MISMATCH: Final = "cas_mismatch"
+    UNKNOWN_TOKEN: Final = "unknown_token"
+    IDENTITY_DISABLED: Final = "identity_disabled"
+    NOT_ENROLLED: Final = "not_enrolled"
+    NEEDS_TOKEN: Final = "needs_token"
+    WRONG_FIRST_CODE: Final = "wrong_first_code"
+    CHALLENGE_EXPIRED: Final = "challenge_expired"
+    MAY_BE_SAME_PERSON: Final = "may_be_same_person"
+    NO_GRANT: Final = "no_grant"
+    NO_EXPORT: Final = "no_export"
+    FAST_FORWARD_ONLY: Final = "fast_forward_only"
+    EMPTY_VALUE: Final = "empty_value"
+    CUT_LINE: Final = "cut_line"
+    ALREADY_INITIALIZED: Final = "already_initialized"
+    USER_EXISTS: Final = "user_exists"
+    CLIENT_EXISTS: Final = "client_exists"
+    EXPORT_EXISTS: Final = "export_exists"
+    SSH_KEY_EXISTS: Final = "ssh_key_exists"
+    TOKEN_EXISTS: Final = "token_exists"
+    REPOSITORY_EXISTS: Final = "repository_exists"
+    CHANNEL_EXISTS: Final = "channel_exists"
+    TICKET_EXISTS: Final = "ticket_exists"
+    SNAPSHOT_EXISTS: Final = "snapshot_exists"
+    TOPIC_EXISTS: Final = "topic_exists"
+    GROUP_EXISTS: Final = "group_exists"
 
 
 class AspenError(Exception):
     """Base of all errors raised on purpose; each leaf has its `errno`."""
 
     errno: ClassVar[int]
+    reason: str = ""  # of `Reason`; the default is the class's, because decoding skips `__init__`
+
+    def because(self, reason: str) -> Self:
+        """Gives a new error its reason, and returns it."""
+        self.reason = reason
+        return self
 
 
 class NotFound(AspenError):
@@ -196,8 +248,10 @@ class Sealed(AspenError):
 
     errno = _errno.ENOKEY
 
-    def __init__(self, message: str = "the secrets are sealed here: run `aspen secrets unseal`") -> None:
-        super().__init__(message)
+    def __init__(self, message: str = "") -> None:
+        super().__init__(message or "the secrets are sealed here: run `aspen secrets unseal`")
+        if not message:
+            self.reason = Reason.SEALED
 
 
 class StoreError(AspenError):
@@ -390,7 +444,9 @@ class Corrupt(StorageError):
 
     def __init__(self, file: str, offset: int, cause: str, advice: str, key: bytes = b"") -> None:
         where = "corrupt" if key else f"corrupt at offset {offset}"
-        super().__init__(f"{file}: {where}: {cause}; {advice}")
+        self.finding = f"{where}: {cause}"
+        self.advice = advice
+        super().__init__(f"{file}: {self.finding}; {advice}")
         self.file = file
         self.offset = offset
         self.key = key

@@ -1,6 +1,5 @@
 """`aspen attach`: saves a client's credentials, and mounts its export."""
 
-import errno
 import os
 import shlex
 import sys
@@ -182,7 +181,9 @@ def _renew(given: ClientCredentials, path: Path, options: MountOptions) -> None:
         if given.login is None:
             trio.run(dial.check, given)
     except errors.AspenError as error:
-        raise Failure(f"these credentials are not saved: {error}", name=type(error).__name__) from None
+        raise Failure(
+            f"these credentials are not saved: {error}", name=type(error).__name__, reason=error.reason
+        ) from None
     credentials_file.write(path, given)
     end_s = time.monotonic() + _RENEWAL_S
     with ControlClient(str(StateDirectory(Path(options.state_dir)).control_socket)) as control:
@@ -208,7 +209,8 @@ def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions)
             path.unlink()
         else:
             credentials_file.write(path, former)
-        is_foreign = os.geteuid() and str(refusal) == f"{options.mountpoint}: {os.strerror(errno.EACCES)}"
+        is_denied = isinstance(refusal, mount.Refused) and isinstance(refusal.__cause__, PermissionError)
+        is_foreign = os.geteuid() and is_denied
         advice = "name a directory of your own, such as ~/aspen, or use sudo" if is_foreign else ""
         raise Failure(str(refusal), advice=advice) from None
 

@@ -125,19 +125,23 @@ class _DemoCluster:
         try:
             self._add_member("a", "init", "demo")
         except Failure as failure:
-            cause, is_of_fuse, _ = failure.message.partition(NO_MOUNT_ADVICE)
-            if not is_of_fuse:
-                raise
-            click.echo(f"The demo goes on without mounts: {cause}")
-            self._has_mounts = False
-            (self.top / "a").rmdir()
-            self._add_member("a", "init", "demo")
+            self._start_without_mounts(failure)
         self._open_secrets()
         self._together(partial(self._join, "b"), partial(self._join, "c"), self._add_values, self._add_forge)
         self._run("aspen", "secrets", "allow", "userpass:ann", "secret/app/")
 
     def _place(self, name: str) -> str:
         return name if self._has_mounts else "--no-mount"
+
+    def _start_without_mounts(self, failure: Failure) -> None:
+        """Starts the first member again after this failure, which it raises unless the mount was at fault."""
+        self._has_mounts = False
+        try:
+            (self.top / "a").rmdir()
+            self._add_member("a", "init", "demo")
+        except (Failure, OSError):
+            raise failure from None
+        click.echo(f"The demo goes on without mounts: {failure.message.partition(NO_MOUNT_ADVICE)[0]}")
 
     def _add_member(self, name: str, *command: str) -> None:
         options = [f"{use}={self._addresses[name, use]}" for use in ("listen", "http")]

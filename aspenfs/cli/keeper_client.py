@@ -12,6 +12,7 @@ from aspenfs.cli import remount
 from aspenfs.daemon.keeper_messages import Message, Plan, receive, send
 from aspenfs.daemon.mount_options import FIXED_FIELDS, MountOptions
 from aspenfs.daemon.state_lock import holder_pid
+from aspenfs.errors import Reason
 from aspenfs.fuse import mounts
 from aspenfs.host import echo
 from aspenfs.host.paths import StateDirectory
@@ -35,7 +36,9 @@ def _ask(directory: StateDirectory, request: Message, timeout_s: float | None = 
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
             return {}
         except PermissionError:
-            raise errors.AccessDenied(f"{directory.path} belongs to the user who runs the daemon") from None
+            raise errors.AccessDenied(f"{directory.path} belongs to the user who runs the daemon").because(
+                Reason.NOT_OWNER
+            ) from None
         except TimeoutError:
             raise errors.Busy(f"the keeper does not answer; its pid is in {directory.keeper_pid}") from None
 

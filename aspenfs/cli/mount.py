@@ -471,7 +471,7 @@ def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
             text += "; if you meant a path with a hyphen, name the unit by `systemd-escape --path MOUNTPOINT`"
         raise Refused(ExitCode.MOUNT_FAILED, text) from None
     except OSError as error:
-        raise Refused(ExitCode.MOUNT_FAILED, f"{path}: {error.strerror}") from None
+        raise Refused(ExitCode.MOUNT_FAILED, f"{path}: {error.strerror}") from error
     if not is_directory:
         raise Refused(ExitCode.MOUNT_FAILED, f"{path}: the mountpoint is not a directory")
     return resolved

@@ -22,7 +22,7 @@ def find_damage(directory: StateDirectory) -> list[ClusterProblem]:
     try:
         found = _scan(directory)
     except errors.Corrupt as error:
-        found = [conditions.STATE_DAMAGED(f"the state is damaged: {str(error).partition('; ')[0]}", _CHECK)]
+        found = [conditions.STATE_DAMAGED(f"the state is damaged: {error.file}: {error.finding}", _CHECK)]
     except (errors.AspenError, OSError):  # it cannot be read just now, or by this user or release
         return []
     return [] if is_locked(directory) else found  # a daemon that has started meanwhile changes the file

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from aspenfs import errors
 from aspenfs.control import protocol
+from aspenfs.errors import Reason
 from aspenfs.host.paths import StateDirectory
 from aspenfs.limits import DEDUP_S
 
@@ -190,10 +191,10 @@ class ControlClient:
                 return ControlResponse(stop.value, items)
             except _Lost as lost:
                 if not (is_repeatable or isinstance(lost, _Unread)):
-                    raise errors.Unreachable(UNSETTLED) from None
+                    raise errors.Unreachable(UNSETTLED).because(Reason.UNSETTLED) from None
                 self._reconnect(deadline)
                 if "sequence" in params and time.monotonic() > deadline:
-                    raise errors.Unreachable(UNSETTLED) from None
+                    raise errors.Unreachable(UNSETTLED).because(Reason.UNSETTLED) from None
 
     def _refuse_forgotten(self, method: str, params: dict[str, Any]) -> None:
         """Raises Unreachable for a repeated write whose number the cluster may have forgotten."""
@@ -203,7 +204,7 @@ class ControlClient:
             if self._unsettled[0] != write:
                 self._unsettled = write, now
             elif now - self._unsettled[1] > DEDUP_S / 2:
-                raise errors.Unreachable(UNSETTLED)
+                raise errors.Unreachable(UNSETTLED).because(Reason.UNSETTLED)
 
     def follow(self, method: str, item: Callable[[Any], object], **params: Any) -> Any:
         """Sends a request once, passes each streamed item to `item` as it arrives, and returns the result.
@@ -489,11 +490,13 @@ class ControlClient:
             try:
                 connection.connect(self.path)
             except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
-                raise errors.Unreachable(f"no daemon answers at {self.path}{_hint(self.path)}") from None
+                raise errors.Unreachable(f"no daemon answers at {self.path}{_hint(self.path)}").because(
+                    Reason.NO_DAEMON
+                ) from None
             except PermissionError:
                 raise errors.AccessDenied(
                     f"{self.path}: only root and the user who runs the daemon may use it"
-                ) from None
+                ).because(Reason.NOT_OWNER) from None
             except BlockingIOError:  # a unix socket with a full backlog refuses at once, despite the timeout
                 raise errors.Unreachable(f"the daemon at {self.path} accepts no connections") from None
             except OSError as error:
@@ -526,7 +529,7 @@ class ControlClient:
                 return
             except (errors.Unreachable, errors.Overloaded, _Lost):
                 if time.monotonic() + pause > deadline:
-                    raise errors.Unreachable(UNSETTLED) from None
+                    raise errors.Unreachable(UNSETTLED).because(Reason.UNSETTLED) from None
             time.sleep(pause)
             pause = min(pause * 2, _PAUSE_SECONDS_MAX)
 

@@ -1,7 +1,7 @@
 """The flag --if-missing, with which Ansible or a script can repeat a command that creates something.
 
-Most commands send their request, and recognise the error by its text. So several hosts may run a command at
-the same time, also on daemons of earlier releases. Commands that set up a host check first, with `skip_if`.
+Most commands send their request, and recognise the error by its reason. So several hosts may run a command at
+the same time. Commands that set up a host check first, with `skip_if`.
 """
 
 import functools
@@ -18,9 +18,9 @@ _HELP: Final = 'If it exists, leave it, print "unchanged:" on stderr, and succee
 _Command = Callable[..., None]
 
 
-def if_missing(refusal: str = "") -> Callable[[_Command], _Command]:
-    """Adds the flag to a command. `refusal` is the part of an error message which shows that the thing itself
-    exists, and not merely something in its way. It may name the command's parameters in braces.
+def if_missing(reason: str = "") -> Callable[[_Command], _Command]:
+    """Adds the flag to a command. `reason` is that of the error which shows that the thing itself
+    exists, and not merely something in its way.
     """
 
     def decorate(command: _Command) -> _Command:
@@ -32,7 +32,7 @@ def if_missing(refusal: str = "") -> Callable[[_Command], _Command]:
             try:
                 command(*args, **values)
             except Failure as failure:
-                if is_given and refusal and refusal.format(**values) in failure.message:
+                if is_given and reason and failure.reason == reason:
                     _end_unchanged(failure.message.partition(": ")[0])
                 raise
 

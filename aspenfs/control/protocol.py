@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.host import refusals
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX, CONTROL_PAGE_BYTES
 
@@ -177,7 +178,7 @@ def read_hello(message: Message) -> ControlHello:
         raise errors.NotSupported(
             f"the daemon speaks version {VERSION} of the control protocol, the client "
             f"{versions}: use the aspen command that came with the daemon"
-        )
+        ).because(Reason.OTHER_PROTOCOL)
     features = message.get("features", [])
     if not isinstance(features, list):
         raise errors.ProtocolError("features must be a list of names")
@@ -205,8 +206,10 @@ def read_request(message: Message) -> ControlRequest:
 _NUMBERS = ((errors.Compacted, "oldest"), (errors.Lagged, "revision"), (errors.NotLeader, "leader"))
 
 
-def encode_error(error: errors.AspenError) -> Message:
-    body: Message = {"name": type(error).__name__, "message": str(error)}
+def encode_error(error: errors.AspenError) -> dict[str, str | int]:
+    body: dict[str, str | int] = {"name": type(error).__name__, "message": str(error)}
+    if error.reason:
+        body["reason"] = error.reason
     for kind, attribute in _NUMBERS:
         if isinstance(error, kind):
             body[attribute] = getattr(error, attribute)
@@ -215,8 +218,10 @@ def encode_error(error: errors.AspenError) -> Message:
     return body
 
 
-def decode_error(body: Any) -> errors.AspenError:
+def decode_error(body: object) -> errors.AspenError:
     """Rebuilds the error that the other end raised; as RemoteFailure if its class is unknown here."""
+    from aspenfs import older_errors  # imported late: a command that succeeds does not need it
+
     if not isinstance(body, dict):
         return errors.ProtocolError("an error that is not a map")
     name = str(body.get("name"))
@@ -226,6 +231,8 @@ def decode_error(body: Any) -> errors.AspenError:
         return errors.RemoteFailure(f"{name}: {message}")
     # Not called: what __init__ of some classes wants beside the text did not travel.
     error = found.__new__(found, message)
+    reason = body.get("reason")
+    error.reason = reason if isinstance(reason, str) else older_errors.reason_of(message)
     for kind, attribute in _NUMBERS:
         if isinstance(error, kind):
             number = body.get(attribute)

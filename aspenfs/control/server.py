@@ -36,6 +36,7 @@ from aspenfs.control.notices import LeaderNotices
 from aspenfs.control.outbox import ControlOutbox
 from aspenfs.control.shares import ConnectionShare, UserShares
 from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
+from aspenfs.errors import Reason
 from aspenfs.host import descriptors, free_memory, polling
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
@@ -178,7 +179,7 @@ class ControlServer:
             raise errors.AccessDenied(
                 f"only root and uid {os.geteuid()}, which runs the daemon, may control it; "
                 f"you are uid {peer.uid}"
-            )
+            ).because(Reason.NOT_OWNER)
         with self._admission.admit() as place:
             await self._converse(stream, peer, place)
 
@@ -651,9 +652,11 @@ class _Connection:
             if command is None and self._share is not None:
                 raise errors.AccessDenied(
                     f"only root and the daemon's user may ask for {request.method!r:.60}"
-                )
+                ).because(Reason.OWNER_ONLY_METHOD)
             if command is None:
-                raise errors.NotSupported(f"this daemon has no control method {request.method!r}")
+                raise errors.NotSupported(f"this daemon has no control method {request.method!r}").because(
+                    Reason.UNKNOWN_METHOD
+                )
             if command.lasting and self._place is not None:
                 self._place.require_regular()
             pid, uid, gid, groups = self.peer

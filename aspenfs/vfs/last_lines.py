@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.host.callers import Search
 from aspenfs.vfs.records import LineRecord
 from aspenfs.vfs.tree import OpenFile
@@ -121,7 +122,7 @@ class LastLines:
     def unmounted(self) -> None:
         """Reports the begun lines, whose files the kernel will never close."""
         for line in self.begun.values():
-            self._report(line, errors.Lost(CUT_LINE))
+            self._report(line, errors.Lost(CUT_LINE).because(Reason.CUT_LINE))
 
     def _report(self, line: LineRecord, error: errors.AspenError) -> None:
         self._values.failures.publish(self._inodes.locate(line.inode)[0].name, line.label, line.uid, error)
@@ -133,7 +134,7 @@ class LastLines:
             if not isinstance(file, LineWriter):
                 raise errors.Lost("the line was in the memory of the previous daemon")
             if line.doubted:
-                raise errors.Lost(CUT_LINE)
+                raise errors.Lost(CUT_LINE).because(Reason.CUT_LINE)
             await file.end_line()
         except errors.AspenError as error:
             self._report(line, error)

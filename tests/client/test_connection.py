@@ -27,7 +27,11 @@ def path() -> Iterator[Path]:
     ("messages", "code", "text"),
     [
         ([{"hello": "another program"}], REFUSED, "is not an aspen daemon"),
-        ([failed(0, errors.AccessDenied("only uid 7, which runs the daemon"))], REFUSED, "with sudo"),
+        (
+            [failed(0, errors.AccessDenied("only root and uid 7, which runs the daemon"))],
+            REFUSED,
+            "with sudo",
+        ),
         ([HELLO, {"id": 9, "result": {}}], REFUSED, "answered what was not asked"),
         ([HELLO], UNREACHABLE, "went away before it answered"),
     ],

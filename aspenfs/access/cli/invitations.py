@@ -16,6 +16,7 @@ from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_json
 from aspenfs.console.properties import Property, declare
+from aspenfs.errors import Reason
 
 
 @declare(Property.NODE_FIRST)
@@ -163,11 +164,11 @@ def _send(settings: GlobalOptions, method: str, **params: Any) -> Mapping[str, A
     try:
         return dict(follow(settings, method, lambda keepalive: None, **params))
     except Failure as failure:
-        if failure.message.startswith("there is a user "):
+        if failure.reason == Reason.USER_EXISTS:
             failure.advice = f"`aspen account invite {params['name']} --reset` makes that link"
-        elif failure.message.endswith("the same person"):
+        elif failure.reason == Reason.MAY_BE_SAME_PERSON:
             failure.advice = "--same-person confirms that"
-        elif failure.message.startswith("no field is called"):
+        elif failure.reason == Reason.UNKNOWN_FIELD:
             failure.advice = "that member has an older release: upgrade it"
         raise
 

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import JSON, NO_DATA, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.errors import Reason
 
 Handler = Callable[[SecretsRequest], Awaitable[SecretsResponse]]
 _NAMES_SHOWN_MAX: Final = 20  # in one warning
@@ -225,7 +226,7 @@ class RouteTable:
 
 
 def no_route(path: str) -> errors.NotFound:
-    return errors.NotFound(f"unsupported path: no handler for route {path[:200]!r}")
+    return errors.NotFound(f"unsupported path: no handler for route {path[:200]!r}").because(Reason.NO_ROUTE)
 
 
 def unused(data: JSON, names: str, reason: str, **defaults: Any) -> list[str]:

@@ -21,6 +21,7 @@ from aspenfs.access.core.request import (
     SecretsResponse,
 )
 from aspenfs.access.core.schema import Handler, no_route
+from aspenfs.errors import Reason
 
 
 class RequestTarget:
@@ -128,7 +129,9 @@ class RequestTarget:
         """
         request = SecretsRequest(operation, self._below, data, caller)
         if self._engine is None:
-            raise errors.NotFound(f"no handler for route {self._path[:200]!r}: nothing is mounted there")
+            raise errors.NotFound(
+                f"no handler for route {self._path[:200]!r}: nothing is mounted there"
+            ).because(Reason.NO_ENGINE)
         if not self._has_table:
             return await self._engine.handle(request)
         if self._match is None:

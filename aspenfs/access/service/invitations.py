@@ -37,6 +37,7 @@ from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.service.acting import acting_subject
+from aspenfs.errors import Reason
 from aspenfs.state_machine.levels import END_DATES, INVITATIONS
 
 PAGE: Final = "invitation"
@@ -106,7 +107,7 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
         raise errors.AlreadyExists(
             f"there is a user {name} already: choose another name, "
             "or give that person a link for a new password"
-        )
+        ).because(Reason.USER_EXISTS)
     for group in groups:
         check_group(core, group)
     notes: list[str] = []
@@ -192,7 +193,9 @@ async def _check_no_namesake(core: AccessCore, name: str) -> list[str]:
         cause = f"a repository gives a role to the name {name} already, and this person would get it"
     else:
         return notes
-    raise errors.AlreadyExists(f"{cause}: choose another name, or confirm that it is the same person")
+    raise errors.AlreadyExists(
+        f"{cause}: choose another name, or confirm that it is the same person"
+    ).because(Reason.MAY_BE_SAME_PERSON)
 
 
 async def _add(
@@ -212,7 +215,9 @@ async def _add(
     person = newcomer.Newcomer(name, ask, notes.append)
     is_folder_of_others = partial(trio.from_thread.run, core.is_folder_of_others, name)
     if obstacle := await trio.to_thread.run_sync(person.obstacle, is_folder_of_others):
-        raise errors.AlreadyExists(f"{obstacle.cause}: choose another name, or {obstacle.advice}")
+        raise errors.AlreadyExists(f"{obstacle.cause}: choose another name, or {obstacle.advice}").because(
+            obstacle.reason
+        )
     await trio.to_thread.run_sync(person.check_groups, groups)
     await trio.to_thread.run_sync(person.add, groups, core.entropy.random_bytes(_SECRET_BYTES).hex(), until)
     return notes
@@ -305,4 +310,6 @@ def _ttl_s(params: JSON) -> int:
 
 def _check_fields(params: JSON, *known: str) -> None:
     if unknown := params.keys() - known:
-        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are {', '.join(known)}")
+        raise errors.InvalidArgument(
+            f"no field is called {min(unknown)!r:.40}; there are {', '.join(known)}"
+        ).because(Reason.UNKNOWN_FIELD)

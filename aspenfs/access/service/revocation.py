@@ -39,6 +39,7 @@ from aspenfs.access.service.holders import Holder, Resolved, known_as, resolve, 
 from aspenfs.access.service.sign_out import sign_out
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
+from aspenfs.errors import Reason
 from aspenfs.state_machine.levels import OWN_CREDENTIALS, REVOKED_HOLDERS
 
 _REVOKE_PATH: Final = "auth/token/revoke-accessor"
@@ -169,7 +170,9 @@ async def _sign_out(
 ) -> JSON:
     who = await _permit(core, by)
     if unknown := params.keys() - {"name", "accessor"}:
-        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are name and accessor")
+        raise errors.InvalidArgument(
+            f"no field is called {min(unknown)!r:.40}; there are name and accessor"
+        ).because(Reason.UNKNOWN_FIELD)
     only = fields.text(params, "accessor") if "accessor" in params else None
     holder, notes, _ = await _resolved(core, params)
     act = Act(
@@ -194,7 +197,9 @@ async def _revoke(
 ) -> JSON:
     who = await _permit(core, by)
     if unknown := params.keys() - {"name"}:  # it may ask to end less
-        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name")
+        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name").because(
+            Reason.UNKNOWN_FIELD
+        )
     holder, notes, _ = await _resolved(core, params)
     if holder.uid in (0, core.owner) or holder.names & _UNNAMED:
         raise errors.InvalidArgument("root's tokens and those without a name are revoked by their accessors")

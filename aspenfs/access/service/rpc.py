@@ -15,6 +15,7 @@ from aspenfs.access.core.router import AccessCore, CallerCredentials, clean
 from aspenfs.access.service.audit.replica_files import replicas
 from aspenfs.access.service.audit.trail import AuditTrail, published_links
 from aspenfs.control.command import Call, Command, holds
+from aspenfs.errors import Reason
 from aspenfs.host import exact_json
 from aspenfs.host.local_user import MountView, Ownership
 from aspenfs.web import json_body
@@ -93,7 +94,9 @@ def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Map
     path = clean(params["path"])
     reads = operation in (SecretsOperation.READ, SecretsOperation.LIST)
     if path.partition("/")[0] in _NO_ENGINES and not (reads and f"{path}/".startswith(_READ_BY_USERS)):
-        raise errors.AccessDenied(f"only root and the user who runs the daemon may ask for {path!r:.80}")
+        raise errors.AccessDenied(
+            f"only root and the user who runs the daemon may ask for {path!r:.80}"
+        ).because(Reason.NOT_OWNER)
     if not view.allows(call.user, os.R_OK if reads else os.W_OK, Ownership(0o600, call.uid, call.gid)):
         raise errors.AccessDenied("permission denied by the mount's option ro, uid= or umask=")
 

@@ -11,7 +11,7 @@ from starlette.responses import Response as HTTPResponse
 
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation, SecretsResponse
-from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
+from aspenfs.errors import Reason
 from aspenfs.host import exact_json
 
 _HEADERS: Final = {"cache-control": "no-store"}
@@ -46,11 +46,21 @@ def status_of(error: errors.AspenError) -> int:
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 
+def class_and_reason(error: errors.AspenError) -> dict[str, str]:
+    """Returns the fields `error` and, if there is one, `reason`. A subclass for internal use is not named."""
+    public = next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
+    return {"error": public.__name__} | ({"reason": error.reason} if error.reason else {})
+
+
 def of_error(error: errors.AspenError) -> HTTPResponse:
     text = str(error)
-    if text == UNKNOWN_TOKEN:  # without these words, Vault Agent and Proxy keep it until its next renewal
+    if error.reason == Reason.UNKNOWN_TOKEN:
+        # Without these words, Vault Agent and Proxy keep the token until its next renewal.
         text += " (invalid token)"
-    return of_refusal(status_of(error), text)
+    response = of_refusal(status_of(error), text)
+    # These are headers, so that the body stays Vault's.
+    response.headers.update({f"x-aspen-{field}": value for field, value in class_and_reason(error).items()})
+    return response
 
 
 def of_refusal(status: int, *texts: str) -> HTTPResponse:

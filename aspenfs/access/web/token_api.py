@@ -8,7 +8,7 @@ import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final
 
 import trio
 from starlette.datastructures import Headers
@@ -198,7 +198,7 @@ class ApiExchange:
         await self._send({"type": "http.response.body", "body": body, "more_body": not is_last})
         self._is_sending = False  # it stays set after a cancellation, which may have cut the bytes anywhere
 
-    async def refuse(self, status: int, text: str, headers: Mapping[str, str] = {}, **more: Any) -> None:
+    async def refuse(self, status: int, text: str, headers: Mapping[str, str] = {}, **more: str) -> None:
         """Reports an error. If part of a response is out and no error can follow it, the connection ends."""
         self._unsent.clear()
         if not self._is_begun:
@@ -232,7 +232,7 @@ class TokenApi:
                 (code for kind, code in _STATUS if isinstance(error, kind)), envelope.status_of(error)
             )
             more = {"oldest": str(error.oldest)} if isinstance(error, errors.Compacted) else {}
-            await exchange.refuse(status, str(error), {}, **more)
+            await exchange.refuse(status, str(error), {}, **envelope.class_and_reason(error), **more)
         except HTTPException as error:
             await exchange.refuse(error.status_code, error.detail, error.headers or {})
         except Exception:

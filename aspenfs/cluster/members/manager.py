@@ -25,6 +25,7 @@ from aspenfs.cluster.members.copies import CountMissing, IncompleteMember, cause
 from aspenfs.cluster.peers.admission import NewMember
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.types import Configuration, NodeId
+from aspenfs.errors import Reason
 from aspenfs.host.refusals import REMOVED, outdated
 from aspenfs.limits import LEARNER_LAG_MAX, PROPOSAL_TIMEOUT_MS, TICK_MS
 from aspenfs.seams import PeerRequests
@@ -41,7 +42,6 @@ CHANGE: Final = "member.change"
 State = Literal["joining", "member", "removed"]
 Act = Literal["promote", "demote", "remove", "lead"]
 _EQUAL: Final = 1
-_MALFORMED: Final = "not a change of members"  # releases up to 0.7.0 answer a forced change with these words
 _WAIT_OR_FORCE: Final = (
     "try again after `aspen status --wait 1h`, or add --force at the risk of losing those files"
 )
@@ -459,7 +459,7 @@ class MemberManager:
         try:
             return await self._request(leader, [act, node, True])
         except errors.InvalidArgument as error:
-            if _MALFORMED not in str(error):
+            if error.reason != Reason.UNKNOWN_FIELD:
                 raise
         # The leader's release cannot force a change, but mostly has no reason to refuse it.
         try:
@@ -486,7 +486,7 @@ class MemberManager:
             case ["demote" | "remove" as act, int() as node, True]:
                 return await self._do(act, node, force=True)
             case _:
-                raise errors.InvalidArgument(_MALFORMED)
+                raise errors.InvalidArgument("not a change of members").because(Reason.UNKNOWN_FIELD)
 
     async def _do(self, act: Act, node: int, force: bool) -> list[str]:
         match act:

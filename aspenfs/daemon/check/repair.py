@@ -30,7 +30,6 @@ from aspenfs.cluster.consensus.driver import decode_configuration
 from aspenfs.cluster.members import manager
 from aspenfs.cluster.raft.types import Configuration, EntryKind
 from aspenfs.cluster.state import quarantine, scrubber
-from aspenfs.cluster.state.check import ADVICE
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.state.row_salvage import SalvagedRows, collect
@@ -111,7 +110,7 @@ def _find_log_damage(directory: Path, node: NodeIdentity) -> Corrupt | None:
     try:
         open_directory(RealDisk(directory), state_swap.WAL_DIRECTORY, node.cluster_id).close()
     except Corrupt as error:
-        if not str(error).endswith(LOG_ADVICE):  # another release wrote it
+        if error.advice != LOG_ADVICE:  # another release wrote it
             raise
         return error
     return None
@@ -139,7 +138,7 @@ def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterat
     state_swap.finish(disk)
     last = left.base + len(left.entries)
     lost = f"entries {last + 1} to {left.last_index}" if left.last_index > last else "any later ones"
-    yield state_swap.WAL_DIRECTORY, str(damage).removesuffix(f"; {LOG_ADVICE}")
+    yield state_swap.WAL_DIRECTORY, f"{damage.file}: {damage.finding}"
     yield (
         state_swap.WAL_DIRECTORY,
         (
@@ -282,7 +281,7 @@ def _replace(
 
     kept = salvage.rebuild(directory, found, index, {}, complete)
     if damage is not None:
-        yield file, str(damage).removeprefix(f"{file}: ").removesuffix(f"; {ADVICE}")
+        yield file, damage.finding
     is_whole = found.is_whole and index == found.index
     yield (
         file,

@@ -8,6 +8,7 @@ import os
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.host import conditions
 from aspenfs.limits import LOST_INODES_MAX
 from aspenfs.seams import Clock
@@ -42,8 +43,8 @@ class Failures:
         """Shows a failure in the log and the status. Every user can read the status, so it gets no name.
         The text of the error might quote a secret.
         """
-        is_empty = str(error) == EMPTY
-        is_cut = str(error) == CUT_LINE
+        is_empty = error.reason == Reason.EMPTY_VALUE
+        is_cut = error.reason == Reason.CUT_LINE
         self._facts["is cut"] = is_cut
         cause = str(error) if is_empty or is_cut else f"{type(error).__name__}: {os.strerror(error.errno)}"
         log.warning("a written value may not be stored: %s/%s uid=%d: %s", tree, label, uid, cause)

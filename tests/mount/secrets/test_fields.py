@@ -13,6 +13,7 @@ import pytest
 
 from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.output import Failure
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.cli import editor, fields
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 from tests.support.mount.calls import as_user
@@ -140,7 +141,7 @@ def test_patch_keeps_a_write_just_before_its_own_and_outlasts_a_lost_answer(aspe
             file.write_text(json.dumps(STORED | {"user": "theirs"}))
         answer = real(settings, operation, *rest)
         if operation == "update":
-            raise Failure(UNSETTLED)
+            raise Failure(UNSETTLED, reason=Reason.UNSETTLED)
         return answer
 
     monkeypatch.setattr(fields, "ask", ask)

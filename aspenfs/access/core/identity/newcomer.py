@@ -13,6 +13,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.core.identity.built_in import EVERYBODY, EVERYBODY_POLICY
 from aspenfs.access.core.request import JSON
+from aspenfs.errors import Reason
 
 NAME_RULE: Final = (
     "a name begins with a letter, has lower-case letters, digits, '.', '_' and '-', "
@@ -36,6 +37,7 @@ class Obstacle:
     cause: str
     advice: str
     error: str = "AlreadyExists"
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class Newcomer:
         alias = self._alias()
         if self._exists(self._user):
             advice = f"`aspen secrets write {self._user}/password password` sets a new password"
-            return Obstacle(f"there is a user {name} already", advice)
+            return Obstacle(f"there is a user {name} already", advice, reason=Reason.USER_EXISTS)
         entity = self.ask("update", "identity/lookup/entity", {"name": name})
         link = f"run `aspen identity link {name} userpass:{name}` first"
         if entity and alias not in [f"{one['mount_accessor']}:{one['name']}" for one in entity["aliases"]]:

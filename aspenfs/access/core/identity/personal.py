@@ -13,6 +13,7 @@ from aspenfs import errors
 from aspenfs.access.core.identity.index import segment
 from aspenfs.access.core.identity.rows import ENTITY, IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.identity.ssh_keys import KEYS_MAX, PersonalKey
+from aspenfs.errors import Reason
 
 _TEXT_BYTES_MAX: Final = 128  # of a name or address: both are in the name of one row, percent-encoded
 _MAKER: Final = "ssh-key-maker"
@@ -47,8 +48,11 @@ class PersonalData:
 
         def add(one: IdentitySubject) -> IdentitySubject:
             if owner := self._rows.index.key_owner(key.fingerprint):
-                whose = "your" if owner == entity else "somebody else's"
-                raise errors.AlreadyExists(f"this key is in {whose} account already")
+                if owner != entity:
+                    raise errors.AlreadyExists("this key is in somebody else's account already")
+                raise errors.AlreadyExists("this key is in your account already").because(
+                    Reason.SSH_KEY_EXISTS
+                )
             if len(one.ssh_keys) >= KEYS_MAX:
                 raise errors.InvalidArgument(f"an account can have {KEYS_MAX} keys: remove one first")
             return replace(one, ssh_keys=(*one.ssh_keys, key))

@@ -12,6 +12,7 @@ from urllib.parse import quote
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import JSON, SecretsResponse
+from aspenfs.errors import Reason
 
 VALIDATE: Final = "sys/mfa/validate"
 METHOD_ID: Final = "totp"
@@ -45,7 +46,7 @@ class Challenge(NamedTuple):
                 case [str(), str(), int(), str(), str(), str()] as parts:
                     if all(str(one).isprintable() for one in parts):
                         return cls(*parts)
-        raise errors.InvalidArgument(EXPIRED)
+        raise errors.InvalidArgument(EXPIRED).because(Reason.CHALLENGE_EXPIRED)
 
     @property
     def id(self) -> str:
@@ -79,7 +80,7 @@ def token_in(response: SecretsResponse) -> str:
     """Returns a login's token to an entrance that cannot ask for a code. Raises InvalidArgument."""
     assert response.auth is not None
     if id_in(response.auth):
-        raise errors.InvalidArgument(NEEDS_TOKEN)
+        raise errors.InvalidArgument(NEEDS_TOKEN).because(Reason.NEEDS_TOKEN)
     return str(response.auth["client_token"])
 
 

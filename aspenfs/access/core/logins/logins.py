@@ -38,6 +38,7 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.tokens.token_rows import ADDRESS, FIRST_TOKEN, MAKER, Token
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
+from aspenfs.errors import Reason
 from aspenfs.seams import Clock
 from aspenfs.state_machine.store import Store
 
@@ -91,7 +92,8 @@ class Logins:
                     entry.add(holder=login.entity or f"{mount.path.removeprefix('auth/')}:{login.alias}")
                     if entity := await self._people.rows.by_alias(ENTITY, mount.accessor, login.alias):
                         entry.add(entity=entity.name, entity_id=entity.id)
-                raise errors.InvalidArgument(refusal.answer or METHODS[mount.type].refusal) from None
+                text = refusal.answer or METHODS[mount.type].refusal
+                raise errors.InvalidArgument(text).because(refusal.reason) from None
 
     async def recorded_path(self, path: str) -> str:
         """Returns a request's path for its audit record. An unknown user's name may be a password."""
@@ -122,7 +124,7 @@ class Logins:
                 finish = partial(self._by_code, entry, mount, users, request)
                 path = f"{mount.path}/login/{begun.name}"
                 return await self.attempt(entry, mount, request.caller, finish, path, request.data)
-        raise errors.InvalidArgument(challenge.EXPIRED)
+        raise errors.InvalidArgument(challenge.EXPIRED).because(Reason.CHALLENGE_EXPIRED)
 
     async def _by_password(
         self, entry: AuditScope, mount: EngineMount, users: PasswordUsers, request: SecretsRequest
@@ -140,7 +142,9 @@ class Logins:
                 return (await factors.challenge(login)).response()
             login = await self._use_code(entry, users, login, code)
         elif login.needs_code and request.path != "second-factor/enroll":
-            raise LoginRefusal("the user lacks the required second factor", login, challenge.NOT_ENROLLED)
+            raise LoginRefusal(
+                "the user lacks the required second factor", login, challenge.NOT_ENROLLED
+            ).because(Reason.NOT_ENROLLED)
         if request.path == "second-factor/enroll":
             return (await factors.challenge(login, self._issuer)).response()
         if request.path == "second-factor/remove":
@@ -211,7 +215,8 @@ class Logins:
             entry.add(entity=person.name, entity_id=person.id)
             if person.is_disabled:
                 entry.add(reason="the identity is disabled")
-                raise errors.InvalidArgument(DISABLED)  # only a caller with valid credentials learns it
+                # Only a caller with valid credentials learns it.
+                raise errors.InvalidArgument(DISABLED).because(Reason.IDENTITY_DISABLED)
             voided_ns = await self._tokens.rows.own_voided_ns(person.id)
             if voided_ns and login.issued_ns is not None and login.issued_ns <= voided_ns:
                 raise LoginRefusal("the certificate is older than a revocation of its identity")

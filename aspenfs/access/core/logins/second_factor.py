@@ -26,6 +26,7 @@ from aspenfs.access.core.logins.challenge import EXPIRED, WRONG_FIRST_CODE, Chal
 from aspenfs.access.core.logins.lockout import Lockouts
 from aspenfs.access.core.logins.method import Login, LoginRefusal, MethodContext
 from aspenfs.access.core.tokens.digests import StoredRandomKey
+from aspenfs.errors import Reason
 from aspenfs.state_machine.levels import SECOND_FACTOR
 from aspenfs.state_machine.retry import Retry
 
@@ -119,7 +120,7 @@ class SecondFactors:
         while retry.attempt():
             factor, revision = await self._read(login.alias)
             if factor is None or self._revision(f"user/{login.alias}") != login.revision:
-                raise LoginRefusal("the user has changed", login, EXPIRED)
+                raise LoginRefusal("the user has changed", login, EXPIRED).because(Reason.CHALLENGE_EXPIRED)
             used = factor.after(code, self._now_s)
             if not await self._lockouts.admits(login.alias, used is not None):
                 raise LoginRefusal("locked out", login, WRONG_CODE)
@@ -136,12 +137,16 @@ class SecondFactors:
         await self.verify(challenge, login)  # for this revision: another enrolment may have been faster
         codes = self._new_recovery_codes()
         if (factor := _Factor(challenge.key).after(code, self._now_s)) is None:
-            raise LoginRefusal("wrong code for a new key", login, WRONG_FIRST_CODE)
+            raise LoginRefusal("wrong code for a new key", login, WRONG_FIRST_CODE).because(
+                Reason.WRONG_FIRST_CODE
+            )
         try:
             factor = factor._replace(recovery=[*map(_digest, codes)])
             await self._write(login, factor, revision)
         except errors.Conflict:
-            raise LoginRefusal("the user has changed", login, EXPIRED) from None
+            raise LoginRefusal("the user has changed", login, EXPIRED).because(
+                Reason.CHALLENGE_EXPIRED
+            ) from None
         return codes
 
     def new_key(self) -> str:
@@ -161,7 +166,7 @@ class SecondFactors:
             raise errors.InvalidArgument("key: give the one that invitation/lookup has returned")
         factor = _Factor(key).after(code, self._now_s)
         if factor is None:
-            raise errors.InvalidArgument(WRONG_FIRST_CODE)
+            raise errors.InvalidArgument(WRONG_FIRST_CODE).because(Reason.WRONG_FIRST_CODE)
         codes = self._new_recovery_codes()
         # This code has given no session, so it stays good for the sign-in that follows within seconds.
         factor = _Factor(key, factor.step - 1, [*map(_digest, codes)])

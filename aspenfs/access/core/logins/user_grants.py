@@ -30,6 +30,7 @@ from aspenfs.access.core.policies import rules
 from aspenfs.access.core.policies.policy_store import ROWS, PolicyStore
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.storage import GuardedChanges, SealedStorage
+from aspenfs.errors import Reason
 from aspenfs.state_machine.levels import ADDITIVE_RULES, NAMED_GRANTS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
@@ -249,7 +250,9 @@ class GrantDraft:
         verb = min(data.keys() & _VERBS)
         name = names.checked(name, "user name")
         if other := data.keys() - {verb, "write", "uid", "gid", "hosts", "account"}:
-            raise errors.InvalidArgument(f"{min(other)}: {verb} goes with uid or gid, hosts and write")
+            raise errors.InvalidArgument(
+                f"{min(other)}: {verb} goes with uid or gid, hosts and write"
+            ).because(Reason.UNKNOWN_FIELD)
         wanted = changed_rule(UnixUser(name=name), {key: data[key] for key in data.keys() - {verb, "write"}})
         if not _is_grant(replace(wanted, policies=[name.lower()])) or wanted.holder != name:
             raise errors.InvalidArgument(
@@ -405,7 +408,7 @@ class GrantDraft:
             raise errors.InvalidArgument(
                 f"no grant allows exactly {'writing ' if only_writes else ''}{min(missing)} on these hosts, "
                 "so nothing was changed: `aspen access show USER` lists all rights"
-            )
+            ).because(Reason.NO_GRANT)
         for lines, hosts, account in remainders:
             self._allow(lines, hosts, account)
         self._drop_emptied_grants()

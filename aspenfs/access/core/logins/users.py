@@ -31,6 +31,7 @@ from aspenfs.access.core.request import (
     SecretsResponse,
 )
 from aspenfs.access.core.storage import EngineStorage, GuardedChanges
+from aspenfs.errors import Reason
 
 ID_MAX: Final = (1 << 32) - 2  # the last one means "nobody given" to the kernel
 USERS_MAX: Final = 10_000
@@ -258,7 +259,7 @@ def changed_rule(user: UnixUser, data: JSON) -> UnixUser:
     if unknown:
         raise errors.InvalidArgument(
             f"{min(unknown)} is unknown; a user has uid or gid, policies, hosts, account"
-        )
+        ).because(Reason.UNKNOWN_FIELD)
     changes: dict[str, Any] = {}
     ids = {name: _id(data, name) for name in ("uid", "gid") if data.get(name) not in (None, "")}
     if len(ids) == 2:

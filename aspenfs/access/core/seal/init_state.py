@@ -11,6 +11,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.core.seal.share_sets import SEAL, unchanged
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END, MOUNT_BYTES
+from aspenfs.errors import Reason
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Compare, range_empty
 
@@ -62,4 +63,5 @@ def still_unused(store: Store) -> Sequence[Compare]:
 
 
 def already_initialized() -> errors.InvalidArgument:
-    return errors.InvalidArgument("Vault is already initialized")  # clients of Vault match these words
+    # Clients of Vault match these words.
+    return errors.InvalidArgument("Vault is already initialized").because(Reason.ALREADY_INITIALIZED)

@@ -24,6 +24,7 @@ from aspenfs.access.core.request import (
     SecretsResponse,
 )
 from aspenfs.access.core.unsealed import UnsealedCore
+from aspenfs.errors import Reason
 from aspenfs.state_machine.levels import FIRST, LOGINS
 from aspenfs.state_machine.store import Store
 
@@ -211,9 +212,11 @@ async def preflight(
             about["way"] = await engine.folders.way(Subject(caller, acl), mount.path, below)
         return SecretsResponse(data=about)
     if sees_all:
-        raise errors.AccessDenied(f"nothing is mounted at {path}")
+        raise errors.AccessDenied(f"nothing is mounted at {path}").because(Reason.NO_ENGINE)
     # This caller must not learn which mounts exist. A missing right is the likelier cause.
-    raise errors.AccessDenied(f"permission denied: no policy allows {path}, or nothing is mounted there")
+    raise errors.AccessDenied(
+        f"permission denied: no policy allows {path}, or nothing is mounted there"
+    ).because(Reason.NO_ENGINE)
 
 
 def _show(mount: EngineMount) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from aspenfs.access.core.mounts import Tuning
 from aspenfs.access.core.request import CallerIdentity
 from aspenfs.access.core.tokens.token_rows import StoredToken, Token, descended_from
 from aspenfs.access.core.tokens.tokens import CreatedToken, Tokens, Tuned
+from aspenfs.errors import Reason
 from aspenfs.state_machine.retry import Retry
 
 PATH: Final = "identity/personal-tokens"
@@ -88,7 +89,9 @@ class PersonalTokens:
             held = await self.of(entities)
             await self._rows.revoke(*set(ids) - {one.id for one in held})  # expired, and not yet tidied
             if any((one.token.meta or {}).get("name") == meta["name"] for one in held):
-                raise errors.AlreadyExists(f"you have a token named {meta['name']!r} already")
+                raise errors.AlreadyExists(f"you have a token named {meta['name']!r} already").because(
+                    Reason.TOKEN_EXISTS
+                )
             if len(held) >= TOKENS_MAX:
                 raise errors.InvalidArgument(f"an account can have {TOKENS_MAX} tokens: revoke one first")
             with suppress(errors.Conflict):

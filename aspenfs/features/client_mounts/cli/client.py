@@ -11,6 +11,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, format_duration, print_json, utc
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
+from aspenfs.errors import Reason
 
 F = TypeVar("F", bound=Callable[..., Any])
 _NOTES = ("began", "has_locks", "is_capped", "sealed", "owner")
@@ -105,7 +106,7 @@ def client() -> None:
 @click.argument("export")
 @click.argument("name")
 @line_options
-@if_missing("the client {name} exists")
+@if_missing(Reason.CLIENT_EXISTS)
 @json_option
 @click.pass_obj
 def add(

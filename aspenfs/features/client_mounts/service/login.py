@@ -50,6 +50,7 @@ class ClientToken:
     def __init__(self, facts: dict[str, Any]) -> None:
         self._facts = facts
         self.failure = ""  # the last login has failed with this cause
+        self.failure_reason = ""  # the `Reason` of that error
         self.retries_at_s = 0.0
         self._pause_s = _PAUSE_S_MIN
         self._proof = ""
@@ -83,15 +84,17 @@ class ClientToken:
         self.failure = ""
         self.reset()
 
-    def failed(self, cause: str) -> errors.AccessDenied:
+    def failed(self, error: errors.AspenError) -> errors.AccessDenied:
         """Begins a pause, and returns the error to raise."""
+        cause = str(error)
         if cause != self.failure:
             log.info("the login has failed: %s", cause)
         self.failure = cause
+        self.failure_reason = error.reason
         self._proof_ends_at_s = 0.0
         self.retries_at_s = time.time() + random.uniform(self._pause_s / 2, self._pause_s)
         self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
-        return errors.AccessDenied(cause)
+        return errors.AccessDenied(cause).because(error.reason)
 
     async def log_in(
         self, login: ClientLogin, address: str, authorities: Sequence[bytes], id_: bytes, export: str
@@ -101,7 +104,7 @@ class ClientToken:
         Raises AccessDenied if the login fails or must pause, and another error if the member cannot tell.
         """
         if time.time() < self.retries_at_s:
-            raise errors.AccessDenied(self.failure)
+            raise errors.AccessDenied(self.failure).because(self.failure_reason)
         try:
             if trio.current_time() > self._proof_ends_at_s:
                 self._proof = await _read(ProofSource(*login.source)) if login.source else ""
@@ -109,7 +112,7 @@ class ClientToken:
             request = LoginRequest(id_, export, login.method, login.path, login.role, self._proof)
             answer = await dial.log_in(address, authorities, request, login.certificate)
         except (errors.AccessDenied, errors.InvalidArgument, errors.Overloaded, errors.Unavailable) as error:
-            raise self.failed(str(error)) from None
+            raise self.failed(error) from None
         self._proof = ""
         self._proof_ends_at_s = 0.0
         self._facts["token"] = answer.token, answer.ttl_s, time.time() + answer.ttl_s

@@ -46,6 +46,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command, PerCall, when_given
+from aspenfs.errors import Reason
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.directory_paths import DirectoryPaths, find_directory
 from aspenfs.features.files.core.quotas import rows as quota_rows
@@ -225,7 +226,9 @@ def files_commands(tree: FilesTree) -> dict[str, Command]:
     ) -> Command:
         async def handle(call: Call) -> Any:
             if unknown := call.params.keys() - known:  # a misspelt `path` must not empty the whole trash
-                raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
+                raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}").because(
+                    Reason.UNKNOWN_FIELD
+                )
             await tree.gate.enter()
             await tree.volume.delegations.ask_all()
             result = await method(_Request(tree, call))

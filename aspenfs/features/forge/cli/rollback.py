@@ -6,6 +6,7 @@ from typing import Final
 import click
 
 from aspenfs.console.output import Failure
+from aspenfs.errors import Reason
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository
 from aspenfs.stored.undo_commands import NO_COMMIT
 
@@ -37,7 +38,7 @@ def rollback(asking: TrackerClient, branch: str, change: str) -> None:
     except Failure as failure:
         if failure.name == "Stale":
             failure.advice = "it was changed again later, so nothing was undone: `aspen changes` lists that"
-        elif "fast-forwarded" in failure.message and old and new:
+        elif failure.reason == Reason.FAST_FORWARD_ONLY and old and new:
             failure.advice = f"the branch is protected: in a clone, run `git revert {change}` and push that"
         raise
     asking.print(result, f"restored {ref} to {old[:12]}" if old else f"deleted {ref}")

@@ -6,6 +6,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.features.forge.core.policy import (
     GIT,
     ROLES,
@@ -67,7 +68,7 @@ def parse(text: str) -> dict[str, Any]:
         advice = f"there are {', '.join(FIELDS)}"
         if name in RefRule.__annotations__:
             advice = "it belongs below [[rules]], so append a whole rule with one `>>`"
-        raise errors.InvalidArgument(f"no field is called {name!r}; {advice}")
+        raise errors.InvalidArgument(f"no field is called {name!r}; {advice}").because(Reason.UNKNOWN_FIELD)
     # So an empty file, or one with rules alone, neither opens the repository nor locks its admins out.
     for name in ("readers", "writers", "admins"):
         if name not in given:

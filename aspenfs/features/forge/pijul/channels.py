@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.policy import PIJUL
@@ -250,7 +251,7 @@ class PijulRepository:
         compares = self._conditions(who, title)
         titles = self.channel_names()
         if is_new and title in titles:
-            raise errors.AlreadyExists(f"there is a channel {title} already")
+            raise errors.AlreadyExists(f"there is a channel {title} already").because(Reason.CHANNEL_EXISTS)
         if is_new and len(titles) >= CHANNELS_MAX:
             raise errors.TooLarge(f"a repository may have {CHANNELS_MAX} channels: delete some")
         return compares

@@ -6,6 +6,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import print_json
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
+from aspenfs.errors import Reason
 from aspenfs.features.forge.cli.client import complete_repository, safe
 from aspenfs.features.forge.cli.transport import request
 
@@ -35,7 +36,7 @@ def list_(settings: GlobalOptions, repo: str, as_json: bool) -> None:
 @_repository
 @click.argument("name")
 @click.option("--from", "source", metavar="CHANNEL", help="Fork this channel: begin with its changes.")
-@if_missing("there is a channel")
+@if_missing(Reason.CHANNEL_EXISTS)
 @json_option
 @click.pass_obj
 def create(settings: GlobalOptions, repo: str, name: str, source: str | None, as_json: bool) -> None:

@@ -15,6 +15,7 @@ from aspenfs.access.core.identity.built_in import EVERYBODY
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.control.command import Call, Handler, PerCall, holds
+from aspenfs.errors import Reason
 from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.ports import Principal
@@ -101,7 +102,9 @@ def known_fields(given: Mapping[str, Any], fields: str) -> dict[str, Any]:
     found = {name: value for name, value in given.items() if value is not None}
     if unknown := found.keys() - fields.split():
         known = fields.replace(" ", ", ") or "none"
-        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are {known}")
+        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are {known}").because(
+            Reason.UNKNOWN_FIELD
+        )
     return found
 
 

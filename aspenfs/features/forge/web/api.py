@@ -8,6 +8,7 @@ from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
 from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
+from aspenfs.errors import Reason
 from aspenfs.features.forge.service import self_service, tracker_rpc
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.requester import Requester
@@ -26,7 +27,7 @@ async def _answer(service: ForgeService, exchange: ApiExchange) -> None:
         raise errors.AccessDenied("permission denied: show a token")
     name = exchange.path.replace("/", ".")
     if name not in self_service.METHODS and name not in tracker_rpc.METHODS:
-        raise errors.NotFound(f"there is no method {exchange.path[:60]!r}")
+        raise errors.NotFound(f"there is no method {exchange.path[:60]!r}").because(Reason.NO_ROUTE)
     requester = (await identify(service, HttpPeer(remote=caller.remote), caller.token)).requester(caller)
     if name in tracker_rpc.METHODS:
         await _stream(exchange, tracker_rpc.METHODS[name], requester)

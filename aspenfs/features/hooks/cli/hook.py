@@ -21,6 +21,7 @@ from aspenfs.console.output import (
 )
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
+from aspenfs.errors import Reason
 from aspenfs.host import user_files
 from aspenfs.text import json_bytes
 
@@ -38,7 +39,7 @@ def _ask(settings: GlobalOptions, method: str, **params: Any) -> ControlResponse
         try:
             return client.call(f"hook.{method}", **params)
         except (errors.NoSpace, errors.TooLarge, errors.Compacted) as error:  # the usual advice is about keys
-            raise Failure(str(error), name=type(error).__name__) from None
+            raise Failure(str(error), name=type(error).__name__, reason=error.reason) from None
 
 
 def _read(file: IO[bytes]) -> str:
@@ -407,7 +408,7 @@ def ticket() -> None:
     callback=plain_duration,
     help="How long it is valid.",
 )
-@if_missing("there is a ticket called")
+@if_missing(Reason.TICKET_EXISTS)
 @json_option
 @click.pass_obj
 def create_ticket(settings: GlobalOptions, /, as_json: bool, **wanted: Any) -> None:

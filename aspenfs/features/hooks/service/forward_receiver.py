@@ -21,6 +21,7 @@ from aspenfs.cluster.peers import addresses, ca, credentials
 from aspenfs.cluster.peers.tls_stream import ALPN, Broken, TlsStream
 from aspenfs.cluster.tunnel import key as iroh_key
 from aspenfs.control import protocol as control_protocol
+from aspenfs.errors import Reason
 from aspenfs.events.core.envelope import StreamEvent, from_envelope
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import check_name
@@ -103,7 +104,9 @@ class ForwardReceiver:
         }
         await self._store.require_level(2)
         if not (await self._store.txn([absent(key)], [put(key, msgpack.packb(row))])).succeeded:
-            raise errors.AlreadyExists(f"there is a ticket called {name}: revoke it, or choose another name")
+            raise errors.AlreadyExists(
+                f"there is a ticket called {name}: revoke it, or choose another name"
+            ).because(Reason.TICKET_EXISTS)
         await self._store.committed(self._store.revision)
         return forward.ForwardTicket(
             tuple(map(str, found)), tuple(map(ca.der, bundle)), private + certificate

@@ -14,11 +14,11 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.cli.output_file import OutputFile, output_option
 from aspenfs.host import exact_json, strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
-_NAMES_A_SECRET = "KV version 2 has secrets at data/"  # in the refusal of a path such as secret/app
 _OTHER_FILES = "`aspen secrets put` and `patch` take a .env or YAML file with --from-file"
 
 
@@ -191,7 +191,7 @@ def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
     try:
         keys = (ask(settings, "list", path)["data"] or {}).get("keys", [])
     except Failure as failure:
-        if _NAMES_A_SECRET not in failure.message:
+        if failure.reason != Reason.NOT_AN_API_PATH:
             raise
         mount = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}")["data"]["path"]
         listed = f"{mount}metadata/{path.strip('/')[len(mount) :]}"
@@ -211,6 +211,6 @@ def delete(settings: GlobalOptions, path: str) -> None:
     try:
         ask(settings, "delete", path)
     except Failure as failure:
-        if _NAMES_A_SECRET in failure.message:
+        if failure.reason == Reason.NOT_AN_API_PATH:
             failure.advice = f"`aspen secrets rm {shlex.quote(path)}` deletes the newest version of a secret"
         raise

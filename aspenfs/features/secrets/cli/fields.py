@@ -16,10 +16,10 @@ import click
 
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask
-from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, failures, print_json
 from aspenfs.console.properties import Property, declare
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.cli import editor
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.field_files import (
@@ -32,7 +32,6 @@ from aspenfs.features.secrets.cli.field_files import (
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges, SecretFields, listed
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
-from aspenfs.features.secrets.core.kv.versions import CAS_MISMATCH
 from aspenfs.features.secrets.service.field_texts import parse_yaml, to_yaml
 from aspenfs.host import exact_json, user_files
 
@@ -85,9 +84,9 @@ class _Target:
                     raise self._conflict(f"the newest version is {newest.number}, and not {cas}")
                 return self._write(shown, newest, changes)
             except Failure as failure:
-                if failure.message == UNSETTLED:
+                if failure.reason == Reason.UNSETTLED:
                     unanswered = failure
-                elif CAS_MISMATCH not in failure.message:
+                elif failure.reason != Reason.CAS_MISMATCH:
                     raise unanswered or failure from None
         raise unanswered or self._conflict("others keep changing it")
 

@@ -13,6 +13,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes, print_json
 from aspenfs.console.table import print_table
 from aspenfs.editor_names import VIM_PROBE
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.cli.api import field_option, raw_option, show
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.field_files import expand_option, file_option, format_option, given_fields
@@ -45,7 +46,7 @@ class Secret(NamedTuple):
         try:
             found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
         except Failure as failure:
-            if "nothing is mounted" in failure.message:
+            if failure.reason == Reason.NO_ENGINE:
                 failure.advice = _spelling_advice(path) or failure.advice
             raise
         mount = found["path"].rstrip("/")
@@ -190,7 +191,7 @@ def _write(
     try:
         written = ask(settings, "update", secret.api_path("data"), request)["data"]
     except Failure as failure:
-        if failure.message != UNSETTLED or cas is not None:
+        if failure.reason != Reason.UNSETTLED or cas is not None:
             raise
         written = _put_again(settings, secret, request)
     return written or {}
@@ -205,7 +206,9 @@ def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any])
             return newest["metadata"]
     except Failure as failure:
         if failure.name != "NotFound":
-            raise Failure(UNSETTLED, exit_code=EXIT_UNREACHABLE, name="Unreachable") from failure
+            raise Failure(
+                UNSETTLED, exit_code=EXIT_UNREACHABLE, name="Unreachable", reason=Reason.UNSETTLED
+            ) from failure
     return ask(settings, "update", path, request)["data"]
 
 

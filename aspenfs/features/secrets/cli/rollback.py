@@ -98,7 +98,7 @@ def rollback(
             )["data"]
         except Failure as failure:
             if failure.name in _OF_ONE_SECRET:
-                raise _OF_ONE_SECRET[failure.name](failure.message) from None
+                raise _OF_ONE_SECRET[failure.name](failure.message).because(failure.reason) from None
             if report.has_restored:
                 finish = command_line("aspen secrets rollback --deleted", os.fsencode(path))
                 rest = "repeat this command" if to_ns is not None else f"run {finish}"

@@ -13,6 +13,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
 from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.empty_directories import EmptyDirectories
@@ -107,7 +108,7 @@ class Views:
                 return await action(client)
             except errors.AccessDenied as error:
                 wait = self._wait_for_login
-                if str(error) != UNKNOWN_TOKEN or wait is None or not await wait(client.token):
+                if error.reason != Reason.UNKNOWN_TOKEN or wait is None or not await wait(client.token):
                     raise
 
     async def _request_as_client(self, operation: SecretsOperation, path: str, data: JSON) -> SecretsResponse:

@@ -14,9 +14,10 @@ from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges, listed
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
-from aspenfs.features.secrets.core.kv.versions import CAS_MISMATCH, SecretVersion
+from aspenfs.features.secrets.core.kv.versions import SecretVersion
 from aspenfs.features.secrets.web import revealing
 from aspenfs.features.secrets.web.field_rows import FieldRow, changes_in, sent_rows, stored_rows
 from aspenfs.features.secrets.web.pasted_env import read_pasted, warnings_query
@@ -124,7 +125,7 @@ class EditorPage:
             try:
                 return await self._write(fields)
             except errors.InvalidArgument as error:
-                if CAS_MISMATCH not in str(error):
+                if error.reason != Reason.CAS_MISMATCH:
                     raise
 
     async def _seen_fields(self) -> JSON:

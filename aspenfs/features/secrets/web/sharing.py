@@ -13,6 +13,7 @@ from aspenfs.access.core.policies.folders import as_typed
 from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.web.places import SecretPlace, require_recent
 from aspenfs.features.site.api import Visit
 
@@ -75,7 +76,7 @@ async def _send(who: Authorizer, data: JSON) -> JSON:
             "nobody has that name: give one from the page People, or a group with @ before its name"
         ) from None
     except errors.InvalidArgument as error:
-        if not str(error).startswith("no grant allows"):
+        if error.reason != Reason.NO_GRANT:
             raise
         raise errors.InvalidArgument(
             "it is not shared with them directly, so nothing was changed. If they can read it through a "

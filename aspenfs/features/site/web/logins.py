@@ -10,10 +10,11 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from aspenfs import errors
-from aspenfs.access.core.logins.challenge import NOT_ENROLLED, token_in
+from aspenfs.access.core.logins.challenge import token_in
 from aspenfs.access.core.logins.jwt.method import JwtMethod
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.errors import Reason
 from aspenfs.features.site.web.visit import Visit
 
 CALLBACK: Final = "sign-in/oidc/"  # and the name of the mount
@@ -59,7 +60,7 @@ class PageLogins:
         try:
             return await self._request(visit, SecretsOperation.UPDATE, f"{mount}/login/{name}", data)
         except errors.AccessDenied as error:
-            if str(error) != NOT_ENROLLED:
+            if error.reason != Reason.NOT_ENROLLED:
                 raise
         data["username"] = name
         return await self._request(visit, SecretsOperation.UPDATE, f"{mount}/second-factor/enroll", data)
@@ -108,7 +109,7 @@ class PageLogins:
         try:
             return await self._secrets.request(caller, verb, f"auth/{below}", data)
         except (errors.InvalidArgument, errors.Overloaded) as error:
-            raise errors.AccessDenied(str(error)) from None
+            raise errors.AccessDenied(str(error)).because(error.reason) from None
 
 
 def _require(is_offered: bool) -> None:

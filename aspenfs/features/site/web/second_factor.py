@@ -15,6 +15,7 @@ from aspenfs.access.core.logins import challenge
 from aspenfs.access.core.logins.challenge import Challenge
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.errors import Reason
 from aspenfs.features.site.web.logins import PageLogins
 from aspenfs.features.site.web.visit import Visit, WebPage, local_address, no_page, redirect
 
@@ -82,8 +83,8 @@ class SecondFactorPages:
         try:
             response = await self._request(visit, path, challenge.answer(id_, visit.form.get(_CODE, "")))
         except _REFUSALS as error:
-            if str(error) == challenge.EXPIRED:
-                raise errors.AccessDenied(str(error)) from None
+            if error.reason == Reason.CHALLENGE_EXPIRED:
+                raise errors.AccessDenied(str(error)).because(error.reason) from None
             return "", (await _code_page(visit, id_)).refused(error)
         token = challenge.token_in(response) if response.auth else ""
         codes = response.data and visit.concealed.add("\n".join(response.data["recovery_codes"]))

@@ -26,7 +26,7 @@ from aspenfs.console.output import (
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
-from aspenfs.errors import AspenError
+from aspenfs.errors import AspenError, Reason
 from aspenfs.host.times import parse_time_ns
 from aspenfs.stored.actions import ADDED, DIFFERS, LEASED, MODIFIED, REMOVED, RENAMED, SKIPPED
 from aspenfs.text import json_bytes
@@ -115,7 +115,7 @@ def snapshot() -> None:
 
 @snapshot.command(epilog=f"\b\nExample:\n  aspen snapshot create before-upgrade\n\n{EXIT_CODES_HELP}")
 @click.argument("name", required=False)
-@if_missing("there is a snapshot {name} already")
+@if_missing(Reason.SNAPSHOT_EXISTS)
 @json_option
 @click.pass_obj
 def create(settings: GlobalOptions, name: str | None, as_json: bool) -> None:

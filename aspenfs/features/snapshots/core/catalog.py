@@ -12,6 +12,7 @@ from typing import Final
 import msgpack
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.host.times import parse_time_ns
 from aspenfs.seams import Clock
 from aspenfs.state_machine.as_of import Snapshot
@@ -81,7 +82,9 @@ class Catalog:
         for each in chain([now], (f"{now}-{number}" for number in count(2))) if name is None else [name]:
             if (taken := await self.take(each)) is not None:
                 return taken
-        raise errors.AlreadyExists(f"there is a snapshot {name} already: choose another name")
+        raise errors.AlreadyExists(f"there is a snapshot {name} already: choose another name").because(
+            Reason.SNAPSHOT_EXISTS
+        )
 
     async def take(
         self, name: str, period: str = "", compares: Sequence[Compare] = (), also: Sequence[Operation] = ()

@@ -30,6 +30,7 @@ from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command, PerCall, when_given
+from aspenfs.errors import Reason
 from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule, space
@@ -76,7 +77,9 @@ class SnapshotControl:
         ) -> Command:
             async def handle(call: Call) -> Any:
                 if unknown := call.params.keys() - known:
-                    raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
+                    raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}").because(
+                        Reason.UNKNOWN_FIELD
+                    )
                 result = await method(call)
                 await self._tree.mount.wait_invalidated(self._tree.root)
                 return result

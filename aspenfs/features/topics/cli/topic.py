@@ -21,6 +21,7 @@ from aspenfs.console.properties import Property, declare
 from aspenfs.console.removals import print_removals
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
+from aspenfs.errors import Reason
 from aspenfs.features.topics.cli import input, messages, options
 from aspenfs.features.topics.cli.input import InputRecord
 from aspenfs.features.topics.core import model
@@ -85,7 +86,7 @@ def _table(found: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: 
     help="This many members of a partitioned group can work at once. Default: 1.",
 )
 @options.topic_settings
-@if_missing("topic {name} exists")
+@if_missing(Reason.TOPIC_EXISTS)
 @options.of_topic
 def create(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
     """Make a topic. Without a limit it keeps every message."""
@@ -432,7 +433,7 @@ def group_() -> None:
 )
 @click.option("--from-end", is_flag=True, help="Leave out the messages that the topic has now.")
 @options.group_settings
-@if_missing("has a group")
+@if_missing(Reason.GROUP_EXISTS)
 @options.of_group
 def create_group(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
     """Make a group."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from aspenfs import errors
+from aspenfs import errors, older_errors
 from aspenfs.features.topics.core.model import BATCH_BYTES_MAX
 from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.sequencer import GATHER_NS_MAX, BatchReply, Promise, RequestBatch, Sequencer
@@ -201,5 +201,6 @@ def _outcome(error_name: str, value: Any) -> Any:
     """
     if not error_name:
         return value
-    kind: type[Exception] = getattr(errors, error_name, errors.RemoteFailure)
-    return kind.__new__(kind, value)  # some constructors want more than the message
+    kind: type[errors.AspenError] = getattr(errors, error_name, errors.RemoteFailure)
+    error = kind.__new__(kind, value)  # some constructors want more than the message
+    return error.because(older_errors.reason_of(value))

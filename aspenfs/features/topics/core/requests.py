@@ -11,6 +11,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.features.topics.core import model, retention, rows
 from aspenfs.features.topics.core.group import ConsumerGroup, Lane, Receipt
 from aspenfs.features.topics.core.model import (
@@ -37,7 +38,9 @@ def _topic(draft: PendingTxn, name: str) -> TopicState:
 
 def create(draft: PendingTxn, name: str, partitions: int, settings: Mapping[str, Any]) -> None:
     if draft.topic(rows.topic_key(name)):
-        raise errors.AlreadyExists(f"topic {name} exists: `aspen topic set` changes its settings")
+        raise errors.AlreadyExists(f"topic {name} exists: `aspen topic set` changes its settings").because(
+            Reason.TOPIC_EXISTS
+        )
     if (
         sum(not key.endswith(model.DEAD_SUFFIX.encode()) for key in draft.keys(rows.TOPIC))
         >= model.TOPICS_MAX
@@ -104,7 +107,9 @@ def create_group(
 ) -> None:
     found = _topic(draft, topic)
     if draft.group(rows.group_key(found.id, name)):
-        raise errors.AlreadyExists(f"topic {topic} has a group {name}: `aspen topic group set` changes it")
+        raise errors.AlreadyExists(
+            f"topic {topic} has a group {name}: `aspen topic group set` changes it"
+        ).because(Reason.GROUP_EXISTS)
     if len(draft.keys(rows.group_key(found.id))) >= model.GROUPS_MAX:
         raise errors.TooLarge(f"a topic has at most {model.GROUPS_MAX} groups: delete one")
     dead = _dead(draft, topic, name)  # of a former group of that name

@@ -64,6 +64,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
+from aspenfs.errors import Reason
 from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.catalog import page
@@ -90,7 +91,9 @@ def _command(
         if missing := required - params.keys():
             raise errors.InvalidArgument(f"missing parameters: {', '.join(sorted(missing))}")
         if unknown := params.keys() - known:
-            raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
+            raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}").because(
+                Reason.UNKNOWN_FIELD
+            )
         if type(params.get("topic", "")) is not str or type(params.get("group", "")) is not str:
             raise errors.InvalidArgument("the names of topics and groups are text")
         return await (method(call, **params) if takes_call else method(**params))

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.branch_protection import (
@@ -362,14 +363,16 @@ class _Attempt:
         if old is None or not any(rule.keeps_history for rule in rules):
             return
         if new is None:
-            raise self._refusal(change, "it may only be fast-forwarded, not deleted")
+            raise self._refusal(change, "it may only be fast-forwarded, not deleted").because(
+                Reason.FAST_FORWARD_ONLY
+            )
         if name.startswith(TAGS):
             raise self._refusal(change, "a protected tag cannot move")
         if old.startswith(SYMBOLIC):
             self._plan.compares.append(self._all_refs_same)
             old = repository.refs.get(symbolic_ref_chain(repository, name)[-1]) or old
         if not old.startswith(SYMBOLIC) and not await is_ancestor(repository, old, new):
-            raise self._refusal(change, "it may only be fast-forwarded")
+            raise self._refusal(change, "it may only be fast-forwarded").because(Reason.FAST_FORWARD_ONLY)
 
     def _admit(
         self, change: RefChange, commit: str, rules: Sequence[RefRule], merging: TrackerItem | None

@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
+from aspenfs.errors import Reason
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, check_ref, printable_ref
@@ -183,7 +184,9 @@ class Importer(IssueStore):
             name = self.repository.settings.name
             known = self._read(plan, _SOURCE)
             if known is None and not adopt:
-                raise errors.AlreadyExists(f"there is a repository {name} already; --existing adds to it")
+                raise errors.AlreadyExists(
+                    f"there is a repository {name} already; --existing adds to it"
+                ).because(Reason.REPOSITORY_EXISTS)
             if known is not None and known[0] != identity:
                 raise errors.AlreadyExists(f"{name} was imported from another repository, at {known[1]}")
             await self.store.require_level(levels.FORGE_IMPORTS)

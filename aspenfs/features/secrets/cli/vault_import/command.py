@@ -522,7 +522,9 @@ def import_(
         except Refused as refused:
             raise Failure(f"{there.address}: {refused}", advice=_ADVICE) from None
         except Failure as failure:  # made by a thread, which does not know of --json
-            raise Failure(failure.message, advice=failure.advice, name=failure.name) from None
+            raise Failure(
+                failure.message, advice=failure.advice, name=failure.name, reason=failure.reason
+            ) from None
         except KeyboardInterrupt:
             click.echo("aspen: interrupted; the same command continues from here", err=True)
             raise

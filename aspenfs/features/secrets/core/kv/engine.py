@@ -21,6 +21,7 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.core.kv.acts import as_in_vault
 from aspenfs.features.secrets.core.kv.folders import KvFolders
 from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
@@ -87,7 +88,7 @@ class KvEngine(FolderEngine):
             raise errors.NotFound(
                 "no handler for this path: KV version 2 has secrets at data/PATH and lists at metadata/PATH; "
                 "for version 1, which Vault's type kv means, mount the type kv-v1"
-            )
+            ).because(Reason.NOT_AN_API_PATH)
         return await found.answer(request, self._handle)
 
     async def _handle(self, request: SecretsRequest) -> SecretsResponse:

@@ -1,0 +1,29 @@
+"""The answers that commands get, which have the same shape by the control socket and by a login."""
+
+from collections.abc import Sequence
+from typing import Any, NotRequired, TypedDict
+
+
+class SecretsAnswer(TypedDict):
+    """The fields of a `SecretsResponse`. The route decides what `data` and `auth` hold, if anything."""
+
+    data: Any
+    auth: Any
+    body: bytes | None
+    errors: Sequence[str]
+    warnings: Sequence[str]
+
+
+class ResolvedName(TypedDict):
+    """The answer of `identity.resolve`, whose fields `service/revocation.py` explains."""
+
+    name: str
+    id: str
+    linked_person: NotRequired[str]  # releases up to 0.7.0 do not send it
+    is_deleted: bool
+    uid: int | None
+    account: str
+    alias: str
+    namesake: str
+    tokens: list[str]
+    notes: list[str]
